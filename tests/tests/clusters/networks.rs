@@ -89,6 +89,74 @@ fn macvlan_services_work(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
+fn the_container_of_a_task_can_be_connected_to_more_networks() -> Result<()> {
+    if Command::new("docker").arg("--version").output().is_err() {
+        println!("UNTESTED: network connect for tasks (there is no docker command)");
+        return Ok(());
+    }
+    let cluster = Cluster::up("connect-task", 1, 1)?;
+    let run = |line: &str| docker(&cluster.lab, "n1", None, &line.split(' ').collect::<Vec<_>>());
+    cluster.load_shell("n1")?;
+    for (network, driver) in [("own", "overlay --attachable"), ("added", "overlay --attachable"), ("local", "bridge")] {
+        run(&format!("network create -d {driver} {network}"))?;
+        run(&format!("run -d --name on-{network} --network {network} busybox sleep 1000"))?;
+    }
+    run(
+        "service create -d --name proxy --network own --restart-condition none -p mode=host,published=8090,target=80 busybox httpd -f",
+    )?;
+    cluster.wait_for_tasks("n1", "proxy", 1)?;
+    let task = run("ps -q --filter name=proxy")?;
+    let links = || run(&format!("exec {task} ip -o -4 address"));
+    let of_service = links()?;
+    let connect = |network: &str| run(&format!("network connect --alias front {network} {task}"));
+    let port = format!("{}:8090", cluster.lab.address("n1")?);
+    let reaches_all = || {
+        for peer in ["on-own", "on-added", "on-local"] {
+            run(&format!("exec {task} ping -c1 -W2 {peer}"))?;
+        }
+        run("exec on-added ping -c1 -W2 front")?;
+        run("exec on-local ping -c1 -W2 front")?;
+        let mut curl = cluster.lab.exec("outside", "curl")?;
+        ensure!(curl.args(["-s", "-m", "10", &port]).output()?.status.success(), "the task's port does not answer");
+        let listed = run(&format!("ps --filter id={task} --format {{{{.Networks}}}}"))?;
+        ensure!(["own", "added", "local"].iter().all(|name| listed.contains(name)), "{listed}");
+        Ok(())
+    };
+    connect("added")?;
+    connect("local")?;
+    eventually("the task is on all networks", reaches_all)?;
+    let connected = links()?;
+    for (line, reason) in [
+        (format!("network connect own {task}"), "already exists"),
+        (format!("network connect local {task}"), "already exists"),
+        (format!("network connect none {task}"), "service update"),
+        (format!("network disconnect own {task}"), "service update"),
+    ] {
+        let result = run(&line);
+        ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{line}: {result:?}");
+    }
+
+    // The next daemon keeps the links: their indexes and addresses stay the same.
+    cluster.lab.kill_daemon("n1")?;
+    cluster.lab.restart("n1")?;
+    eventually("the task is still on all networks", reaches_all)?;
+    ensure!(links()? == connected, "before: {connected}");
+    run(&format!("network disconnect local {task}"))?;
+    run(&format!("network disconnect added {task}"))?;
+    ensure!(links()? == of_service, "before: {of_service}");
+
+    // The end of the task releases its connections, so that the networks can be removed.
+    connect("local")?;
+    connect("added")?;
+    run(&format!("kill {task} on-added on-local"))?;
+    for network in ["added", "local"] {
+        eventually("the network is unused", || run(&format!("network rm {network}")))?;
+    }
+    ensure!(connect("bridge").is_err(), "a task that has ended was connected");
+    cluster.down()
+}
+
+#[test]
 fn user_containers_can_join_attachable_networks() -> Result<()> {
     if Command::new("docker").arg("--version").output().is_err() {
         println!("UNTESTED: containers on attachable networks (there is no docker command)");

@@ -23,6 +23,7 @@ use crate::network::attach;
 use crate::network::bridges::Networks;
 use crate::network::node::NodeNetwork;
 use crate::network::settings::NetworkSettings;
+use crate::network::task_connections::TaskConnections;
 use crate::records::Records;
 use crate::volumes::{self, Volumes};
 
@@ -66,6 +67,7 @@ pub(crate) struct Inner {
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) network: NodeNetwork,
     pub(crate) networks: Networks,
+    pub(crate) task_connections: TaskConnections,
     pub(crate) volumes: Volumes,
     pub(crate) checks: health::Checks,
     pub(crate) execs: exec::Execs,
@@ -120,6 +122,7 @@ impl Engine {
             runtime,
             network: NodeNetwork::start(config.net, config.in_swarm)?,
             networks,
+            task_connections: TaskConnections::open(&config.data_dir)?,
             volumes,
             checks: health::Checks::default(),
             execs: exec::Execs::default(),

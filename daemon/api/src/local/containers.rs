@@ -138,7 +138,7 @@ impl Containers {
         let running = matches!(life.phase, Phase::Running { .. });
         let paused = running && self.engine().runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
-            if let Owner::Task(_) = owner {
+            if *owner != Owner::User && !skep_engine::is_local(&attachment.network_id) {
                 return Some(self.network(&TaskNetwork {
                     network_id: attachment.network_id.clone(),
                     address: attachment.address.clone(),

@@ -202,7 +202,8 @@ impl Engine {
     }
 
     /// Enters the container of a task, or replaces what was known of it.
-    pub(crate) fn enter(&self, task_id: &str, record: LocalContainer, life: Life) {
+    pub(crate) fn enter(&self, task_id: &str, mut record: LocalContainer, life: Life) {
+        self.0.task_connections.add_to(&mut record);
         let id = record.id.clone();
         self.held().insert(id, Arc::new(Held::new(Owner::Task(task_id.to_owned()), record, life)));
     }
@@ -512,8 +513,9 @@ impl Engine {
         let mut record = LocalContainer::clone(&before);
         change(&mut record);
         if record != *before {
-            if held.owner == Owner::User {
-                self.0.records.save(&record.id, &record)?;
+            match held.owner {
+                Owner::User => self.0.records.save(&record.id, &record)?,
+                Owner::Task(_) => self.0.task_connections.save(&record)?,
             }
             held.set_record(record);
         }

@@ -54,6 +54,7 @@ impl Engine {
             }
         }
         self.recover_node_networks(&mut local);
+        self.recover_task_connections(&mut local);
         if let Err(error) = self.0.networks.renew_default(|id| local.networks.contains_key(id)) {
             tracing::warn!(%error, "the default network stays as it was");
         }

@@ -93,6 +93,14 @@ impl Held {
         self.record.send_replace(Arc::new(record));
     }
 
+    /// The id of the container's network namespace in the network driver.
+    pub(crate) fn sandbox_id(&self) -> String {
+        match &self.owner {
+            Owner::User => self.record().id.clone(),
+            Owner::Task(task_id) => task_id.clone(),
+        }
+    }
+
     pub(crate) fn phase(&self) -> Phase {
         self.life.borrow().phase
     }

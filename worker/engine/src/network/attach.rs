@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::network::bridge_options::publishes_at;
 use crate::network::bridges::{Networks, shown};
 use crate::network::node::{Local, Publisher, owner};
+use crate::network::task_connections::added_by_user;
 
 /// Ports that are given to containers which publish one without saying which.
 const DYNAMIC: std::ops::RangeInclusive<u16> = 32768..=60999;
@@ -128,6 +129,9 @@ pub(crate) fn own_names(record: &LocalContainer) -> Vec<String> {
 
 /// Attaches a container with the addresses and ports that its record has.
 pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
+    // The swarm's part of the configuration has the other networks and the ports of a task.
+    let added = local.task_ids.contains_key(&record.id).then(|| added_by_user(record));
+    let record = added.as_ref().unwrap_or(record);
     let names = |attachment: &LocalAttachment| {
         own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
     };
@@ -186,6 +190,7 @@ pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Net
 /// Detaches a container from its networks. They are kept for the next container, until [`forget_unused`].
 pub(crate) fn detach(local: &mut Local, id: &str) {
     local.sandboxes.remove(id);
+    local.task_ids.remove(id);
     local.bound_ports.remove(id);
     local.sources.remove(id);
     local.swarm_attachments.remove(id);

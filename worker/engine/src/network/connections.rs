@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_lifecycle::Owner;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 
 use crate::container::state::Held;
@@ -11,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::events::NetworkAction;
 use crate::network::bridges::{NewNetwork, check_own};
 use crate::network::node::Local;
+use crate::network::task_connections::needs_service_update;
 use crate::network::{attach, listeners, node};
 
 const HOST: &str = "host";
@@ -56,12 +58,14 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it is attached already, `Invalid` if it can't have more networks.
     pub async fn connect(&self, reference: &str, network: &str, settings: LocalAttachment) -> Result<()> {
-        let held = self.find_of_user(reference)?;
+        let held = self.find(reference)?;
         let found = self.0.networks.find(network);
         let _lock = held.lock.lock().await;
+        self.prepare_network_change(&held)?;
         let record = held.record();
         match network {
             HOST => return Err(never_on_host()),
+            NONE if held.owner != Owner::User => return Err(needs_service_update(&record, network)),
             NONE => return self.isolate(&held),
             _ => {}
         }
@@ -106,7 +110,7 @@ impl Engine {
         let node = &self.0.network;
         let attached = node.set_local(|local, _| attach::connect(local, &record, new, &self.0.networks))?;
         self.change(&held, |record| record.networks = attached)?;
-        node.attached(&record.id).await?;
+        node.attached(&held.sandbox_id()).await?;
         self.0.observer.network(&network, &record.id, NetworkAction::Connect);
         Ok(())
     }
@@ -116,8 +120,9 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it is not attached.
     pub async fn disconnect(&self, reference: &str, network: &str) -> Result<()> {
-        let held = self.find_of_user(reference)?;
+        let held = self.find(reference)?;
         let _lock = held.lock.lock().await;
+        self.prepare_network_change(&held)?;
         if [HOST, NONE].contains(&network) {
             return self.leave_predefined(&held, network);
         }
@@ -128,6 +133,7 @@ impl Engine {
         }
         let network = match self.0.networks.find(network) {
             Ok(network) => network,
+            Err(_) if held.owner != Owner::User => return Err(needs_service_update(&record, network)),
             Err(error) => return self.forget_network(&held, network).unwrap_or(Err(error)),
         };
         let before = record.networks.len();

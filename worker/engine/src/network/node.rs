@@ -58,6 +58,8 @@ pub(crate) struct Local {
     pub(crate) swarm_attachments: BTreeMap<String, BTreeMap<String, String>>,
     /// Attachments of tasks to networks whose addresses this node chooses, by task id and network id.
     pub(crate) tasks: BTreeMap<String, BTreeMap<String, Attachment>>,
+    /// Task ids by container id, for tasks whose networks a user has changed. Their entries in `sandboxes` extend the task's sandbox.
+    pub(crate) task_ids: BTreeMap<String, String>,
 }
 
 impl Local {
@@ -149,6 +151,15 @@ fn join(sandbox: &mut Sandbox, attachments: &BTreeMap<String, Attachment>) {
     }
 }
 
+/// Adds the networks that a user has connected to the sandbox of a task. The task's own links keep their names.
+fn extend(sandbox: &mut Sandbox, added: &Sandbox) {
+    let gateway_link = sandbox.networks.values().map(|attachment| attachment.link + 1).max().unwrap_or_default();
+    for (network, attachment) in &added.networks {
+        let link = gateway_link + 1 + attachment.link;
+        sandbox.networks.insert(network.clone(), Attachment { link, ..attachment.clone() });
+    }
+}
+
 /// The configuration that the driver must apply. `None`: nothing may change yet.
 fn merge(parts: &Parts) -> Option<Desired> {
     let local = parts.local.as_ref()?;
@@ -170,7 +181,13 @@ fn merge(parts: &Parts) -> Option<Desired> {
         };
         (id.clone(), with_addresses(sandbox, address))
     });
-    desired.attachments.extend(sandboxes);
+    let mut added_to_tasks = BTreeMap::new();
+    for (id, sandbox) in sandboxes {
+        match local.task_ids.get(&id) {
+            Some(task_id) => added_to_tasks.insert(task_id.clone(), sandbox),
+            None => desired.attachments.insert(id, sandbox),
+        };
+    }
     for (id, attachments) in &local.tasks {
         desired.attachments.get_mut(id).into_iter().for_each(|sandbox| join(Arc::make_mut(sandbox), attachments));
     }
@@ -180,13 +197,16 @@ fn merge(parts: &Parts) -> Option<Desired> {
             desired.bound_ports.insert(id.clone(), forwarded);
         }
     }
-    confine(&mut desired);
+    confine(&mut desired, &added_to_tasks);
+    for (id, added) in &added_to_tasks {
+        desired.attachments.get_mut(id).into_iter().for_each(|sandbox| extend(Arc::make_mut(sandbox), added));
+    }
     Some(desired)
 }
 
 /// A container that has internal networks only gets no gateway, and its DNS queries are not forwarded. The ingress network
-/// is no way out.
-fn confine(desired: &mut Desired) {
+/// is no way out. A network in `added_to_tasks` can give a task a way out, but never removes it.
+fn confine(desired: &mut Desired, added_to_tasks: &BTreeMap<String, Arc<Sandbox>>) {
     let (mut internal, mut closed) = (BTreeSet::new(), BTreeSet::new());
     for (id, network) in &desired.networks {
         match network.as_ref() {
@@ -203,8 +223,9 @@ fn confine(desired: &mut Desired) {
     if internal.is_empty() {
         return;
     }
-    for sandbox in desired.attachments.values_mut() {
-        let confined = sandbox.networks.keys().all(|id| closed.contains(id));
+    for (id, sandbox) in &mut desired.attachments {
+        let added = added_to_tasks.get(id).into_iter().flat_map(|added| added.networks.keys());
+        let confined = sandbox.networks.keys().chain(added).all(|id| closed.contains(id));
         if confined && sandbox.networks.keys().any(|id| internal.contains(id)) {
             let sandbox = Arc::make_mut(sandbox);
             sandbox.gateway = false;

@@ -36,7 +36,8 @@ impl Engine {
     /// Whether a container of this node has the attachment that this hidden service represents.
     pub fn uses_attachment(&self, service_id: &str) -> bool {
         let has_it = |attachment: &SwarmAttachment| attachment.service_id == service_id;
-        self.all().iter().any(|held| held.record().swarm_networks.iter().any(has_it))
+        self.0.task_connections.uses_attachment(service_id)
+            || self.all().iter().any(|held| held.record().swarm_networks.iter().any(has_it))
     }
 
     /// Sorts the networks of a new container: those that this node does not have are the swarm's, if it is in one.
@@ -87,7 +88,7 @@ impl Engine {
         let network = &self.0.network;
         let managers = network.resumed_managers().await.ok_or_else(|| Error::network(&first.network))?;
         let runs = held.phase().is_running();
-        // A start numbers all links anew: those to the node's own networks come first.
+        // A start renumbers all links. The links to the node's own networks come first.
         let first = u32::try_from(record.networks.len()).unwrap_or(u32::MAX);
         for (number, attachment) in (first..).zip(&record.swarm_networks).filter(|(_, at)| at.service_id.is_empty()) {
             let link = if runs { attach::free_link(&held.record()) } else { number };
@@ -100,6 +101,12 @@ impl Engine {
                 .join(&record, &asked)
                 .await
                 .map_err(|why| Error::Conflict(format!("could not attach to network {}: {why}", attachment.network)))?;
+            // A task may be on this network through its service. Only the managers resolve the network's name.
+            if record.networks.iter().any(|at| at.network_id == attachment.network_id) {
+                let text =
+                    format!("endpoint with name {} already exists in network {}", record.name, attachment.network);
+                return Err(Error::Conflict(text));
+            }
             self.change(held, |record| note(record, attachment))?;
         }
         network.await_addresses(&held.record()).await
@@ -146,7 +153,7 @@ impl Engine {
         let (record, network) = (held.record(), &self.0.network);
         let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
         network.set_local(|local, _| restore(local))?;
-        network.attached(&record.id).await
+        network.attached(&held.sandbox_id()).await
     }
 
     /// Releases the attachments of a container that has ended.

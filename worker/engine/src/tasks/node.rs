@@ -373,6 +373,7 @@ impl Steps for NodeSteps {
         let closed = self.engine.network().driver().close_sandbox(task_id).await;
         closed.map_err(|e| failed(format!("network namespace: {e}")))?;
         self.engine.leave_node_networks(task_id);
+        self.engine.release_task_connections(task_id);
         Ok(())
     }
 
