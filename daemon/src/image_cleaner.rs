@@ -90,7 +90,7 @@ fn referenced(node: &Node) -> HashSet<String> {
     if let Some(manager) = node.manager() {
         let view = manager.store().view();
         let services: Vec<_> = view.state.services().cloned().collect();
-        names.extend(pinned_references(services.iter().filter_map(|service| service.spec.as_ref()?.task.as_ref())));
+        names.extend(pinned_references(services.iter().map(|service| service.spec().task())));
     }
     names
 }

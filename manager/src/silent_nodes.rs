@@ -74,7 +74,7 @@ impl SilentNodes {
 
 /// Nodes that have had a session and have missed a heartbeat.
 fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a Arc<Node>> {
-    let period = state.cluster().and_then(|c| Some(c.spec.as_ref()?.heartbeat_ns)).unwrap_or_default();
+    let period = state.cluster().map_or(0, |cluster| cluster.spec().heartbeat_ns);
     let timeout = period.max(1_000_000_000) * 3 / 2;
     state.nodes().filter(move |node| {
         let heartbeat = inputs.heartbeats.get(&node.id);

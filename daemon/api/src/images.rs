@@ -16,11 +16,11 @@ use futures::TryStreamExt;
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyDataStream;
 use serde_json::{Value, json};
+use skep_build::Pattern;
 use skep_image::{History, Image, ImageConfig, Layer, Removed};
 
 use super::backend::{Failure, Upload};
 use super::filters::Filters;
-use super::glob::Glob;
 use super::local::{Container, Import};
 use super::params::{Params, Path};
 use super::{Api, ApiError, ApiVersion, body, clock, disk_usage, events, registries};
@@ -45,7 +45,7 @@ async fn nameless() -> ApiError {
 async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    if let Some(pattern) = filters.get("reference").iter().find(|pattern| Glob::parse(pattern).is_none()) {
+    if let Some(pattern) = filters.get("reference").iter().find(|pattern| Pattern::parse(pattern, false).is_none()) {
         return Err(ApiError::bad_request(format!("invalid filter 'reference={pattern}': syntax error in pattern")));
     }
     let images = api.backend.images.list().await?;
@@ -113,7 +113,7 @@ pub(super) fn repository(reference: &str) -> &str {
 /// Whether a reference matches a pattern. `*` does not match a slash. A pattern without a tag matches all tags.
 fn matches(pattern: &str, reference: &str) -> bool {
     let name = repository(reference);
-    Glob::parse(pattern).is_some_and(|glob| glob.matches(reference) || glob.matches(name))
+    Pattern::parse(pattern, false).is_some_and(|glob| glob.matches(reference) || glob.matches(name))
 }
 
 /// An image as in `GET /images/json`. `shared`: by image id, the size of its shared layers; `None`: not computed.

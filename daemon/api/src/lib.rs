@@ -21,7 +21,6 @@ mod events;
 mod exec;
 mod filters;
 mod forward;
-mod glob;
 mod images;
 pub mod import;
 mod info;
@@ -139,11 +138,12 @@ impl Api {
         &self.backend
     }
 
-    /// All routes, without the version prefix, which [`serve`] removes from the path.
+    /// All routes, without the version prefix, which [`serve`] removes from the path. Routers for an optional facility have
+    /// the whole API as their state, so that they answer with 503 instead of 404 without it.
     fn routes(&self) -> Router {
         Router::new()
-            .merge(ping::routes())
-            .merge(version::routes())
+            .merge(ping::routes().with_state(Arc::clone(&self.backend.node)))
+            .merge(version::routes().with_state(Arc::clone(&self.backend.node)))
             .merge(info::routes())
             .merge(system::routes())
             .merge(events::routes())

@@ -1,20 +1,21 @@
 //! `/_ping`: a health check whose headers tell clients the API version and the swarm state.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::header;
 
-use super::Api;
-use super::backend::{SwarmFacts, SwarmState};
+use super::backend::{NodeInfo, SwarmFacts, SwarmState};
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {
     Router::new().route("/_ping", get(ping))
 }
 
-async fn ping(State(api): State<Api>) -> Response {
-    let facts = api.backend.node.facts().await;
+async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {
+    let facts = node.facts().await;
     let headers = [
         (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),
         (header::PRAGMA, "no-cache"),

@@ -52,7 +52,7 @@ macro_rules! resource_routes {
                 let chosen = answer
                     .$kind
                     .iter()
-                    .filter(|o| matches_filters(&o.id, o.spec.as_ref().and_then(|s| s.annotations.as_ref()), &filters));
+                    .filter(|o| matches_filters(&o.id, o.spec().annotations.as_ref(), &filters));
                 Ok(Json(chosen.map($out).collect()))
             }
 

@@ -78,7 +78,7 @@ async fn in_services(api: &Api, wanted: &v1::ContainerSpec) -> Result<Option<Str
     let listed = api.control().await?.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner();
     let mut services: Vec<_> = listed.services.into_iter().filter_map(|view| view.service).collect();
     services.sort_by_key(|service| std::cmp::Reverse(service.meta.map_or(0, |meta| meta.updated_ns)));
-    let containers = services.iter().filter_map(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
+    let containers = services.iter().filter_map(|service| service.spec().task().container.as_ref());
     Ok(known(wanted, containers))
 }
 

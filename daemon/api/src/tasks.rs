@@ -39,7 +39,7 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     let request = v1::ListTasksRequest { service_id: single(&services), node_id: single(&nodes), attachments: false };
     let views = control.list_tasks(api.call(request)).await?.into_inner().tasks;
     let networks = networks::by_id(&api).await?;
-    let ingress = networks.values().find(|n| n.spec.as_ref().is_some_and(|s| s.ingress)).map(|n| n.id.as_str());
+    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id.as_str());
     let current = |services: &BTreeMap<String, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
         services.get(&task.service_id).is_some_and(|service| update::is_current(service, task, spec, ingress))
     };
@@ -57,7 +57,7 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
         for task in chosen.iter_mut().filter_map(|view| view.task.as_mut()).filter(|task| task.job) {
             task.slot = task.slot.saturating_sub(1);
         }
-        let global = |s: &&v1::Service| matches!(s.spec.as_ref().and_then(|s| s.mode), Some(Mode::Global(_)));
+        let global = |s: &&v1::Service| matches!(s.spec().mode, Some(Mode::Global(_)));
         let global: BTreeSet<&str> = services.values().filter(global).map(|service| service.id.as_str()).collect();
         let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id.as_str()));
         if views.iter().any(|view| awaited(&view)) {

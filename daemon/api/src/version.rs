@@ -1,19 +1,22 @@
 //! `/version`.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::formats;
 
-use super::{Api, MAX_VERSION, MIN_VERSION};
+use super::backend::NodeInfo;
+use super::{MAX_VERSION, MIN_VERSION};
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {
     Router::new().route("/version", get(version))
 }
 
-async fn version(State(api): State<Api>) -> Json<Value> {
-    let facts = api.backend.node.facts().await;
+async fn version(State(node): State<Arc<dyn NodeInfo>>) -> Json<Value> {
+    let facts = node.facts().await;
     let (max, min) = (MAX_VERSION.to_string(), MIN_VERSION.to_string());
     let arch = arch_word(&facts.architecture);
     // Clients show this member as the compiler's version.

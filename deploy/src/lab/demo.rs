@@ -130,7 +130,7 @@ fn published(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
 fn by_name(lab: &Lab, node: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
     let begun = Instant::now();
     let virtual_addresses = virtual_addresses(lab, node, "web")?;
-    let seen = until("an answer in the client's log that came through a virtual address of web", || {
+    let seen = super::until(STEP, "an answer in the client's log that came through a virtual address of web", || {
         let log = lab.skep_ok(node, &["service", "logs", "--raw", "client"]).ok()?;
         let through = |line: &str| virtual_addresses.iter().any(|address| line.contains(&format!(" {address}:80 ")));
         log.lines().rev().find(|line| line.contains(" 200 ") && through(line)).map(str::to_owned)
@@ -158,14 +158,14 @@ fn node_lost(lab: &Lab, asked: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
     }
     let begun = Instant::now();
     lab.kill(&victim)?;
-    until("the lost tasks elsewhere", || {
+    super::until(STEP, "the lost tasks elsewhere", || {
         let now = running(lab, asked, "web").ok()?;
         (now.len() >= 3 && now.iter().all(|n| *n != victim)).then_some(())
     })?;
     say(&line(begun, &format!("{victim} killed with everything on it: its {lost} task(s) of web run elsewhere")));
     let begun = Instant::now();
     lab.restart(&victim)?;
-    until("the node's return", || {
+    super::until(STEP, "the node's return", || {
         let list =
             lab.skep_ok(asked, &["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]).ok()?;
         list.lines().find(|l| l.starts_with(&format!("{victim} Ready")) && !l.contains("Unreachable")).map(drop)
@@ -191,7 +191,7 @@ fn leader_lost(lab: &Lab, say: &mut dyn FnMut(&str)) -> Result<()> {
     let begun = Instant::now();
     lab.kill(&leader)?;
     let service = ["service", "create", "--name", "after", "--detach", "whoami"];
-    until("a new service's acceptance", || lab.skep_ok(other, &service).ok().map(drop))?;
+    super::until(STEP, "a new service's acceptance", || lab.skep_ok(other, &service).ok().map(drop))?;
     say(&line(begun, &format!("leader {leader} killed: service accepted through {other} by the next leader")));
     wait(lab, other, "after", 1)?;
     say(&line(begun, "and it runs"));
@@ -213,12 +213,8 @@ fn running(lab: &Lab, node: &str, service: &str) -> Result<Vec<String>> {
 }
 
 fn wait(lab: &Lab, node: &str, service: &str, tasks: usize) -> Result<()> {
-    until(&format!("{tasks} running task(s) of {service}"), || {
+    super::until(STEP, &format!("{tasks} running task(s) of {service}"), || {
         (running(lab, node, service).ok()?.len() >= tasks).then_some(())
     })
     .with_context(|| lab.skep_ok(node, &["service", "ps", "--no-trunc", service]).unwrap_or_default())
-}
-
-fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> Result<T> {
-    super::until(STEP, what, condition)
 }

@@ -78,7 +78,7 @@ impl Init {
         (started(init.pid) == Some(init.started)).then_some(init)
     }
 
-    /// A machine that was started and not written down, because whoever did it was killed in between: found by its
+    /// A machine that was started and not written down, because the command was killed in between: found by its
     /// arguments, which name the file.
     pub fn unrecorded(file: &Path) -> Option<Self> {
         let file = file.to_str()?;

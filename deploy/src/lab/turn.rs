@@ -1,7 +1,7 @@
 //! One at a time: of two commands that make or take down the same lab, the second waits for the first.
 //!
 //! The lock is the kernel's and ends with its holder, however that ends. Its file goes with the turn, so that no lab
-//! leaves one behind; whoever waited on a file that has gone takes the one that is there now.
+//! leaves one behind; a command that waited on a file that has gone takes the one that is there now.
 
 use std::fs::{self, File, TryLockError};
 use std::io;

@@ -195,7 +195,7 @@ impl CaService {
             return Err(removed());
         }
         let node = self.registry.node(&peer.node_id).await?.ok_or_else(removed)?;
-        let role = node.spec.as_ref().map(|spec| spec.role()).unwrap_or_default();
+        let role = node.spec().role();
         let issuer = issuer(&cluster)?;
         let subject = Peer { role, ..peer.clone() };
         let chain_pem = sign(&issuer, request, &subject, certificate_lifetime(&cluster), now)?;

@@ -34,7 +34,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
         }
         next.spec = Some(spec);
     }
-    let auto_lock = next.spec.as_ref().is_some_and(|spec| spec.auto_lock);
+    let auto_lock = next.spec().auto_lock;
     if !auto_lock {
         if request.rotate_unlock_key {
             let hint = "run \"docker swarm update --autolock=true\" first";

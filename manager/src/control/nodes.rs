@@ -110,7 +110,7 @@ pub(super) fn demoted(state: &State, raft_id: u64) -> bool {
 }
 
 fn role(node: &Node) -> Role {
-    node.spec.as_ref().map_or(Role::Worker, |spec| spec.role())
+    node.spec().role()
 }
 
 /// Refuses a demotion after which the remaining managers would have no quorum. Managers whose demotion has begun do not count.

@@ -46,7 +46,7 @@ fn show(state: &State, task: &Task) -> TaskView {
         status.error = problem;
     }
     let service = state.service(&task.service_id);
-    let annotations = service.as_ref().and_then(|s| s.spec.as_ref()).and_then(|s| s.annotations.as_ref());
+    let annotations = service.as_ref().map(|service| service.spec().annotations());
     TaskView {
         task: Some(shown),
         spec: state.task_spec(&task.service_id, task.spec_version).map(|spec| spec.as_ref().clone()),

@@ -42,7 +42,7 @@ pub(super) async fn attach(
     }
     let network =
         control.get_network(as_manager(GetRequest { reference: request.network.clone() })).await?.into_inner();
-    if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
+    if !network.spec().attachable {
         let text = format!("network {} not manually attachable: only services can join it", request.network);
         return Err(Status::permission_denied(Hinted::new(text, "create it with --attachable")));
     }

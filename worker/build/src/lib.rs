@@ -41,7 +41,7 @@ pub use facilities::{Directory, Execution, Facilities, LayerMount, Memory, Print
 pub use incoming::{Entry, Incoming};
 pub use outgoing::Outgoing;
 pub use outline::{Input, Outline};
-pub use patterns::Excluded;
+pub use patterns::{Excluded, Pattern};
 pub use plan::{Plan, PlannedStep};
 pub use progress::{Event, Output, Progress};
 pub use repository::Repository;

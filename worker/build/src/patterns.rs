@@ -1,8 +1,8 @@
-//! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, and the lines of `.dockerignore`. Pure.
+//! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, the lines of `.dockerignore`, and image filters. Pure.
 
 /// A pattern with `*`, `?`, `[a-z]` and escapes. `**` matches any number of directories, if it is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pattern(Vec<Token>);
+pub struct Pattern(Vec<Token>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Token {
@@ -22,7 +22,7 @@ enum Token {
 
 impl Pattern {
     /// Parses a pattern. `None` if it is invalid. `directories`: enables `**`.
-    pub(crate) fn parse(text: &str, directories: bool) -> Option<Self> {
+    pub fn parse(text: &str, directories: bool) -> Option<Self> {
         let mut chars = text.chars().peekable();
         let mut tokens = Vec::new();
         while let Some(c) = chars.next() {
@@ -65,7 +65,12 @@ impl Pattern {
     }
 
     /// Whether the complete path matches. The time is proportional to the product of both lengths.
-    pub(crate) fn matches(&self, path: &str) -> bool {
+    pub fn matches(&self, path: &str) -> bool {
+        // Patterns come from clients. This check limits the work for a pattern that is much longer than the path.
+        let single = self.0.iter().filter(|token| matches!(token, Token::One(_) | Token::Any | Token::Class(..)));
+        if single.count() > path.len() {
+            return false;
+        }
         let last = self.0.len();
         let mut at = vec![false; last + 1];
         self.enter(&mut at, 0);
@@ -199,6 +204,44 @@ impl Excluded {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn patterns_follow_the_rules_for_paths() {
+        for (pattern, text, expected) in [
+            ("busybox", "busybox", true),
+            ("busy*", "busybox:latest", true),
+            ("*box*", "busybox:latest", true),
+            ("*", "my/app", false),
+            ("*/*", "my/app", true),
+            ("my/*:1.?", "my/app:1.2", true),
+            ("my/*:1.?", "my/app:1.22", false),
+            ("?", "/", false),
+            ("app:[0-9]", "app:7", true),
+            ("app:[^0-9]", "app:7", false),
+            ("app:[a\\-z]", "app:-", true),
+            ("\\*", "*", true),
+            ("\\*", "a", false),
+            ("", "", true),
+            ("**", "", true),
+            ("a*b*c", "a-b-b-c", true),
+            ("a*b*c", "a-b-b-", false),
+        ] {
+            assert_eq!(
+                Pattern::parse(pattern, false).is_some_and(|glob| glob.matches(text)),
+                expected,
+                "{pattern} {text}"
+            );
+        }
+        for pattern in ["[", "[a", "[a-", "a\\", "[^"] {
+            assert!(Pattern::parse(pattern, false).is_none(), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn many_stars_do_not_slow_matching_down() {
+        let pattern = "*a".repeat(200) + "b";
+        assert!(!Pattern::parse(&pattern, false).is_some_and(|glob| glob.matches(&"a".repeat(400))));
+    }
 
     #[test]
     fn patterns_match_like_in_a_shell() {

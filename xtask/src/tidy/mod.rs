@@ -30,10 +30,8 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(architecture::check(world));
     errors.extend(licences::check(world));
     errors.extend(places::check(world));
-    let (banned, mut warnings) = words::check(world);
-    errors.extend(banned);
-    warnings.extend(docs::too_long(world));
-    Findings { errors, warnings }
+    errors.extend(words::check(world));
+    Findings { errors, warnings: docs::too_long(world) }
 }
 
 #[cfg(test)]

@@ -181,14 +181,6 @@ impl Batch {
         })
     }
 
-    /// Deletes all elements of a set or a map.
-    pub fn flush_set(&mut self, table: &Table, set: &str) -> &mut Self {
-        self.message(message::DELETE_ELEMENT, 0, "flush set", table, Some(set), |w| {
-            w.text(1, &table.name);
-            w.text(2, set);
-        })
-    }
-
     /// Adds elements. Fails if a key exists with other data; to change data, use [`Batch::replace_elements`].
     pub fn add_elements(&mut self, table: &Table, set: &str, elements: &[Element]) -> &mut Self {
         self.element_messages(message::NEW_ELEMENT, F_CREATE, "add elements to", table, set, elements)

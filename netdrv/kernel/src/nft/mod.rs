@@ -30,24 +30,16 @@ pub use value::{Element, ElementData, Field, Type, Value};
 
 /// Bits of `ct state`, in host byte order.
 pub mod ct_state {
-    /// The packet could not be assigned to a connection.
-    pub const INVALID: u32 = 1;
     /// Belongs to a connection with packets in both directions.
     pub const ESTABLISHED: u32 = 2;
-    /// Starts a connection that is related to an existing one.
-    pub const RELATED: u32 = 4;
     /// Starts a connection.
     pub const NEW: u32 = 8;
-    /// Not tracked.
-    pub const UNTRACKED: u32 = 64;
 }
 
 /// Bits of `ct status`, in host byte order.
 pub mod ct_status {
     /// Packets were seen in both directions.
     pub const SEEN_REPLY: u32 = 1 << 1;
-    /// Its source address is translated.
-    pub const SRC_NAT: u32 = 1 << 4;
     /// Its destination address is translated.
     pub const DST_NAT: u32 = 1 << 5;
 }
