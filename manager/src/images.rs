@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use crate::control::Control;
 use crate::dispatch::Dispatcher;
-use locator::{Answer, ImageLocator};
+use locator::{ImageLocator, LocatorReply};
 
 /// Deadline for calls to other managers.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -112,20 +112,20 @@ impl Images {
             self.locator().locate(now, digest, node, &request.failed_node_ids)
         };
         match answer {
-            Answer::Holders(nodes) => {
+            LocatorReply::Holders(nodes) => {
                 let holders = nodes.into_iter().filter_map(|node_id| {
                     let address = state.node(&node_id)?.description.as_ref()?.data_path_address.clone();
                     Some(ImageHolder { node_id, address })
                 });
                 LocateImageResponse { holders: holders.collect(), ..LocateImageResponse::default() }
             }
-            Answer::Fetch => LocateImageResponse { fetch: true, ..LocateImageResponse::default() },
-            Answer::AskNodes => {
+            LocatorReply::Fetch => LocateImageResponse { fetch: true, ..LocateImageResponse::default() },
+            LocatorReply::AskNodes => {
                 self.ask_all(&request.digest, false, state);
                 LocateImageResponse::default()
             }
-            Answer::Wait | Answer::NotFound => LocateImageResponse::default(),
-            Answer::AwaitNodes { nodes, ask } => {
+            LocatorReply::Wait | LocatorReply::NotFound => LocateImageResponse::default(),
+            LocatorReply::AwaitNodes { nodes, ask } => {
                 if ask {
                     self.ask_all(&request.digest, true, state);
                 }

@@ -29,7 +29,7 @@ use crate::{bridges, vlan};
 pub(crate) type OpenNamespaces = BTreeMap<NamespaceId, OpenNamespace>;
 
 /// The most requests that are sent before their answers are read, so that the answers fit into the socket's buffer.
-const AT_ONCE: usize = 128;
+const MAX_IN_FLIGHT: usize = 128;
 /// How long all new veth devices together may take until they forward packets.
 const LINK_READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most connections that are deleted at once, and how often that is repeated.
@@ -145,7 +145,7 @@ async fn apply_group(open_namespaces: &mut OpenNamespaces, namespace: &Namespace
     let (settings, others): (Vec<&Step>, Vec<&Step>) = steps.iter().partition(|s| matches!(s.op, Op::SetSysctl { .. }));
     let settings: Vec<_> = settings.iter().filter_map(|s| setting(&s.op)).collect();
     let written = if settings.is_empty() { None } else { netns.set_sysctls(settings).await.err() };
-    for chunk in others.chunks(AT_ONCE) {
+    for chunk in others.chunks(MAX_IN_FLIGHT) {
         // In the firewall phase, there is one step for each namespace.
         if let ([Step { op: Op::Nft { ops }, .. }], Some(netns)) = (chunk, open_namespaces.get_mut(namespace)) {
             results.push(netns.commit(firewall::batch(ops)).await);

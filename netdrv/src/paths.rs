@@ -23,7 +23,7 @@ use crate::pins::Pins;
 /// Delay of the first measurement after the set of nodes changed, because more changes may follow.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
 /// The most nodes that are measured at once. The others follow in the next period.
-const AT_ONCE: usize = 64;
+const MAX_PARALLEL_PROBES: usize = 64;
 /// How long the other nodes may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Every node answers packets of this size.
@@ -84,7 +84,7 @@ fn targets(desired: &Desired) -> BTreeMap<Path, (String, Ipv4Addr)> {
 fn next(paths: &BTreeMap<Path, (String, Ipv4Addr)>, last: Option<Path>) -> Vec<(Path, (String, Ipv4Addr))> {
     let behind = paths.iter().filter(|(path, _)| last.is_some_and(|last| **path > last));
     let before = paths.iter().filter(|(path, _)| last.is_none_or(|last| **path <= last));
-    behind.chain(before).take(AT_ONCE).map(|(path, target)| (*path, target.clone())).collect()
+    behind.chain(before).take(MAX_PARALLEL_PROBES).map(|(path, target)| (*path, target.clone())).collect()
 }
 
 /// The result of measuring a path.
@@ -189,7 +189,7 @@ mod tests {
         let paths = (0..100).map(|n| (path(n), (String::new(), Ipv4Addr::UNSPECIFIED))).collect();
         let first = next(&paths, None);
         let second = next(&paths, first.last().map(|(path, _)| *path));
-        assert_eq!((first.len(), second.len()), (AT_ONCE, AT_ONCE));
+        assert_eq!((first.len(), second.len()), (MAX_PARALLEL_PROBES, MAX_PARALLEL_PROBES));
         let both: BTreeSet<Path> = first.iter().chain(&second).map(|(path, _)| *path).collect();
         assert_eq!(both.len(), 100);
     }

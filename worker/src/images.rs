@@ -15,7 +15,7 @@ use skep_proto::v1::{
     AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, GetImageRequest,
     GetImageResponse, ImageHolder, LocateImageRequest, ReportImageRequest,
 };
-use skep_registry::{Credentials, Error, Found, Origin, Pieces, Progress, Registries, Turns};
+use skep_registry::{Credentials, Error, KeyedLocks, Origin, Pieces, Progress, Registries, RemoteImage};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -47,7 +47,7 @@ pub(crate) struct Images {
     connector: Arc<dyn Connector>,
     connected: watch::Receiver<Option<String>>,
     /// Lets several tasks with the same image wait for one transfer.
-    turns: Turns<String>,
+    turns: KeyedLocks<String>,
     /// The reason why an image is still missing, by image.
     waits: Mutex<BTreeMap<String, String>>,
 }
@@ -58,7 +58,7 @@ impl Images {
         connector: Arc<dyn Connector>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
-        Self { registries, connector, connected, turns: Turns::default(), waits: Mutex::default() }
+        Self { registries, connector, connected, turns: KeyedLocks::default(), waits: Mutex::default() }
     }
 
     /// Why an image is still missing that the registry doesn't provide.
@@ -129,7 +129,7 @@ impl Images {
         why: &str,
     ) -> Result<(), String> {
         let until = Instant::now() + NODES_TIMEOUT;
-        let shown = Waiting { images: self, pinned };
+        let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
         while Instant::now() < until {
             self.waits().insert(shown.pinned.clone(), format!("{waits} ({why})"));
@@ -288,18 +288,18 @@ impl Images {
             return Err("it sent another image".to_owned());
         }
         let origin = Holder { address, client, image: digest.to_string() };
-        let found = Found::elsewhere(Arc::new(origin), image, digest.clone());
+        let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
         self.registries.pull(found, &Progress::default()).await.map(drop).map_err(|error| error.to_string())
     }
 }
 
 /// Removes the entry in [`Images::waits`] when it is dropped.
-struct Waiting<'a> {
+struct WaitGuard<'a> {
     images: &'a Images,
     pinned: String,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.images.waits().remove(&self.pinned);
     }

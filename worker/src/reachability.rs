@@ -27,7 +27,7 @@ const MAX_MISSED: u8 = 2;
 const MAX_PARALLEL: usize = 32;
 
 /// For each node that has answered before, the number of failed checks since then.
-type Known = BTreeMap<IpAddr, u8>;
+type FailureCounts = BTreeMap<IpAddr, u8>;
 
 /// Checks the nodes `others`, and publishes in `lost` those that are not reachable.
 pub(crate) async fn watch(
@@ -35,7 +35,7 @@ pub(crate) async fn watch(
     others: watch::Receiver<BTreeSet<IpAddr>>,
     lost: watch::Sender<BTreeSet<IpAddr>>,
 ) {
-    let mut known = Known::new();
+    let mut known = FailureCounts::new();
     loop {
         let has_manager = connected.borrow_and_update().is_some();
         let others = others.borrow().clone();
@@ -75,7 +75,7 @@ async fn answers(address: IpAddr) -> bool {
     }
 }
 
-fn count_answer(known: &mut Known, address: IpAddr, answered: bool) {
+fn count_answer(known: &mut FailureCounts, address: IpAddr, answered: bool) {
     if answered {
         known.insert(address, 0);
     } else if let Some(missed) = known.get_mut(&address) {
@@ -83,7 +83,7 @@ fn count_answer(known: &mut Known, address: IpAddr, answered: bool) {
     }
 }
 
-fn unreachable(known: &Known) -> BTreeSet<IpAddr> {
+fn unreachable(known: &FailureCounts) -> BTreeSet<IpAddr> {
     known.iter().filter(|(_, missed)| **missed >= MAX_MISSED).map(|(address, _)| *address).collect()
 }
 
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn only_nodes_that_answered_before_are_lost() {
         let [first, second] = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])];
-        let mut known = Known::new();
+        let mut known = FailureCounts::new();
         for _ in 0..5 {
             count_answer(&mut known, second, false);
         }

@@ -28,12 +28,12 @@ pub(crate) struct Translator {
     node: NodeDescription,
     /// The additional permissions that services can get on this node.
     allowed: Vec<Permission>,
-    made: BTreeMap<String, Made>,
+    made: BTreeMap<String, CachedTranslation>,
 }
 
 /// A container, and the assignments that it was translated from.
 #[derive(Debug)]
-struct Made {
+struct CachedTranslation {
     task: Arc<Assignment>,
     service: Option<Arc<Assignment>>,
     container: Arc<TaskContainer>,
@@ -55,11 +55,11 @@ impl Translator {
                 continue;
             }
             let service = assignments.item(AssignmentKind::Service, &task.service_id).cloned();
-            let same = |made: &Made| {
+            let same = |made: &CachedTranslation| {
                 Arc::ptr_eq(&made.task, item)
                     && made.service.as_ref().map(Arc::as_ptr) == service.as_ref().map(Arc::as_ptr)
             };
-            let made = last.remove(&task.id).filter(same).unwrap_or_else(|| Made {
+            let made = last.remove(&task.id).filter(same).unwrap_or_else(|| CachedTranslation {
                 task: Arc::clone(item),
                 service,
                 container: Arc::new(translate(assignments, assigned, task, &self.node, &self.allowed)),

@@ -56,7 +56,7 @@ struct Swarm {
 
 /// What `node add` has read about a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Facts {
+struct MachineFacts {
     architecture: String,
     system: String,
     has_systemd: bool,
@@ -69,7 +69,7 @@ struct Facts {
     address: String,
 }
 
-impl Facts {
+impl MachineFacts {
     /// Parses lines of `name=value`.
     fn parse(text: &str) -> Self {
         let value = |name: &str| {
@@ -115,7 +115,7 @@ enum Step {
 }
 
 /// What is missing before the machine can join. Fails if that can't be done.
-fn plan(facts: &Facts, own_architecture: &str, has_program: bool) -> Result<Vec<Step>, Hinted> {
+fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Result<Vec<Step>, Hinted> {
     let mut steps = Vec::new();
     if facts.program.is_empty() {
         if facts.architecture != own_architecture && !has_program {
@@ -183,7 +183,7 @@ async fn add(client: &Client, swarm: &Swarm, args: &Args, machine: &str) -> Resu
     let manager = swarm.managers.first().context("this node has no address for other nodes")?;
     let host = manager.rsplit_once(':').map_or(manager.as_str(), |(host, _)| host).trim_matches(['[', ']']);
     ssh.become_root().await?;
-    let facts = Facts::parse(&ssh.run(&Facts::script(host)).await?);
+    let facts = MachineFacts::parse(&ssh.run(&MachineFacts::script(host)).await?);
     let steps = plan(&facts, std::env::consts::ARCH, args.program.is_some())?;
     say(format!("{}, {}", facts.system, facts.architecture))?;
     for step in &steps {
@@ -302,18 +302,18 @@ mod tests {
 
     #[test]
     fn only_what_is_missing_is_done() {
-        let new = Facts::parse("architecture=x86_64\nsystem=Debian\nsystemd=yes\nprogram=\naddress=192.0.2.2\n");
-        let with = |change: &dyn Fn(&mut Facts)| {
+        let new = MachineFacts::parse("architecture=x86_64\nsystem=Debian\nsystemd=yes\nprogram=\naddress=192.0.2.2\n");
+        let with = |change: &dyn Fn(&mut MachineFacts)| {
             let mut facts = new.clone();
             change(&mut facts);
             facts
         };
-        let installed = |facts: &mut Facts| facts.program = "/usr/bin/skep".to_owned();
-        let running = |facts: &mut Facts| {
+        let installed = |facts: &mut MachineFacts| facts.program = "/usr/bin/skep".to_owned();
+        let running = |facts: &mut MachineFacts| {
             installed(facts);
             facts.is_running = true;
         };
-        let arm = |facts: &mut Facts| facts.architecture = "aarch64".to_owned();
+        let arm = |facts: &mut MachineFacts| facts.architecture = "aarch64".to_owned();
         for (facts, has_program, expected) in [
             (new.clone(), false, Ok(vec![Step::Install, Step::Start])),
             (with(&installed), false, Ok(vec![Step::Start])),

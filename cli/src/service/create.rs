@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::change::{Lists, read_env_files};
-use super::flags::{CONTAINER, Shared};
+use super::flags::{CONTAINER, CommonFlags};
 use super::{Changed, WaitFlags, wait, warn};
 use crate::client::Client;
 use crate::output::line;
@@ -18,7 +18,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     waiting: WaitFlags,
     #[command(flatten)]
-    shared: Shared,
+    shared: CommonFlags,
     #[command(flatten)]
     lists: Lists,
     /// Read in a file of environment variables

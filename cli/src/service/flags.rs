@@ -14,7 +14,7 @@ pub(super) const CONTAINER: &str = "TaskTemplate.ContainerSpec";
 
 /// Flags that both commands share.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct Shared {
+pub(crate) struct CommonFlags {
     #[command(flatten)]
     container: ContainerFlags,
     #[command(flatten)]
@@ -197,7 +197,7 @@ struct RollbackFlags {
     rollback_parallelism: Option<u64>,
 }
 
-impl Shared {
+impl CommonFlags {
     /// The client for sending the spec. With `--with-registry-auth` it also sends the credentials for the image's registry.
     pub(super) fn sender(&self, client: &Client, image: &str) -> Result<Client> {
         if self.image.with_registry_auth {

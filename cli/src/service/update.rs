@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::change::{Additions, network_id, remove_env, remove_matching};
-use super::flags::{CONTAINER, Shared};
+use super::flags::{CONTAINER, CommonFlags};
 use super::{WaitFlags, replace, rollback, update_with_retry, wait};
 use crate::client::Client;
 use crate::output::line;
@@ -18,7 +18,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     waiting: WaitFlags,
     #[command(flatten)]
-    shared: Shared,
+    shared: CommonFlags,
     /// Service command args
     #[arg(long)]
     args: Option<String>,

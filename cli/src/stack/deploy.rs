@@ -9,7 +9,7 @@ use skep_compose::{Condition, Object, Service, Stack};
 
 use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, UnreachableVolume};
-use super::{Source, objects};
+use super::{ComposeFlags, objects};
 use crate::changes::width;
 use crate::client::{Client, escape, is_not_found};
 use crate::network::confirmed;
@@ -23,7 +23,7 @@ use crate::{build, registry, service};
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    source: Source,
+    source: ComposeFlags,
     /// Only show what would change
     #[arg(long)]
     plan: bool,

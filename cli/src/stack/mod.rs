@@ -34,7 +34,7 @@ pub(crate) enum Command {
     /// Show what a deployment would change
     Diff {
         #[command(flatten)]
-        source: Source,
+        source: ComposeFlags,
         /// Include the removal of services that the files do not have any more
         #[arg(long)]
         prune: bool,
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         stack: String,
     },
     /// Print the merged Compose file, with all variables replaced
-    Config(Source),
+    Config(ComposeFlags),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -83,7 +83,7 @@ pub(crate) enum Command {
 
 /// Flags that select the Compose files.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Source {
+pub(crate) struct ComposeFlags {
     /// Compose file; several are merged, and - is STDIN (default: compose.yaml)
     #[arg(short = 'c', short_alias = 'f', long = "compose-file", visible_alias = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -107,7 +107,7 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     std::fs::read(path)
 }
 
-impl Source {
+impl ComposeFlags {
     /// Reads and merges the Compose files.
     fn document(&self) -> Result<Value> {
         let mut files = self.files.clone();

@@ -23,7 +23,7 @@ use crate::output::{error_text, line, raw, table};
 use crate::parse;
 use crate::value::At;
 use file::Program;
-use next::{Answer, Member, Next, Role, State, Targets};
+use next::{Member, Next, ProgramReport, Role, State, Targets};
 
 /// The size of the parts in which the program is sent, in bytes.
 const PART: usize = 1 << 20;
@@ -90,7 +90,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let mut missing = Vec::new();
     for member in members.iter().filter(|member| chosen(member)) {
         match (member.state(&targets), &member.answer) {
-            (State::Skipped(reason), Answer::None(_)) => missing.push(format!("{}: {reason}", member.name)),
+            (State::Skipped(reason), ProgramReport::None(_)) => missing.push(format!("{}: {reason}", member.name)),
             (State::Skipped(reason), _) => line(format!("{}: not upgraded: {reason}", member.name))?,
             _ => {}
         }
@@ -142,11 +142,11 @@ fn of_node(id: &str) -> String {
     if id.is_empty() { "{}".to_owned() } else { json!({ "node": [id] }).to_string() }
 }
 
-async fn answer(client: &Client, id: &str) -> Answer {
+async fn answer(client: &Client, id: &str) -> ProgramReport {
     match facts(client, id).await {
-        Ok(facts) => Answer::Facts(facts),
-        Err(error) if is_not_found(&error) => Answer::Unsupported,
-        Err(error) => Answer::None(error_text(&error)),
+        Ok(facts) => ProgramReport::Facts(facts),
+        Err(error) if is_not_found(&error) => ProgramReport::Unsupported,
+        Err(error) => ProgramReport::None(error_text(&error)),
     }
 }
 
@@ -161,7 +161,7 @@ fn show(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool)
     members.sort_by_key(|member| (member.role, &member.name));
     let rows = members.into_iter().map(|member| {
         let (version, packaged) = match &member.answer {
-            Answer::Facts(facts) => (facts.version.to_string(), facts.packaged),
+            ProgramReport::Facts(facts) => (facts.version.to_string(), facts.packaged),
             _ => ("unknown".to_owned(), false),
         };
         let role = match member.role {
@@ -185,7 +185,7 @@ fn show(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool)
 
 /// Replaces the program of a node, and waits until the node is back.
 async fn replace(client: &Client, member: &Member, programs: &[Program], timeout: Duration) -> Result<()> {
-    let Answer::Facts(before) = &member.answer else { return Ok(()) };
+    let ProgramReport::Facts(before) = &member.answer else { return Ok(()) };
     let program = programs.iter().find(|program| program.architecture == before.architecture);
     let program = program.context("there is no program for the architecture of the node")?;
     let tasks = running_tasks(client, &member.id).await?;

@@ -17,7 +17,7 @@ pub(super) enum Role {
 
 /// What a node answers about its program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum ProgramReport {
     Facts(ProgramFacts),
     /// Its program can't be replaced by this command, because it is too old.
     Unsupported,
@@ -31,7 +31,7 @@ pub(super) struct Member {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) role: Role,
-    pub(super) answer: Answer,
+    pub(super) answer: ProgramReport,
 }
 
 /// The digests of the new programs by architecture.
@@ -63,7 +63,7 @@ impl Member {
     /// Compares the node's program with the new one.
     pub(super) fn state(&self, targets: &Targets) -> State {
         match &self.answer {
-            Answer::Facts(facts) => match targets.get(&facts.architecture) {
+            ProgramReport::Facts(facts) => match targets.get(&facts.architecture) {
                 Some(target) if *target == facts.digest => State::Current,
                 _ if facts.refuses => State::Skipped("its settings do not allow it (allow-upgrade = false)".to_owned()),
                 Some(_) => State::Outdated,
@@ -72,16 +72,16 @@ impl Member {
                     facts.architecture
                 )),
             },
-            Answer::Unsupported => State::Blocked(
+            ProgramReport::Unsupported => State::Blocked(
                 "its version of Skep can't be replaced by this command: install the new one there yourself, this one time".to_owned(),
             ),
-            Answer::None(error) if self.role == Role::Worker => State::Skipped(error.clone()),
-            Answer::None(error) => State::Blocked(error.clone()),
+            ProgramReport::None(error) if self.role == Role::Worker => State::Skipped(error.clone()),
+            ProgramReport::None(error) => State::Blocked(error.clone()),
         }
     }
 
     fn is_in_step(&self) -> bool {
-        matches!(&self.answer, Answer::Facts(facts) if facts.manager.as_ref().is_some_and(|manager| manager.in_step))
+        matches!(&self.answer, ProgramReport::Facts(facts) if facts.manager.as_ref().is_some_and(|manager| manager.in_step))
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) fn next(members: &[Member], targets: &Targets, chosen: impl Fn(&Membe
         match member.state(targets) {
             State::Current | State::Skipped(_) => {}
             // The manager may be restarting.
-            State::Blocked(reason) if matches!(member.answer, Answer::None(_)) => {
+            State::Blocked(reason) if matches!(member.answer, ProgramReport::None(_)) => {
                 return Next::Wait(format!("{}, a manager, does not answer: {reason}", member.name));
             }
             State::Blocked(reason) => return Next::Stop(format!("{}: {reason}", member.name)),
@@ -128,11 +128,11 @@ mod tests {
             manager,
             ..ProgramFacts::default()
         };
-        Member { id: name.to_owned(), name: name.to_owned(), role, answer: Answer::Facts(facts) }
+        Member { id: name.to_owned(), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
     }
 
     fn with(mut member: Member, change: impl Fn(&mut ProgramFacts)) -> Member {
-        if let Answer::Facts(facts) = &mut member.answer {
+        if let ProgramReport::Facts(facts) = &mut member.answer {
             change(facts);
         }
         member
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_node_that_can_not_be_replaced_is_skipped_or_stops_the_upgrade() {
         let targets = Targets::from([("x86_64".to_owned(), "new".to_owned())]);
-        let silent = |role| Member { answer: Answer::None("no answer".to_owned()), ..member("a", role, "old") };
+        let silent = |role| Member { answer: ProgramReport::None("no answer".to_owned()), ..member("a", role, "old") };
         let worker = || member("a", Role::Worker, "old");
         let manager = || member("b", Role::Manager, "old");
         let behind = || with(member("a", Role::Leader, "new"), |facts| facts.manager = Some(ManagerFacts::default()));
@@ -175,7 +175,7 @@ mod tests {
                 vec![with(worker(), |facts| facts.architecture = "aarch64".to_owned()), manager()],
                 "stop: a: it is aarch64",
             ),
-            (vec![Member { answer: Answer::Unsupported, ..worker() }, manager()], "stop: a: its version"),
+            (vec![Member { answer: ProgramReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
             (vec![behind(), manager()], "wait: b can't restart while the manager a is not in step"),
             (vec![behind(), worker()], "replace a"),
         ] {

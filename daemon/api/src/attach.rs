@@ -33,14 +33,14 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 /// The process whose streams are attached.
-pub(super) enum Source {
+pub(super) enum AttachTarget {
     /// A container, which may not have started yet.
     Container(Attachment),
     /// The connected streams of a running process.
     Program(UnixStream),
 }
 
-impl Source {
+impl AttachTarget {
     /// Returns the streams, and a guard that prevents the container's removal until it is dropped.
     async fn open(self) -> (Option<UnixStream>, Option<Attachment>) {
         match self {
@@ -70,7 +70,7 @@ async fn attach(
         return Ok(([(header::CONTENT_TYPE, media_type(version, tty))], history).into_response());
     }
     let attachment = api.engine()?.attach(&name, requested_streams(&params)).await?;
-    Ok(connect_client(&api, version, upgrade, Source::Container(attachment), tty, history))
+    Ok(connect_client(&api, version, upgrade, AttachTarget::Container(attachment), tty, history))
 }
 
 /// Checks a key sequence such as `ctrl-p,q`. Clients detach by themselves.
@@ -112,7 +112,7 @@ pub(super) fn connect_client(
     api: &Api,
     version: ApiVersion,
     upgrade: Option<OnUpgrade>,
-    source: Source,
+    source: AttachTarget,
     tty: bool,
     history: Bytes,
 ) -> Response {

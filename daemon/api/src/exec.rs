@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use skep_engine::ExecConfig;
 use skep_runtime::ExecSpec;
 
-use super::attach::{Source, check_detach_keys, connect_client};
+use super::attach::{AttachTarget, check_detach_keys, connect_client};
 use super::body::{JsonBody, OptionalJson};
 use super::params::{Params, Path};
 use super::{Api, ApiError, ApiVersion};
@@ -73,7 +73,7 @@ async fn start(
     let raw = body.tty.unwrap_or(false);
     let streams = api.engine()?.start_exec(&id, detached, raw, size(body.console_size)).await?;
     Ok(match streams {
-        Some(stream) => connect_client(&api, version, upgrade, Source::Program(stream), raw, Bytes::new()),
+        Some(stream) => connect_client(&api, version, upgrade, AttachTarget::Program(stream), raw, Bytes::new()),
         None => StatusCode::OK.into_response(),
     })
 }

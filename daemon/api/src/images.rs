@@ -157,7 +157,7 @@ impl SharedBody {
     }
 
     /// Returns the store's result. After an error, first reads the rest of the body.
-    pub(super) async fn settle<T>(self, result: Result<T, Failure>) -> Result<T, ApiError> {
+    pub(super) async fn drain_on_error<T>(self, result: Result<T, Failure>) -> Result<T, ApiError> {
         if result.is_err() {
             body::discard(self).await;
         }
@@ -168,7 +168,7 @@ impl SharedBody {
 async fn load(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
     let body = SharedBody::new(request);
     let result = api.backend.images.load(body.upload()).await;
-    let loaded = match body.settle(result).await {
+    let loaded = match body.drain_on_error(result).await {
         Ok(loaded) => loaded,
         // Clients expect the error in the stream.
         Err(error) => {
@@ -206,7 +206,7 @@ async fn create(State(api): State<Api>, params: Params, request: Request) -> Res
     };
     let body = SharedBody::new(request);
     let result = api.backend.images.import(body.upload(), import).await;
-    let id = body.settle(result).await?;
+    let id = body.drain_on_error(result).await?;
     Ok(json_lines([json!({ "status": id })]))
 }
 

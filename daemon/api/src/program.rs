@@ -119,7 +119,7 @@ async fn replace(State(api): State<Api>, params: Params, request: Request) -> Re
     let digest = Digest::parse(params.text("digest")).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let body = SharedBody::new(request);
     let result = program(&api)?.replace(digest, body.upload()).await;
-    body.settle(result).await.map(|()| StatusCode::NO_CONTENT)
+    body.drain_on_error(result).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 #[cfg(test)]

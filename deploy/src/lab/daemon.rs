@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use skep_common::file::replace;
 
 use super::layout::OUTSIDE;
+use super::lock::LabLock;
 use super::machine::{self, Init};
 use super::progress::{Progress, STEP};
-use super::turn::Turn;
 use super::{Lab, until};
 
 /// How long a virtual machine may take from power-on until its daemon answers.
@@ -48,7 +48,7 @@ impl Lab {
     /// Ends a node's daemon with SIGTERM, as a service manager does, and starts it again. Its containers run on.
     pub fn restart_daemon(&self, node: &str) -> Result<()> {
         self.known_node(node)?;
-        let _turn = Turn::wait(&self.layout, &mut |_| {})?;
+        let _lock = LabLock::wait(&self.layout, &mut |_| {})?;
         if let Some(daemon) = self.daemon(node) {
             daemon.end(Signal::TERM).with_context(|| format!("the daemon of {node}"))?;
         }

@@ -37,17 +37,17 @@ const LOG: &str = "/dev/ttyS1";
 /// The arguments of the daemon, one a line.
 pub(super) const DAEMON: &str = "/etc/skep-daemon";
 /// Bytes that are carried at a time.
-const PIECE: usize = 64 << 10;
+const CHUNK_SIZE: usize = 64 << 10;
 /// How long a machine may take until its agent answers: an emulated one boots in a minute when others do at the same time.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(180);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What the agent says first: the emulator accepts connections before the machine does.
 const GREETING: &[u8] = b"+";
-const GREETS_WITHIN: Duration = Duration::from_secs(5);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the lab asks of the agent: one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
-enum Ask {
+enum AgentRequest {
     /// Runs a program with the connection as its standard streams.
     Run(Vec<String>),
     /// Makes the connection one to the daemon's socket.
@@ -168,7 +168,7 @@ fn answer(stream: TcpStream, running: &Mutex<Option<Child>>) -> Result<()> {
     let mut line = String::new();
     reader.read_line(&mut line)?;
     match serde_json::from_str(&line)? {
-        Ask::Connect => {
+        AgentRequest::Connect => {
             let daemon = UnixStream::connect(SOCKET)?;
             let (mut to, mut from) = (daemon.try_clone()?, daemon);
             let mut client = stream.try_clone()?;
@@ -181,7 +181,7 @@ fn answer(stream: TcpStream, running: &Mutex<Option<Child>>) -> Result<()> {
             let _ = back.join();
             Ok(())
         }
-        Ask::Daemon { run } => {
+        AgentRequest::Daemon { run } => {
             let mut running = running.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(mut daemon) = running.take() {
                 let _ = daemon.kill();
@@ -192,7 +192,7 @@ fn answer(stream: TcpStream, running: &Mutex<Option<Child>>) -> Result<()> {
             }
             Ok((&stream).write_all(b"done\n")?)
         }
-        Ask::Run(args) => {
+        AgentRequest::Run(args) => {
             let code = run_program(&args, reader, &stream)?;
             Ok(send(&stream, Output::System, &[code])?)
         }
@@ -226,7 +226,7 @@ fn run_program(args: &[String], mut input: BufReader<TcpStream>, stream: &TcpStr
 }
 
 fn forward(mut from: impl Read, output: Output, stream: &TcpStream) -> io::Result<()> {
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; CHUNK_SIZE];
     while let length @ 1.. = from.read(&mut piece)? {
         send(stream, output, &piece[..length])?;
     }
@@ -241,11 +241,11 @@ fn send(mut stream: &TcpStream, output: Output, piece: &[u8]) -> io::Result<()> 
 // ---- outside --------------------------------------------------------------------------------------------------------
 
 /// A connection to the agent of the machine in these namespaces, once it is up.
-fn connect(ask: &Ask) -> Result<TcpStream> {
-    let until = Instant::now() + ANSWERS_WITHIN;
+fn connect(ask: &AgentRequest) -> Result<TcpStream> {
+    let until = Instant::now() + BOOT_TIMEOUT;
     loop {
         if let Ok(stream) = TcpStream::connect(("127.0.0.1", PORT))
-            && stream.set_read_timeout(Some(GREETS_WITHIN)).is_ok()
+            && stream.set_read_timeout(Some(GREETING_TIMEOUT)).is_ok()
             && (&stream).read_exact(&mut [0; GREETING.len()]).is_ok()
         {
             stream.set_read_timeout(None)?;
@@ -259,7 +259,7 @@ fn connect(ask: &Ask) -> Result<TcpStream> {
 
 /// Runs a program in the machine, with this process's standard streams.
 fn run(args: &[String]) -> Result<u8> {
-    let stream = connect(&Ask::Run(args.to_vec()))?;
+    let stream = connect(&AgentRequest::Run(args.to_vec()))?;
     let mut input = stream.try_clone()?;
     // Ends with the process.
     std::thread::spawn(move || {
@@ -287,7 +287,7 @@ fn run(args: &[String]) -> Result<u8> {
 /// Kills the daemon of the machine, and starts another one.
 fn daemon(run: bool) -> Result<()> {
     let mut answer = String::new();
-    connect(&Ask::Daemon { run })?.read_to_string(&mut answer)?;
+    connect(&AgentRequest::Daemon { run })?.read_to_string(&mut answer)?;
     ensure!(answer == "done\n", "the virtual machine did not do it: see its log");
     Ok(())
 }
@@ -298,7 +298,7 @@ fn serve_socket(path: &Path) -> Result<()> {
     let listener = UnixListener::bind(path)?;
     for client in listener.incoming().flatten() {
         std::thread::spawn(move || -> Result<()> {
-            let machine = connect(&Ask::Connect)?;
+            let machine = connect(&AgentRequest::Connect)?;
             let (mut from, mut to) = (client.try_clone()?, machine.try_clone()?);
             let there = std::thread::spawn(move || {
                 let _ = io::copy(&mut from, &mut to);

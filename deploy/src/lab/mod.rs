@@ -10,6 +10,7 @@ pub mod disk;
 pub mod guest;
 pub mod layout;
 mod link;
+mod lock;
 pub mod machine;
 pub mod probe;
 mod progress;
@@ -17,12 +18,11 @@ mod repair;
 mod switch;
 mod teardown;
 mod throttle;
-mod turn;
 mod vm;
 
 pub use containers::ContainerProcess;
 pub use link::Impairment;
-pub use repair::Lack;
+pub use repair::MissingPart;
 pub use teardown::leftovers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,12 +35,12 @@ use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
 use layout::{Layout, OUTSIDE, SWITCH};
+use lock::LabLock;
 use machine::Init;
 use progress::Progress;
-use turn::Turn;
 
 /// How long a daemon may take to tell its role.
-const STATUS_WITHIN: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one command may take.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 /// Clients of the Engine API that virtual machines do not have.
@@ -129,7 +129,7 @@ impl Lab {
         }
         let layout = Layout::new(&plan.name)?;
         let exe = exe.canonicalize().with_context(|| format!("{} is not there", exe.display()))?;
-        let _turn = Turn::wait(&layout, say)?;
+        let _lock = LabLock::wait(&layout, say)?;
         match Self::open(&plan.name) {
             Ok(lab) => return lab.finish(plan, exe, say),
             Err(_) if teardown::remains(&layout).is_empty() => {}
@@ -199,7 +199,7 @@ impl Lab {
         self.record.stage = self.record.stage.max(plan.stage);
         self.record.exe = exe;
         self.remember()?;
-        let lacks: Vec<String> = self.lacks().iter().map(Lack::to_string).collect();
+        let lacks: Vec<String> = self.lacks().iter().map(MissingPart::to_string).collect();
         if lacks.is_empty() {
             say(&format!("lab {name} is up already, nothing is changed"));
             return Ok(self);
@@ -236,7 +236,7 @@ impl Lab {
     /// The same; `say` gets a line before each step that may take long.
     pub fn down_reporting(name: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
         let layout = Layout::new(name)?;
-        let _turn = Turn::wait(&layout, say)?;
+        let _lock = LabLock::wait(&layout, say)?;
         teardown::remove(&layout, say)
     }
 
@@ -367,7 +367,7 @@ impl Lab {
     /// Turns a machine on that is off; one that is on loses its daemon to SIGKILL and gets a new one, as after a crash.
     pub fn restart(&self, machine: &str) -> Result<()> {
         self.known(machine)?;
-        let _turn = Turn::wait(&self.layout, &mut |_| {})?;
+        let _lock = LabLock::wait(&self.layout, &mut |_| {})?;
         self.init(SWITCH).with_context(|| format!("first: skep lab up --name {}", self.layout.name()))?;
         if self.init(machine).is_err() {
             // In memory, as /run is everywhere: a power failure leaves nothing of it.
@@ -440,7 +440,7 @@ impl Lab {
         let mut command = Command::new(&self.record.exe);
         command.args(["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"]);
         command.env("SKEP_HOST", format!("unix://{}", self.socket(node).display()));
-        let answer = output(command, STATUS_WITHIN).map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
+        let answer = output(command, STATUS_TIMEOUT).map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
         match answer.as_deref() {
             Ok("active true") => "manager",
             Ok("active false") => "worker",

@@ -15,7 +15,7 @@ const MAX_ANSWER: u64 = 64 * 1024;
 
 /// What a `whoami` task says of itself and of its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct WhoamiResponse {
     /// Host name of the task's container.
     pub hostname: String,
     /// The client's address, as the task saw it.
@@ -24,7 +24,7 @@ pub struct Answer {
 
 impl Lab {
     /// Asks `http://address/` from a machine.
-    pub fn ask(&self, machine: &str, address: SocketAddr, within: Duration) -> Result<Answer> {
+    pub fn ask(&self, machine: &str, address: SocketAddr, within: Duration) -> Result<WhoamiResponse> {
         parse(&self.get(machine, address, within)?)
     }
 
@@ -46,14 +46,14 @@ impl Lab {
     }
 }
 
-fn parse(body: &str) -> Result<Answer> {
+fn parse(body: &str) -> Result<WhoamiResponse> {
     let field = |name: &str| {
         let found = body.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(": "));
         found.map(str::trim).with_context(|| format!("no {name} in the answer {body:?}"))
     };
     let client = field("RemoteAddr")?;
     let client = client.rsplit_once(':').map_or(client, |(ip, _)| ip).trim_matches(['[', ']']);
-    Ok(Answer {
+    Ok(WhoamiResponse {
         hostname: field("Hostname")?.to_owned(),
         client: client.strip_prefix("::ffff:").unwrap_or(client).to_owned(),
     })
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn answers_are_read() -> Result<()> {
         let body = "Hostname: abc\nIP: 10.0.0.3\nRemoteAddr: 192.168.77.200:4711\n";
-        assert_eq!(parse(body)?, Answer { hostname: "abc".into(), client: "192.168.77.200".into() });
+        assert_eq!(parse(body)?, WhoamiResponse { hostname: "abc".into(), client: "192.168.77.200".into() });
         assert_eq!(parse("Hostname: a\nRemoteAddr: [::ffff:1.2.3.4]:5\n")?.client, "1.2.3.4");
         assert!(parse("nonsense").is_err());
         Ok(())

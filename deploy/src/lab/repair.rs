@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Something that a lab should have and has not.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lack {
+pub enum MissingPart {
     /// The machine that joins all others is off.
     Switch,
     /// A machine is off.
@@ -36,7 +36,7 @@ pub enum Lack {
     Swarm,
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for MissingPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Switch => f.write_str("the switch is off"),
@@ -50,7 +50,7 @@ impl fmt::Display for Lack {
 
 /// What a look at one machine shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct ObservedMachine {
     /// Its name.
     pub(super) name: String,
     /// It runs.
@@ -62,24 +62,24 @@ pub(super) struct Seen {
 }
 
 /// What is lacking, in the order in which it is put right.
-pub(super) fn lacking(switch: bool, machines: &[Seen], swarm: bool) -> Vec<Lack> {
+pub(super) fn lacking(switch: bool, machines: &[ObservedMachine], swarm: bool) -> Vec<MissingPart> {
     let mut lacks = Vec::new();
     if !switch {
-        lacks.push(Lack::Switch);
+        lacks.push(MissingPart::Switch);
     }
     for seen in machines {
         let name = || seen.name.clone();
         match (seen.on, seen.cable) {
-            (false, _) => lacks.push(Lack::Machine(name())),
-            (true, false) => lacks.push(Lack::Cable(name())),
+            (false, _) => lacks.push(MissingPart::Machine(name())),
+            (true, false) => lacks.push(MissingPart::Cable(name())),
             (true, true) => {}
         }
         if seen.on && seen.daemon == Some(false) {
-            lacks.push(Lack::Daemon(name()));
+            lacks.push(MissingPart::Daemon(name()));
         }
     }
     if !swarm {
-        lacks.push(Lack::Swarm);
+        lacks.push(MissingPart::Swarm);
     }
     lacks
 }
@@ -93,12 +93,12 @@ struct Cable {
 
 impl Lab {
     /// What this lab should have, by what was asked of it, and has not.
-    pub fn lacks(&self) -> Vec<Lack> {
+    pub fn lacks(&self) -> Vec<MissingPart> {
         let record = &self.record;
         let daemons = record.stage >= Stage::Daemons;
-        let seen: Vec<Seen> = std::iter::once(OUTSIDE.to_owned())
+        let seen: Vec<ObservedMachine> = std::iter::once(OUTSIDE.to_owned())
             .chain(self.nodes())
-            .map(|name| Seen {
+            .map(|name| ObservedMachine {
                 on: self.init(&name).is_ok(),
                 cable: self.cable(&name),
                 daemon: (daemons && name != OUTSIDE).then(|| self.daemon_pid(&name).is_some()),
@@ -240,14 +240,14 @@ impl Lab {
 mod tests {
     use super::*;
 
-    fn seen(name: &str, on: bool, cable: bool, daemon: Option<bool>) -> Seen {
-        Seen { name: name.to_owned(), on, cable, daemon }
+    fn seen(name: &str, on: bool, cable: bool, daemon: Option<bool>) -> ObservedMachine {
+        ObservedMachine { name: name.to_owned(), on, cable, daemon }
     }
 
     #[test]
     fn what_is_lacking_is_found_wherever_a_lab_stopped() {
-        let said = |switch, machines: &[Seen], swarm| {
-            lacking(switch, machines, swarm).iter().map(Lack::to_string).collect::<Vec<_>>().join("; ")
+        let said = |switch, machines: &[ObservedMachine], swarm| {
+            lacking(switch, machines, swarm).iter().map(MissingPart::to_string).collect::<Vec<_>>().join("; ")
         };
         let whole = [seen("outside", true, true, None), seen("n1", true, true, Some(true))];
         assert_eq!(said(true, &whole, true), "");

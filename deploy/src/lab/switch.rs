@@ -13,14 +13,14 @@ use super::layout::PREFIX;
 use super::machine::Init;
 
 /// The bridge that joins everybody while nothing is parted.
-const WHOLE: &str = "sw0";
+const MAIN_BRIDGE: &str = "sw0";
 
 /// The end of a machine's cable, on the machine.
 const INTERFACE: &str = "eth0";
 
 /// Makes the switch.
 pub(super) fn make(switch: &Init) -> Result<()> {
-    on(switch, async |handle: Handle| add_bridge(&handle, WHOLE).await.map(|_| ()))
+    on(switch, async |handle: Handle| add_bridge(&handle, MAIN_BRIDGE).await.map(|_| ()))
 }
 
 /// Runs a cable from a machine to the switch and gives the machine its address.
@@ -34,7 +34,8 @@ pub(super) fn plug_in(switch: &Init, machine: &Init, name: &str, address: Ipv4Ad
         let port = port(name);
         // A machine that lost its power leaves its end of the cable behind for a moment.
         absent_is_fine(handle.delete_link_named(&port).await)?;
-        let end = VethEnd { name: &port, master: Some(handle.index(WHOLE).await?), up: true, ..VethEnd::default() };
+        let end =
+            VethEnd { name: &port, master: Some(handle.index(MAIN_BRIDGE).await?), up: true, ..VethEnd::default() };
         let other = VethEnd { name: INTERFACE, mac, up: true, namespace: Some(&far), ..VethEnd::default() };
         Ok(handle.add_veth(&end, &other).await?)
     })?;

@@ -29,9 +29,9 @@ const DISK: u64 = 4 << 30;
 /// Mebibytes of a machine's memory.
 const MEMORY: &str = "1024";
 /// How long a package may take to be fetched or installed.
-const FETCH_WITHIN: Duration = Duration::from_secs(600);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a kernel may take to show that it runs with hardware acceleration.
-const PROBE_WITHIN: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Every processor can emulate another one.
 const EMULATION: &str = "tcg,thread=multi";
@@ -190,7 +190,7 @@ fn run(command: &mut Command, hint: &str) -> Result<()> {
 fn output_of(command: &mut Command, hint: &str) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let taken = std::mem::replace(command, Command::new(""));
-    let output = output(taken, FETCH_WITHIN).with_context(|| format!("{program} can't be run: {hint}"))?;
+    let output = output(taken, FETCH_TIMEOUT).with_context(|| format!("{program} can't be run: {hint}"))?;
     if !output.status.success() {
         bail!("{program}: {}; or {hint}", String::from_utf8_lossy(&output.stderr).trim());
     }
@@ -207,7 +207,7 @@ fn accelerator(kernel: &Kernel) -> &'static str {
     emulator.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-accel", "kvm", "-m", "256"]);
     emulator.arg("-kernel").arg(&kernel.image).args(["-append", "console=ttyS0 panic=-1", "-serial", "stdio"]);
     // Without a root file system the kernel says so and panics, which ends the emulator.
-    let works = output(emulator, PROBE_WITHIN).is_ok_and(|output| {
+    let works = output(emulator, PROBE_TIMEOUT).is_ok_and(|output| {
         output.status.success() && String::from_utf8_lossy(&output.stdout).contains("Kernel panic")
     });
     if works { "kvm" } else { EMULATION }
@@ -275,7 +275,7 @@ impl Lab {
 
 /// The address of the node's cable becomes that of the guest behind it.
 async fn join(handle: &Handle, address: Ipv4Addr) -> Result<()> {
-    let until = tokio::time::Instant::now() + PROBE_WITHIN;
+    let until = tokio::time::Instant::now() + PROBE_TIMEOUT;
     let tap = loop {
         match handle.index("tap0").await {
             Ok(index) => break index,

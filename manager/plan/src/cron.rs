@@ -14,7 +14,7 @@ use skep_common::schedule_labels::{MISSED, OVERLAP, SCHEDULE, TIME_ZONE};
 use crate::defaults::SECOND;
 
 /// Nanoseconds after which a run that did not start counts as missed. An election takes less.
-const LATE: i64 = 60 * SECOND;
+const MISSED_AFTER: i64 = 60 * SECOND;
 /// From here on, a schedule must have a run.
 const REFERENCE_NS: i64 = 1_700_000_000 * SECOND;
 
@@ -111,7 +111,7 @@ impl Schedule {
     pub(crate) fn due(&self, next_ns: i64, now_ns: i64) -> Due {
         let before = |ns: i64| nanoseconds(self.cron.find_previous_occurrence(&self.local(ns)?, true).ok()?);
         let latest = before(now_ns).unwrap_or(next_ns).max(next_ns);
-        let on_time = now_ns.saturating_sub(latest) <= LATE;
+        let on_time = now_ns.saturating_sub(latest) <= MISSED_AFTER;
         if on_time || self.runs_missed {
             let earlier = before(latest - SECOND).filter(|earlier| *earlier >= next_ns && !self.runs_missed);
             return Due { run: Some(latest), missed: earlier };

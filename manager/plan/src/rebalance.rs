@@ -17,7 +17,7 @@ use crate::{schedule, update};
 
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
 /// comes and goes then gets no tasks.
-const QUIET: i64 = 60 * SECOND;
+const NODE_STABLE_TIME: i64 = 60 * SECOND;
 
 /// Whether the service is spread again without a request.
 fn is_automatic(service: &Service) -> bool {
@@ -132,5 +132,5 @@ fn wait_until(view: &State, service: &Service) -> Option<i64> {
     let tasks = tasks.map(|task| task.meta().created_ns);
     let nodes = view.nodes().filter(|node| node_state(node) != NodeState::Unknown);
     let nodes = nodes.map(|node| node.status().since_ns.max(node.meta().created_ns));
-    Some(tasks.chain(nodes).max()?.saturating_add(QUIET))
+    Some(tasks.chain(nodes).max()?.saturating_add(NODE_STABLE_TIME))
 }

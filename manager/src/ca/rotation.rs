@@ -43,7 +43,7 @@ pub(crate) enum Error {
 
 /// What a request changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+enum CaChange {
     /// The CA is already the requested one, or none was requested.
     Nothing,
     /// The current root is requested, so the rotation in progress ends without a new one.
@@ -55,18 +55,18 @@ enum Change {
 }
 
 /// Decides what a request changes. `forced`: a client wants another root CA, whichever.
-fn requested(cluster: &Cluster, forced: bool, given: Option<&v1::RootCa>) -> Result<Change, Error> {
-    let Some(given) = given else { return Ok(if forced { Change::Generate } else { Change::Nothing }) };
+fn requested(cluster: &Cluster, forced: bool, given: Option<&v1::RootCa>) -> Result<CaChange, Error> {
+    let Some(given) = given else { return Ok(if forced { CaChange::Generate } else { CaChange::Nothing }) };
     let is_given = |other: &v1::RootCa| {
         let other = certificates(&other.certificate_pem);
         certificates(&given.certificate_pem).is_ok_and(|given| other.is_ok_and(|other| other == given))
     };
     Ok(match &cluster.root_rotation {
-        Some(rotation) if is_given(rotation.root_ca()) => Change::Nothing,
-        Some(_) if is_given(cluster.root_ca()) => Change::Cancel,
-        None if is_given(cluster.root_ca()) => Change::Nothing,
+        Some(rotation) if is_given(rotation.root_ca()) => CaChange::Nothing,
+        Some(_) if is_given(cluster.root_ca()) => CaChange::Cancel,
+        None if is_given(cluster.root_ca()) => CaChange::Nothing,
         _ if given.key_pem.trim().is_empty() => return Err(Error::ExternalCa),
-        _ => Change::Given,
+        _ => CaChange::Given,
     })
 }
 
@@ -78,13 +78,13 @@ pub(crate) fn change(
     now: SystemTime,
 ) -> Result<bool, Error> {
     let new = match (requested(cluster, forced, given)?, given) {
-        (Change::Nothing, _) => return Ok(false),
-        (Change::Cancel, _) => {
+        (CaChange::Nothing, _) => return Ok(false),
+        (CaChange::Cancel, _) => {
             cluster.root_rotation = None;
             cluster.ca_version += 1;
             return Ok(false);
         }
-        (Change::Given, Some(given)) => checked(given, now)?,
+        (CaChange::Given, Some(given)) => checked(given, now)?,
         _ => RootCa::create(now)?,
     };
     start(cluster, &new, now)?;
@@ -227,13 +227,13 @@ mod tests {
         let without_key = |root: &v1::RootCa| v1::RootCa { key_pem: String::new(), ..root.clone() };
         let current = without_key(idle.root_ca());
         for (what, cluster, forced, root, expected) in [
-            ("nothing", &idle, false, None, Change::Nothing),
-            ("any new root", &idle, true, None, Change::Generate),
-            ("any new root again", &rotating, true, None, Change::Generate),
-            ("a root", &idle, false, Some(&given), Change::Given),
-            ("the same root again", &rotating, true, Some(&without_key(&given)), Change::Nothing),
-            ("the current root", &idle, false, Some(&current), Change::Nothing),
-            ("the current root during a rotation", &rotating, false, Some(&current), Change::Cancel),
+            ("nothing", &idle, false, None, CaChange::Nothing),
+            ("any new root", &idle, true, None, CaChange::Generate),
+            ("any new root again", &rotating, true, None, CaChange::Generate),
+            ("a root", &idle, false, Some(&given), CaChange::Given),
+            ("the same root again", &rotating, true, Some(&without_key(&given)), CaChange::Nothing),
+            ("the current root", &idle, false, Some(&current), CaChange::Nothing),
+            ("the current root during a rotation", &rotating, false, Some(&current), CaChange::Cancel),
         ] {
             assert_eq!(requested(cluster, forced, root).unwrap(), expected, "{what}");
         }

@@ -22,7 +22,7 @@ const MAX_HOLDERS: usize = 100;
 
 /// The answer to a node that needs an image.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum LocatorReply {
     /// Copy the image from one of these nodes.
     Holders(Vec<String>),
     /// Pull the image from the registry.
@@ -60,7 +60,7 @@ struct Image {
 
 impl ImageLocator {
     /// Where `node` can get an image. `failed`: the nodes from which it could not copy the image.
-    pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &str, failed: &[String]) -> Answer {
+    pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &str, failed: &[String]) -> LocatorReply {
         let image = self.image(now, digest);
         image.holders.retain(|holder| !failed.contains(holder));
         let mut holders: Vec<String> = image.holders.iter().filter(|holder| *holder != node).cloned().collect();
@@ -68,21 +68,21 @@ impl ImageLocator {
             holders.truncate(HOLDERS_RETURNED);
             // Distribute the load: the next node gets another first holder.
             image.holders.rotate_left(1);
-            return Answer::Holders(holders);
+            return LocatorReply::Holders(holders);
         }
         match image.asked {
             None => {
                 image.asked = Some(now);
-                return Answer::AskNodes;
+                return LocatorReply::AskNodes;
             }
-            Some(at) if now.duration_since(at) < ANSWER_TIMEOUT => return Answer::Wait,
+            Some(at) if now.duration_since(at) < ANSWER_TIMEOUT => return LocatorReply::Wait,
             Some(_) => {}
         }
         if image.puller.as_ref().is_some_and(|(puller, until)| puller != node && *until > now) {
-            return Answer::Wait;
+            return LocatorReply::Wait;
         }
         image.puller = Some((node.to_owned(), now + PULL_LEASE));
-        Answer::Fetch
+        LocatorReply::Fetch
     }
 
     /// Where `node` can get an image that it could not pull from the registry. `ready`: the nodes that can be asked.
@@ -93,27 +93,27 @@ impl ImageLocator {
         node: &str,
         failed: &[String],
         ready: impl Iterator<Item = &'a str>,
-    ) -> Answer {
+    ) -> LocatorReply {
         let image = self.image(now, digest);
         image.puller.take_if(|(puller, _)| puller == node);
         image.holders.retain(|holder| !failed.contains(holder));
         let mut holders: Vec<String> = image.holders.iter().filter(|holder| *holder != node).cloned().collect();
         if !holders.is_empty() {
             holders.truncate(HOLDERS_RETURNED);
-            return Answer::Holders(holders);
+            return LocatorReply::Holders(holders);
         }
         image.missing.retain(|_, at| now.duration_since(*at) < MISSING_TTL);
         let may_have_it =
             |id: &&str| *id != node && !image.missing.contains_key(*id) && !failed.iter().any(|failed| failed == id);
         let nodes: Vec<String> = ready.filter(may_have_it).map(str::to_owned).collect();
         if nodes.is_empty() {
-            return Answer::NotFound;
+            return LocatorReply::NotFound;
         }
         let ask = image.asked_for_answer.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
         if ask {
             image.asked_for_answer = Some(now);
         }
-        Answer::AwaitNodes { nodes, ask }
+        LocatorReply::AwaitNodes { nodes, ask }
     }
 
     /// Records that a node has an image, or that it does not have it and could not pull it.
@@ -157,12 +157,12 @@ mod tests {
     fn one_node_pulls_an_image_and_the_others_copy_it_from_that_node() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let holders = |nodes: &[&str]| Answer::Holders(nodes.iter().map(|node| (*node).to_owned()).collect());
-        assert_eq!(locator.locate(at(0), "x", "a", &[]), Answer::AskNodes);
-        assert_eq!(locator.locate(at(100), "x", "b", &[]), Answer::Wait);
-        assert_eq!(locator.locate(at(500), "x", "b", &[]), Answer::Fetch);
-        assert_eq!(locator.locate(at(600), "x", "a", &[]), Answer::Wait);
-        assert_eq!(locator.locate(at(5000), "x", "b", &[]), Answer::Fetch, "the puller keeps its lease");
+        let holders = |nodes: &[&str]| LocatorReply::Holders(nodes.iter().map(|node| (*node).to_owned()).collect());
+        assert_eq!(locator.locate(at(0), "x", "a", &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(100), "x", "b", &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(500), "x", "b", &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(600), "x", "a", &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(5000), "x", "b", &[]), LocatorReply::Fetch, "the puller keeps its lease");
         locator.report(at(6000), "x", "b", true);
         assert_eq!(locator.locate(at(6100), "x", "a", &[]), holders(&["b"]));
         locator.report(at(6200), "x", "a", true);
@@ -175,21 +175,23 @@ mod tests {
     fn another_node_pulls_the_image_if_the_first_one_is_lost_or_fails() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(locator.locate(at(0), "x", "a", &[]), Answer::AskNodes);
-        assert_eq!(locator.locate(at(1), "x", "a", &[]), Answer::Fetch);
-        assert_eq!(locator.locate(at(15), "x", "b", &[]), Answer::Wait);
-        assert_eq!(locator.locate(at(17), "x", "b", &[]), Answer::Fetch);
+        assert_eq!(locator.locate(at(0), "x", "a", &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(1), "x", "a", &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(15), "x", "b", &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(17), "x", "b", &[]), LocatorReply::Fetch);
         locator.report(at(18), "x", "b", false);
-        assert_eq!(locator.locate(at(19), "x", "c", &[]), Answer::Fetch);
-        assert_eq!(locator.locate(at(200), "x", "d", &[]), Answer::AskNodes, "the image was forgotten");
+        assert_eq!(locator.locate(at(19), "x", "c", &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(200), "x", "d", &[]), LocatorReply::AskNodes, "the image was forgotten");
     }
 
     #[test]
     fn an_image_without_a_registry_is_not_found_only_after_all_nodes_have_answered() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        let wait =
-            |nodes: &[&str], ask| Answer::AwaitNodes { nodes: nodes.iter().map(|n| (*n).to_owned()).collect(), ask };
+        let wait = |nodes: &[&str], ask| LocatorReply::AwaitNodes {
+            nodes: nodes.iter().map(|n| (*n).to_owned()).collect(),
+            ask,
+        };
         let ready = || ["a", "b", "c"].into_iter();
         let locate =
             |locator: &mut ImageLocator, seconds| locator.locate_elsewhere(at(seconds), "x", "a", &[], ready());
@@ -198,13 +200,13 @@ mod tests {
         assert_eq!(locate(&mut locator, 1), wait(&["b"], false));
         assert_eq!(locate(&mut locator, 6), wait(&["b"], true), "the message may have been lost");
         locator.report(at(7), "x", "b", false);
-        assert_eq!(locate(&mut locator, 7), Answer::NotFound);
+        assert_eq!(locate(&mut locator, 7), LocatorReply::NotFound);
         assert_eq!(locate(&mut locator, 17), wait(&["c"], true), "the node may have the image now");
         locator.report(at(18), "x", "b", true);
-        assert_eq!(locate(&mut locator, 18), Answer::Holders(vec!["b".to_owned()]));
+        assert_eq!(locate(&mut locator, 18), LocatorReply::Holders(vec!["b".to_owned()]));
         let failed = ["b".to_owned()];
         let answer = locator.locate_elsewhere(at(18), "x", "a", &failed, ["a", "b"].into_iter());
-        assert_eq!(answer, Answer::NotFound);
+        assert_eq!(answer, LocatorReply::NotFound);
     }
 
     #[test]

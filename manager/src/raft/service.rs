@@ -42,7 +42,7 @@ pub struct Service {
     pub(crate) authorizer: Arc<dyn Authorizer>,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type GrpcResult<T> = Result<Response<T>, Status>;
 type AppendReplies = Pin<Box<dyn Stream<Item = Result<v1::RaftAppendResponse, Status>> + Send>>;
 
 impl Service {
@@ -173,12 +173,12 @@ impl raft_server::Raft for Service {
     type AppendStreamStream = AppendReplies;
     type HeartbeatsStream = AppendReplies;
 
-    async fn append(&self, request: Request<v1::RaftAppendRequest>) -> Answer<v1::RaftAppendResponse> {
+    async fn append(&self, request: Request<v1::RaftAppendRequest>) -> GrpcResult<v1::RaftAppendResponse> {
         let (_, caller, request) = request.into_parts();
         self.answer_append(&caller, request).await.map(Response::new)
     }
 
-    async fn heartbeats(&self, request: Request<Streaming<v1::RaftAppendRequest>>) -> Answer<AppendReplies> {
+    async fn heartbeats(&self, request: Request<Streaming<v1::RaftAppendRequest>>) -> GrpcResult<AppendReplies> {
         let (_, caller, requests) = request.into_parts();
         let this = self.clone();
         let answers = futures::stream::unfold(Some(requests), move |requests| {
@@ -194,7 +194,7 @@ impl raft_server::Raft for Service {
         Ok(Response::new(Box::pin(answers.take_until(self.inner.ending.clone().cancelled_owned()))))
     }
 
-    async fn append_stream(&self, request: Request<Streaming<v1::RaftAppendRequest>>) -> Answer<AppendReplies> {
+    async fn append_stream(&self, request: Request<Streaming<v1::RaftAppendRequest>>) -> GrpcResult<AppendReplies> {
         let (_, caller, requests) = request.into_parts();
         let refusal = Arc::new(OnceLock::new());
         let (this, refused) = (self.clone(), Arc::clone(&refusal));
@@ -230,7 +230,7 @@ impl raft_server::Raft for Service {
         Ok(Response::new(Box::pin(replies.chain(end))))
     }
 
-    async fn vote(&self, request: Request<v1::RaftVoteRequest>) -> Answer<v1::RaftVoteResponse> {
+    async fn vote(&self, request: Request<v1::RaftVoteRequest>) -> GrpcResult<v1::RaftVoteResponse> {
         let (_, caller, request) = request.into_parts();
         self.check_target(request.to)?;
         let pre_vote = request.pre_vote;
@@ -244,7 +244,7 @@ impl raft_server::Raft for Service {
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::RaftSnapshotChunk>>,
-    ) -> Answer<v1::RaftSnapshotResponse> {
+    ) -> GrpcResult<v1::RaftSnapshotResponse> {
         let (_, caller, mut chunks) = request.into_parts();
         let (vote, meta) = self.snapshot_header(&caller, &mut chunks).await?;
         // After the check of the caller, so that other callers can't block snapshots.
@@ -261,7 +261,7 @@ impl raft_server::Raft for Service {
         Ok(Response::new(v1::RaftSnapshotResponse { vote: Some(codec::vote_to(&response.vote)) }))
     }
 
-    async fn transfer_leader(&self, request: Request<v1::RaftTransferRequest>) -> Answer<v1::RaftTransferResponse> {
+    async fn transfer_leader(&self, request: Request<v1::RaftTransferRequest>) -> GrpcResult<v1::RaftTransferResponse> {
         let (_, caller, request) = request.into_parts();
         // All voters get this request. The node id in it is that of the next leader, not of the receiver.
         self.check_target(self.inner.config.node)?;
@@ -271,7 +271,7 @@ impl raft_server::Raft for Service {
         Ok(Response::new(codec::transfer_response_to(&response)))
     }
 
-    async fn read_index(&self, request: Request<v1::RaftReadIndexRequest>) -> Answer<v1::RaftReadIndexResponse> {
+    async fn read_index(&self, request: Request<v1::RaftReadIndexRequest>) -> GrpcResult<v1::RaftReadIndexResponse> {
         let (_, caller, request) = request.into_parts();
         self.check_target(request.to)?;
         self.check_member(&caller, request.from)?;
@@ -285,7 +285,7 @@ impl raft_server::Raft for Service {
         Ok(Response::new(v1::RaftReadIndexResponse { id }))
     }
 
-    async fn probe(&self, request: Request<v1::RaftProbeRequest>) -> Answer<v1::RaftProbeResponse> {
+    async fn probe(&self, request: Request<v1::RaftProbeRequest>) -> GrpcResult<v1::RaftProbeResponse> {
         let (metadata, caller, request) = request.into_parts();
         self.authorizer.authorize(&caller, request.from)?;
         self.check_target(request.to)?;
@@ -305,7 +305,7 @@ impl raft_server::Raft for Service {
     async fn remove_member(
         &self,
         request: Request<v1::RaftRemoveMemberRequest>,
-    ) -> Answer<v1::RaftRemoveMemberResponse> {
+    ) -> GrpcResult<v1::RaftRemoveMemberResponse> {
         let (_, caller, request) = request.into_parts();
         self.check_target(request.to)?;
         self.check_member(&caller, request.from)?;

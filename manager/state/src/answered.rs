@@ -11,7 +11,7 @@ use skep_proto::v1::{AnsweredCall, ApiCall};
 use crate::tables::Id;
 
 /// How long a response is kept. Managers repeat a call for 30 s at most.
-const KEPT_NS: i64 = 120 * 1_000_000_000;
+const RESPONSE_TTL_NS: i64 = 120 * 1_000_000_000;
 /// Maximum number of responses. Clients repeat a call for 10 s, and a cluster applies less than 1,000 changes per second.
 const MAX_CALLS: usize = 10_000;
 /// Maximum size of all responses in bytes. Most responses have 30 bytes. All of them have to fit into one record of a snapshot.
@@ -38,7 +38,7 @@ impl Answered {
         self.indexes.insert(Id::from(call.id.as_str()), index);
         self.by_index.insert(index, (at_ns, Arc::new(call.clone())));
         while let Some((index, (oldest_ns, oldest))) = self.by_index.get_min().cloned() {
-            let is_old = oldest_ns < at_ns.saturating_sub(KEPT_NS);
+            let is_old = oldest_ns < at_ns.saturating_sub(RESPONSE_TTL_NS);
             if !is_old && self.by_index.len() <= MAX_CALLS && self.bytes <= MAX_BYTES {
                 return;
             }
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn old_responses_are_forgotten() {
         let mut answered = Answered::default();
-        for (index, at_ns) in [(1, 0), (2, KEPT_NS / 2), (3, KEPT_NS + 1)] {
+        for (index, at_ns) in [(1, 0), (2, RESPONSE_TTL_NS / 2), (3, RESPONSE_TTL_NS + 1)] {
             answered.keep(index, at_ns, &call(index, 1));
         }
         assert_eq!(answered.to_list().iter().map(|call| call.index).collect::<Vec<_>>(), [2, 3]);

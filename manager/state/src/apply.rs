@@ -15,12 +15,12 @@ use crate::tables::State;
 
 /// Log index and time of a command. They are the same on all managers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct CommandStamp {
     pub(crate) index: u64,
     pub(crate) at_ns: i64,
 }
 
-impl Moment {
+impl CommandStamp {
     /// The metadata of an object after this command. `old`: its metadata before; `None` for a new object.
     pub(crate) fn meta(self, old: Option<&Meta>) -> Option<Meta> {
         let created_ns = old.map_or(self.at_ns, |m| m.created_ns);
@@ -60,7 +60,7 @@ impl State {
 
     /// Applies a single action. `Ok(None)`: it changes nothing. The planner also calls this, for its copy of the state.
     pub fn apply_action(&mut self, index: u64, at_ns: i64, action: &Action) -> Result<Option<Change>, Refusal> {
-        let now = Moment { index, at_ns };
+        let now = CommandStamp { index, at_ns };
         match &action.kind {
             Some(action::Kind::Put(object)) => self.put(now, object).map(Some),
             Some(action::Kind::Remove(reference)) => self.remove(now, reference).map(Some),

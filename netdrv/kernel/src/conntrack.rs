@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use rustix::io::Errno;
 
-use crate::netlink::{self, Answer, Attributes, F_ACK, F_DUMP, F_REQUEST, Writer};
+use crate::netlink::{self, Attributes, F_ACK, F_DUMP, F_REQUEST, ReplyMessage, Writer};
 use crate::ns::{self, Namespace};
 
 /// `NFNL_SUBSYS_CTNETLINK`.
@@ -271,7 +271,7 @@ impl Socket {
         self.netlink.send(w.bytes()).map_err(|e| Error::from_netlink(what, e))?;
         let (mut count, mut refused) = (0, None);
         let complete = self.netlink.collect(|answer| {
-            let Answer::Outcome(sequence, outcome) = answer else {
+            let ReplyMessage::Outcome(sequence, outcome) = answer else {
                 return false;
             };
             match outcome {

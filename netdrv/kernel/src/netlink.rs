@@ -205,7 +205,7 @@ pub(crate) fn text_of(bytes: &[u8]) -> String {
 
 /// One message of an answer.
 #[derive(Debug)]
-pub(crate) enum Answer<'a> {
+pub(crate) enum ReplyMessage<'a> {
     /// An object: its family and attributes.
     Object(u8, Attributes<'a>),
     /// The result of the request with this sequence number; `None` = success.
@@ -299,7 +299,7 @@ impl Socket {
     }
 
     /// Reads queued answers until `each` returns true. `Ok(false)`: the queue is empty, and `each` did not return true.
-    pub(crate) fn collect(&mut self, mut each: impl FnMut(Answer<'_>) -> bool) -> Result<bool, Error> {
+    pub(crate) fn collect(&mut self, mut each: impl FnMut(ReplyMessage<'_>) -> bool) -> Result<bool, Error> {
         let mut complete = false;
         while !complete {
             let more = self.receive(RecvFlags::DONTWAIT, |answer| {
@@ -327,15 +327,15 @@ impl Socket {
         while !done {
             let received = self.receive(RecvFlags::empty(), |answer| {
                 match answer {
-                    Answer::Object(family, attributes) => {
+                    ReplyMessage::Object(family, attributes) => {
                         each(family, attributes);
                         done |= !dump;
                     }
-                    Answer::Outcome(_, Some((errno, text))) => {
+                    ReplyMessage::Outcome(_, Some((errno, text))) => {
                         return Err(Error::Refused(errno, text));
                     }
-                    Answer::Done(Some(errno)) => return Err(Error::Refused(errno, None)),
-                    Answer::Outcome(_, None) | Answer::Done(None) => done = true,
+                    ReplyMessage::Done(Some(errno)) => return Err(Error::Refused(errno, None)),
+                    ReplyMessage::Outcome(_, None) | ReplyMessage::Done(None) => done = true,
                 }
                 Ok(())
             })?;
@@ -351,7 +351,7 @@ impl Socket {
     fn receive(
         &mut self,
         flags: RecvFlags,
-        mut each: impl FnMut(Answer<'_>) -> Result<(), Error>,
+        mut each: impl FnMut(ReplyMessage<'_>) -> Result<(), Error>,
     ) -> Result<Option<()>, Error> {
         let length = loop {
             match rustix::net::recv(&self.socket, &mut *self.buffer, flags) {
@@ -385,7 +385,7 @@ pub(crate) fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((message, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
 }
 
-fn parse(message: &[u8]) -> Result<Option<Answer<'_>>, Error> {
+fn parse(message: &[u8]) -> Result<Option<ReplyMessage<'_>>, Error> {
     let short = |at: usize| message.get(at..at + 2).and_then(|b| b.try_into().ok()).map_or(0, u16::from_ne_bytes);
     let long = |at: usize| message.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes);
     let (kind, flags) = (short(4), short(6));
@@ -409,12 +409,12 @@ fn parse(message: &[u8]) -> Result<Option<Answer<'_>>, Error> {
             let words = request.saturating_add(repeated.next_multiple_of(4));
             let words = if flags & F_ACK_TLVS != 0 { message.get(words..).unwrap_or_default() } else { &[] };
             let text = Attributes(words).get_text(ERROR_TEXT);
-            Some(Answer::Outcome(long(request + 8), errno(MESSAGE_HEADER).map(|e| (e, text))))
+            Some(ReplyMessage::Outcome(long(request + 8), errno(MESSAGE_HEADER).map(|e| (e, text))))
         }
-        TYPE_DONE => Some(Answer::Done(errno(MESSAGE_HEADER))),
+        TYPE_DONE => Some(ReplyMessage::Done(errno(MESSAGE_HEADER))),
         _ => {
             let family = message.get(MESSAGE_HEADER).copied().unwrap_or(0);
-            Some(Answer::Object(family, Attributes(message.get(HEADER..).unwrap_or_default())))
+            Some(ReplyMessage::Object(family, Attributes(message.get(HEADER..).unwrap_or_default())))
         }
     })
 }
@@ -438,7 +438,7 @@ mod tests {
         assert!(!w.overflowed());
         let (message, rest) = split(w.bytes()).unwrap();
         assert!(rest.is_empty());
-        let Some(Answer::Object(family, attributes)) = parse(message).unwrap() else { unreachable!() };
+        let Some(ReplyMessage::Object(family, attributes)) = parse(message).unwrap() else { unreachable!() };
         assert_eq!(family, 2);
         assert_eq!(attributes.get_text(1).as_deref(), Some("skep"));
         assert_eq!(attributes.inside(2).get_be32(1), Some(5));

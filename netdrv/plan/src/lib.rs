@@ -29,7 +29,7 @@ pub use desired::{
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-pub use names::{Answer, NameTable};
+pub use names::{LookupResult, NameTable};
 pub use namespace::{
     Destinations, Fdb, FdbKey, Link, LinkKind, NamespaceId, NamespaceState, Neighbours, ObservedLink, ObservedLinkKind,
     ObservedState, PeerEnd, PolicyRule, PortFlags, Route, RouteKey, VirtualServices,

@@ -1,7 +1,7 @@
 //! The names that containers can resolve, by network: services (their virtual address or their ready endpoints),
 //! `tasks.<service>`, containers and aliases, and names of addresses. The DNS resolver of the driver uses this table.
 //!
-//! A known name without addresses gives an empty [`Answer::Addresses`], not [`Answer::Unknown`]: the resolver must not
+//! A known name without addresses gives an empty [`LookupResult::Addresses`], not [`LookupResult::Unknown`]: the resolver must not
 //! ask an upstream server for it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use crate::owners::OwnerId;
 
 /// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum LookupResult {
     /// The addresses of a name. Can be empty.
     Addresses(Vec<IpAddr>),
     /// The name of an address.
@@ -188,7 +188,7 @@ impl NameTable {
     /// Looks up `name` for a container on `networks`. The first network that knows the name decides. Case and a final
     /// dot are ignored. `<name>.<network>` looks in one network only.
     #[must_use]
-    pub fn lookup<'a>(&self, networks: impl IntoIterator<Item = &'a String>, name: &str) -> Answer {
+    pub fn lookup<'a>(&self, networks: impl IntoIterator<Item = &'a String>, name: &str) -> LookupResult {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let zones: Vec<_> = networks.into_iter().filter_map(|id| self.zones.get(id)).collect();
         let plain = zones.iter().find_map(|z| Some((z, z.forward.get(&name)?)));
@@ -201,21 +201,21 @@ impl NameTable {
         match plain.or_else(qualified) {
             Some((zone, owners)) => {
                 let all: BTreeSet<_> = owners.values().flatten().copied().collect();
-                Answer::Addresses(all.into_iter().flat_map(|address| addresses(address, zone.ipv6)).collect())
+                LookupResult::Addresses(all.into_iter().flat_map(|address| addresses(address, zone.ipv6)).collect())
             }
-            None => Answer::Unknown,
+            None => LookupResult::Unknown,
         }
     }
 
     /// Looks up the name of `address` for a container on `networks`.
     #[must_use]
-    pub fn reverse<'a>(&self, networks: impl IntoIterator<Item = &'a String>, address: IpAddr) -> Answer {
+    pub fn reverse<'a>(&self, networks: impl IntoIterator<Item = &'a String>, address: IpAddr) -> LookupResult {
         let mut zones = networks.into_iter().filter_map(|id| self.zones.get(id));
         let allocated = |zone: &Zone| match address {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(address) => zone.ipv6?.range.ipv4(address),
         };
         let found = zones.find_map(|z| z.reverse.get(&allocated(z)?)?.values().next_back());
-        found.map_or(Answer::Unknown, |name| Answer::Name(name.clone()))
+        found.map_or(LookupResult::Unknown, |name| LookupResult::Name(name.clone()))
     }
 }

@@ -215,7 +215,7 @@ fn names_resolve_on_the_networks_of_a_container() {
     Arc::make_mut(d.attachments.get_mut("t2").unwrap()).networks.get_mut("app").unwrap().aliases.push("Mine".into());
     let table = NameTable::new(&d);
     let (all, none) = (["app".to_owned(), "ing".to_owned()], [] as [String; 0]);
-    let a = |addresses: &[u8]| Answer::Addresses(addresses.iter().map(|n| ip(1, *n).into()).collect());
+    let a = |addresses: &[u8]| LookupResult::Addresses(addresses.iter().map(|n| ip(1, *n).into()).collect());
     for (name, expected) in [
         ("web", a(&[250])),
         ("WEB.", a(&[250])),
@@ -228,15 +228,15 @@ fn names_resolve_on_the_networks_of_a_container() {
         ("host1", a(&[11])),
         ("host2", a(&[12])),
         ("mine", a(&[12])),
-        ("nobody", Answer::Unknown),
-        ("web.ing", Answer::Unknown),
-        ("", Answer::Unknown),
+        ("nobody", LookupResult::Unknown),
+        ("web.ing", LookupResult::Unknown),
+        ("", LookupResult::Unknown),
     ] {
         assert_eq!(table.lookup(&all, name), expected, "{name}");
-        assert_eq!(table.lookup(&none, name), Answer::Unknown, "{name} from another network");
+        assert_eq!(table.lookup(&none, name), LookupResult::Unknown, "{name} from another network");
     }
-    assert_eq!(table.reverse(&all, ip(1, 250).into()), Answer::Name("web.app".into()));
-    assert_eq!(table.reverse(&all, ip(1, 99).into()), Answer::Unknown);
+    assert_eq!(table.reverse(&all, ip(1, 250).into()), LookupResult::Name("web.app".into()));
+    assert_eq!(table.reverse(&all, ip(1, 99).into()), LookupResult::Unknown);
     Arc::make_mut(d.services.get_mut("s2").unwrap()).endpoints[0].ready = false;
     assert_eq!(NameTable::new(&d).lookup(&all, "rr"), a(&[]), "known, without addresses");
 }

@@ -74,7 +74,7 @@ impl Drop for Resolver {
 }
 
 /// The common state of a resolver's tasks.
-struct Shared {
+struct ResolverState {
     sandbox: String,
     data: watch::Receiver<Arc<DnsData>>,
     upstream: Upstream,
@@ -97,7 +97,7 @@ impl Resolver {
         let (udp, tcp) = namespace.listeners(at).map_err(socket)?;
         let udp = UdpSocket::from_std(udp).map_err(register)?;
         let tcp = TcpListener::from_std(tcp).map_err(register)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ResolverState {
             sandbox: sandbox.to_owned(),
             data,
             upstream,
@@ -113,7 +113,7 @@ impl Resolver {
     }
 }
 
-impl Shared {
+impl ResolverState {
     /// Answers a query locally, or returns the upstream servers to ask.
     fn local(&self, question: &[u8], udp: bool) -> reply::Reply {
         let data = self.data.borrow().clone();
@@ -131,7 +131,7 @@ impl Shared {
     }
 }
 
-async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
+async fn serve_udp(socket: UdpSocket, shared: Arc<ResolverState>) {
     let socket = Arc::new(socket);
     let mut asking = JoinSet::new();
     let mut buffer = vec![0; MAX_QUESTION];
@@ -170,7 +170,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
+async fn serve_tcp(listener: TcpListener, shared: Arc<ResolverState>) {
     let mut clients = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -187,7 +187,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
 }
 
 /// Serves one connection: queries and answers with a length prefix (RFC 7766), one at a time.
-async fn serve_client(mut stream: TcpStream, shared: Arc<Shared>) -> Option<()> {
+async fn serve_client(mut stream: TcpStream, shared: Arc<ResolverState>) -> Option<()> {
     loop {
         let length = usize::from(timeout(IDLE_TIMEOUT, stream.read_u16()).await.ok()?.ok()?);
         if length > MAX_QUESTION {

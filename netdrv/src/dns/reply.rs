@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use skep_net_plan::{Answer, NameTable, Sandbox, Upstream};
+use skep_net_plan::{LookupResult, NameTable, Sandbox, Upstream};
 
 /// Answers must not be cached: otherwise clients would continue to use a removed endpoint.
 const TTL: u32 = 0;
@@ -83,12 +83,12 @@ fn known(query: &Query, names: &NameTable, sandbox: Option<&Sandbox>) -> Option<
     let name = query.name().to_ascii();
     let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
     if let Some(address) = super::reversed(&name) {
-        let Answer::Name(found) = names.reverse(networks(), address) else { return None };
+        let LookupResult::Name(found) = names.reverse(networks(), address) else { return None };
         let target = Name::from_ascii(format!("{found}.")).ok()?;
         let asked = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
         return Some(asked.then(|| record(RData::PTR(PTR(target)))).into_iter().collect());
     }
-    let Answer::Addresses(addresses) = names.lookup(networks(), &name) else { return None };
+    let LookupResult::Addresses(addresses) = names.lookup(networks(), &name) else { return None };
     let data = addresses.into_iter().map(|address| match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),

@@ -17,7 +17,7 @@ use crate::apply::Failure;
 use crate::error::{Error, Result};
 
 /// How long unreadable sandboxes delay the others.
-const PATIENCE: Duration = Duration::from_secs(5);
+const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sandboxes of an earlier daemon that were not read yet.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl UnreadSandboxes {
         let found: Vec<_> = self.ids.iter().filter(|id| wanted(id)).cloned().collect();
         let late = !found.is_empty() && {
             let now = Instant::now();
-            *self.until.get_or_insert(now + PATIENCE) <= now
+            *self.until.get_or_insert(now + UNREADABLE_TIMEOUT) <= now
         };
         if late { Vec::new() } else { found }
     }

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::common::privileged;
 use crate::names::lookup;
 
-const PATIENCE: Duration = skep_net_testkit::ANSWER_TIMEOUT;
+const WAIT_TIMEOUT: Duration = skep_net_testkit::ANSWER_TIMEOUT;
 /// The deadline for connections that must fail.
 const REFUSED: Duration = Duration::from_millis(500);
 
@@ -79,7 +79,7 @@ fn desired() -> Desired {
 }
 
 async fn reaches(what: &str, from: &Namespace, to: impl Into<SocketAddr>, wanted: bool) -> Result<()> {
-    let answer = http_get(from, to.into(), if wanted { PATIENCE } else { REFUSED }).await;
+    let answer = http_get(from, to.into(), if wanted { WAIT_TIMEOUT } else { REFUSED }).await;
     ensure!(answer.is_ok() == wanted, "{what}: {answer:?}");
     Ok(())
 }
@@ -150,7 +150,7 @@ async fn a_bound_port_is_open_on_its_address_only() -> Result<()> {
     ] {
         change(&|bridge| bridge.ipv4_routing.source = source);
         eventually("the source that is asked for", || async {
-            let answer = http_get(&inside, (client.address, 80).into(), PATIENCE).await?;
+            let answer = http_get(&inside, (client.address, 80).into(), WAIT_TIMEOUT).await?;
             ensure!(answer.client == IpAddr::from(expected), "{source:?}: {answer}");
             Ok(())
         })
@@ -327,7 +327,7 @@ async fn bridge_networks_are_isolated() -> Result<()> {
     reaches("a published port on the loopback", &node.namespace, (Ipv4Addr::LOCALHOST, 8080), true).await?;
     reaches("a published port from another network", b1, (node.address, 8080), true).await?;
     reaches("its own published port", a1, (node.address, 8080), true).await?;
-    let observed = http_get(&client.namespace, (node.address, 8080).into(), PATIENCE).await?;
+    let observed = http_get(&client.namespace, (node.address, 8080).into(), WAIT_TIMEOUT).await?;
     ensure!(observed.to_string().contains(&client.address.to_string()), "the client's address is lost: {observed}");
 
     let found = lookup(a2, "a1.", RecordType::A, false).await?;

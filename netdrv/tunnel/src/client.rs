@@ -11,12 +11,12 @@ use tokio::time::timeout;
 use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::process::{MAX_LINE, SOCKET};
-use crate::settings::{Answer, Request, Settings};
+use crate::settings::{Request, Settings, TunnelResponse};
 
 /// How long the process may take to start, and to answer: it may get little processor time.
-const WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two tries to reach a process that starts.
-const AGAIN: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Why the tunnel can't be configured.
 #[derive(Debug, thiserror::Error)]
@@ -67,20 +67,20 @@ impl Client {
         };
         let request = Request::Set(settings.clone());
         let mut answer = ask(&mut connection, &request).await?;
-        if matches!(answer, Answer::Differs) {
+        if matches!(answer, TunnelResponse::Differs) {
             self.connection = Some(connection);
             self.stop().await;
             connection = self.connect().await?;
             answer = ask(&mut connection, &request).await?;
         }
         match answer {
-            Answer::Done => {
+            TunnelResponse::Done => {
                 self.connection = Some(connection);
                 self.confirmed = Some(settings.clone());
                 Ok(())
             }
-            Answer::Failed(why) => Err(Error::Refused(why)),
-            Answer::Differs => Err(Error::Silent),
+            TunnelResponse::Failed(why) => Err(Error::Refused(why)),
+            TunnelResponse::Differs => Err(Error::Silent),
         }
     }
 
@@ -92,10 +92,10 @@ impl Client {
         };
         self.confirmed = None;
         if let Some(mut connection) = connection
-            && let Ok(Answer::Done) = ask(&mut connection, &Request::Stop).await
+            && let Ok(TunnelResponse::Done) = ask(&mut connection, &Request::Stop).await
         {
             // The process closes the connection when it ends.
-            let _ = timeout(WITHIN, connection.next()).await;
+            let _ = timeout(RESPONSE_TIMEOUT, connection.next()).await;
         }
     }
 
@@ -121,11 +121,11 @@ impl Client {
             loop {
                 match connect(&self.directory).await {
                     Ok(connection) => return connection,
-                    Err(_) => tokio::time::sleep(AGAIN).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         };
-        timeout(WITHIN, connected).await.map_err(|_| Error::Silent)
+        timeout(RESPONSE_TIMEOUT, connected).await.map_err(|_| Error::Silent)
     }
 }
 
@@ -139,12 +139,12 @@ async fn connect(directory: &Path) -> io::Result<Connection> {
     Ok(Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE)))
 }
 
-async fn ask(connection: &mut Connection, request: &Request) -> Result<Answer, Error> {
+async fn ask(connection: &mut Connection, request: &Request) -> Result<TunnelResponse, Error> {
     let asked = async {
         let request = serde_json::to_string(request).ok()?;
         connection.send(request).await.ok()?;
         let answer = connection.next().await?.ok()?;
         serde_json::from_str(&answer).ok()
     };
-    timeout(WITHIN, asked).await.ok().flatten().ok_or(Error::Silent)
+    timeout(RESPONSE_TIMEOUT, asked).await.ok().flatten().ok_or(Error::Silent)
 }

@@ -11,7 +11,7 @@ use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::device::{self, Device};
 use crate::kernel::Kernel;
-use crate::settings::{Answer, Own, Peer, Request, Settings};
+use crate::settings::{Own, Peer, Request, Settings, TunnelResponse};
 
 /// File names of the socket and of the namespace in the directory.
 pub(crate) const SOCKET: &str = "socket";
@@ -98,9 +98,9 @@ async fn serve_connection(stream: UnixStream, directory: &Path, tunnel: &mut Tun
             Ok(Request::Set(settings)) => configure(directory, tunnel, &settings).await,
             Ok(Request::Stop) => match tunnel {
                 Some((_, Backend::Kernel(kernel))) => answer(kernel.remove().await),
-                _ => Answer::Done,
+                _ => TunnelResponse::Done,
             },
-            Err(error) => Answer::Failed(error.to_string()),
+            Err(error) => TunnelResponse::Failed(error.to_string()),
         };
         let answer = serde_json::to_string(&answer).unwrap_or_default();
         if connection.send(answer).await.is_err() || stop {
@@ -110,9 +110,9 @@ async fn serve_connection(stream: UnixStream, directory: &Path, tunnel: &mut Tun
     false
 }
 
-async fn configure(directory: &Path, tunnel: &mut Tunnel, settings: &Settings) -> Answer {
+async fn configure(directory: &Path, tunnel: &mut Tunnel, settings: &Settings) -> TunnelResponse {
     let backend = match tunnel {
-        Some((own, _)) if *own != settings.own => return Answer::Differs,
+        Some((own, _)) if *own != settings.own => return TunnelResponse::Differs,
         Some((_, backend)) => backend,
         None => match Backend::start(directory, &settings.own).await {
             Ok(backend) => &mut tunnel.insert((settings.own, backend)).1,
@@ -122,9 +122,9 @@ async fn configure(directory: &Path, tunnel: &mut Tunnel, settings: &Settings) -
     answer(backend.set(&settings.peers).await)
 }
 
-fn answer(result: Result<()>) -> Answer {
+fn answer(result: Result<()>) -> TunnelResponse {
     match result {
-        Ok(()) => Answer::Done,
-        Err(error) => Answer::Failed(format!("{error:#}")),
+        Ok(()) => TunnelResponse::Done,
+        Err(error) => TunnelResponse::Failed(format!("{error:#}")),
     }
 }

@@ -48,7 +48,7 @@ pub(crate) enum Request {
 
 /// The answer of the process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum TunnelResponse {
     /// The request succeeded.
     Done,
     /// The request failed; contains the reason.

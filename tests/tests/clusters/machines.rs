@@ -10,7 +10,7 @@ use skep_deploy::lab::layout::OUTSIDE;
 use skep_tests::{Cluster, eventually, program};
 
 /// Emulated processors are slow.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn is_possible() -> bool {
     let emulates = cfg!(target_arch = "x86_64") && Command::new("qemu-system-x86_64").arg("--version").output().is_ok();
@@ -40,7 +40,7 @@ fn virtual_machines_can_be_nodes() -> Result<()> {
     cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
     for node in ["n1", "n2"] {
         let address: SocketAddr = format!("{}:8080", lab.address(node)?).parse()?;
-        eventually("an answer", || lab.ask(OUTSIDE, address, ANSWERS_WITHIN))?;
+        eventually("an answer", || lab.ask(OUTSIDE, address, RESPONSE_TIMEOUT))?;
     }
     docker_client(&cluster)?;
     direct_networks(&cluster)?;
@@ -158,7 +158,7 @@ fn direct_networks(cluster: &Cluster) -> Result<()> {
         }
         // Requests from another host, and from a container.
         let far: SocketAddr = format!("{}:80", address(1)).parse()?;
-        eventually("an answer to a machine", || cluster.lab.ask(OUTSIDE, far, ANSWERS_WITHIN))?;
+        eventually("an answer to a machine", || cluster.lab.ask(OUTSIDE, far, RESPONSE_TIMEOUT))?;
         let url = format!("http://{far}/");
         let run = ["run", "--rm", "--network", driver, "--ip", &address(2), "whoami", "get", &url];
         let said = cluster.skep("n1", &run).context(driver)?;

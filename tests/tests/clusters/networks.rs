@@ -11,7 +11,7 @@ use skep_deploy::lab::layout::OUTSIDE;
 use skep_tests::{Cluster, docker, eventually};
 
 /// The timeout of a request.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Containers on a macvlan network, in the subnet of the nodes.
 fn macvlan_containers_work(cluster: &Cluster) -> Result<()> {
@@ -434,7 +434,7 @@ fn networks_support_ipv6() -> Result<()> {
     on("n1", &service.split(' ').collect::<Vec<_>>())?;
     for node in ["fd99::1", "fd99::2"] {
         let address: SocketAddr = format!("[{node}]:8080").parse()?;
-        let answer = eventually("an answer by IPv6", || cluster.lab.ask(OUTSIDE, address, ANSWERS_WITHIN))?;
+        let answer = eventually("an answer by IPv6", || cluster.lab.ask(OUTSIDE, address, RESPONSE_TIMEOUT))?;
         ensure!(answer.client == "fd99::9", "the task saw {}", answer.client);
     }
     let run = ["run", "--rm", "--network", "net", "busybox", "sh", "-c"];
@@ -447,7 +447,7 @@ fn networks_support_ipv6() -> Result<()> {
     on("n1", &["run", "-d", "--name", "server", "--network", "own", "-p", "8081:80", "whoami"])?;
     let inspect = "{{(index .NetworkSettings.Networks \"own\").GlobalIPv6Address}}";
     ensure!(on("n1", &["inspect", "-f", inspect, "server"])? == "fd00:5::2");
-    eventually("its port", || cluster.lab.ask(OUTSIDE, "[fd99::1]:8081".parse()?, ANSWERS_WITHIN))?;
+    eventually("its port", || cluster.lab.ask(OUTSIDE, "[fd99::1]:8081".parse()?, RESPONSE_TIMEOUT))?;
     on("n1", &["run", "-d", "--name", "late", "busybox", "sleep", "1000"])?;
     on("n1", &["network", "connect", "--ip", "172.29.5.77", "own", "late"])?;
     let addresses = on("n1", &["exec", "late", "ip", "address"])?;

@@ -12,13 +12,13 @@ use skep_tree::{Owner, user};
 use crate::content::Key;
 use crate::dockerfile::Copy;
 use crate::files::CopyRules;
-use crate::mode::Change;
+use crate::mode::ModeChange;
 use crate::patterns::{Excluded, Pattern, has_wildcards};
 use skep_tree::root::{self, Root, clean, names};
 
 /// A source file or directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct SourceFile {
     /// Path in its root.
     pub(crate) path: PathBuf,
     /// With `--parents`: the parent directories to keep.
@@ -49,7 +49,7 @@ impl Task {
     }
 
     /// Finds the sources in a context, a stage or an image.
-    pub(crate) fn find(&self, from: &Root) -> Result<Vec<Found>, String> {
+    pub(crate) fn find(&self, from: &Root) -> Result<Vec<SourceFile>, String> {
         let mut all = Vec::new();
         for source in &self.copy.sources {
             // Parent directories before `/./` are not kept.
@@ -70,15 +70,15 @@ impl Task {
                 let inner = path.strip_prefix(&base).unwrap_or(&path).trim_start_matches('/');
                 let parents = inner.rsplit_once('/').map_or("", |(parents, _)| parents);
                 let parents = self.copy.parents.then(|| parents.to_owned());
-                all.push(Found { path: PathBuf::from(path), parents, downloaded: false });
+                all.push(SourceFile { path: PathBuf::from(path), parents, downloaded: false });
             }
         }
         Ok(all)
     }
 
     /// A downloaded file as a source.
-    pub(crate) fn downloaded(path: PathBuf) -> Found {
-        Found { path, parents: None, downloaded: true }
+    pub(crate) fn downloaded(path: PathBuf) -> SourceFile {
+        SourceFile { path, parents: None, downloaded: true }
     }
 
     /// Adds the sources and the options to the cache key.
@@ -86,7 +86,7 @@ impl Task {
         &self,
         key: &mut Key,
         from: &Root,
-        found: &[Found],
+        found: &[SourceFile],
         owner: Option<Owner>,
     ) -> Result<(), String> {
         let excluded = self.excluded()?;
@@ -124,7 +124,7 @@ impl Task {
         &self,
         workspace: &Workspace,
         from: &Root,
-        found: &[Found],
+        found: &[SourceFile],
         into: &Root,
         owner: Option<Owner>,
     ) -> Result<(), String> {
@@ -133,7 +133,7 @@ impl Task {
             None => owner,
             Some(owner) => Some(user::owner(owner, into).map_err(text)?),
         };
-        let mode = self.copy.chmod.as_deref().map(Change::parse).transpose()?;
+        let mode = self.copy.chmod.as_deref().map(ModeChange::parse).transpose()?;
         let rules = CopyRules { owner, mode, excluded: self.excluded()? };
         for inline in &self.copy.inline {
             let to = if self.destination.ends_with('/') {
@@ -178,7 +178,7 @@ impl Task {
         &self,
         workspace: &Workspace,
         root: &Root,
-        source: &Found,
+        source: &SourceFile,
         into: &Root,
         rules: &CopyRules,
     ) -> Result<bool, String> {

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use skep_tree::root::{self, Root};
 use skep_tree::{Owner, Rules};
 
-use crate::mode::Change;
+use crate::mode::ModeChange;
 use crate::patterns::Excluded;
 
 /// Rules for copying files.
@@ -19,7 +19,7 @@ pub(crate) struct CopyRules {
     /// Owner of the copies; `None` = the owner of the original.
     pub(crate) owner: Option<Owner>,
     /// Change of their permissions.
-    pub(crate) mode: Option<Change>,
+    pub(crate) mode: Option<ModeChange>,
     /// Excluded files, by path within the copied directory.
     pub(crate) excluded: Excluded,
 }

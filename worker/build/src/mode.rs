@@ -2,7 +2,7 @@
 
 /// A change of permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum ModeChange {
     /// These permissions.
     Exactly(u32),
     /// `u=rwX,go+r`: clauses in order.
@@ -18,7 +18,7 @@ pub(crate) struct Clause {
     permissions: String,
 }
 
-impl Change {
+impl ModeChange {
     /// Parses the value of `--chmod`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let invalid = || {
@@ -94,10 +94,10 @@ mod tests {
             ("a=r", 0o777, false, 0o444),
             ("u+s", 0o755, false, 0o4755),
         ] {
-            assert_eq!(Change::parse(text).unwrap().apply(mode, directory), expected, "{text} {mode:o}");
+            assert_eq!(ModeChange::parse(text).unwrap().apply(mode, directory), expected, "{text} {mode:o}");
         }
         for text in ["", "8", "77777", "z+x", "u?x", "u+q"] {
-            assert!(Change::parse(text).is_err(), "{text}");
+            assert!(ModeChange::parse(text).is_err(), "{text}");
         }
     }
 }

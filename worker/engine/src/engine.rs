@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::container::state::{Held, Life};
+use crate::container::state::{ContainerEntry, RunState};
 use crate::container::{exec, health};
 use crate::error::{Error, Result};
 use crate::events::Observer;
@@ -28,7 +28,7 @@ use crate::records::Records;
 use crate::volumes::{self, Volumes};
 
 /// How long supervisors may take to end with the daemon.
-const DRAIN_WITHIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What an engine is started with.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ pub(crate) struct Inner {
     /// Ids of containers whose records are damaged, until [`Engine::recover`].
     pub(crate) lost: Mutex<Vec<String>>,
     /// The containers of users and of tasks, by id.
-    pub(crate) held: Mutex<BTreeMap<String, Arc<Held>>>,
+    pub(crate) containers: Mutex<BTreeMap<String, Arc<ContainerEntry>>>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) dns: watch::Sender<Arc<NodeDns>>,
     pub(crate) jobs: Jobs,
@@ -113,10 +113,12 @@ impl Engine {
         let volumes = Volumes::open(&config.data_dir)?;
         for record in &stored.found {
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
-            volumes.note(&record.id, volumes::names_of(mounts));
+            volumes.register_use(&record.id, volumes::names_of(mounts));
         }
-        let held =
-            stored.found.into_iter().map(|r| (r.id.clone(), Arc::new(Held::new(Owner::User, r, Life::default()))));
+        let containers = stored
+            .found
+            .into_iter()
+            .map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r, RunState::default()))));
         let engine = Self(Arc::new(Inner {
             images,
             runtime,
@@ -128,7 +130,7 @@ impl Engine {
             execs: exec::Execs::default(),
             records,
             lost: Mutex::new(stored.lost),
-            held: Mutex::new(held.collect()),
+            containers: Mutex::new(containers.collect()),
             observer,
             dns: watch::Sender::default(),
             jobs: Jobs::default(),
@@ -164,7 +166,7 @@ impl Engine {
     pub async fn shutdown(&self) {
         self.0.jobs.stop.cancel();
         self.0.jobs.tasks.close();
-        if tokio::time::timeout(DRAIN_WITHIN, self.0.jobs.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.0.jobs.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.0.jobs.tasks.len(), "supervisors of containers did not end in time");
         }
         self.0.network.stop().await;

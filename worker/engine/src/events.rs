@@ -149,7 +149,7 @@ pub trait Observer: Send + Sync + 'static {
 }
 
 /// Reports each volume of a container that starts or has ended.
-pub(crate) fn tell_volumes(observer: &dyn Observer, container: &LocalContainer, starts: bool) {
+pub(crate) fn emit_volume_events(observer: &dyn Observer, container: &LocalContainer, starts: bool) {
     let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
     // The volumes that a task's image declares have no name in its specification.
     for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty()) {

@@ -23,7 +23,7 @@ pub use container::health::HEALTH_LABEL;
 pub use container::logs::ContainerLog;
 pub use container::processes::{Process, ProcessMemory};
 pub use container::processors::parse_set as parse_cpu_set;
-pub use container::state::{ContainerInfo, Life};
+pub use container::state::{ContainerInfo, RunState};
 pub use container::streams::Attachment;
 pub use container::update::Update;
 pub use container::{Condition, spec};

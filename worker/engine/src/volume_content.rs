@@ -33,7 +33,7 @@ impl Engine {
         let open = move || {
             engine.0.volumes.find(&volume)?;
             let user = format!("backup {}", &new_id()[..12]);
-            engine.0.volumes.note(&user, [volume.clone()]);
+            engine.0.volumes.register_use(&user, [volume.clone()]);
             let mut content = VolumeContent { engine, volume, path: PathBuf::new(), user };
             content.path = content.engine.0.volumes.open_for(&content.user, &content.volume)?;
             Ok(content)

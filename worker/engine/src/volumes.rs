@@ -46,11 +46,11 @@ pub(crate) struct Volumes {
     /// Directory of their content.
     dir: PathBuf,
     records: Records<LocalVolume>,
-    held: Mutex<Held>,
+    table: Mutex<VolumeTable>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct VolumeTable {
     volumes: BTreeMap<String, Arc<LocalVolume>>,
     /// Volumes of each container that exists.
     users: BTreeMap<String, BTreeSet<String>>,
@@ -66,7 +66,7 @@ impl Volumes {
             .map_err(|error| Error::failed("the directory of volumes can't be created", &error))?;
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
-        let all = Self { dir, records, held: Mutex::new(Held { volumes, ..Held::default() }) };
+        let all = Self { dir, records, table: Mutex::new(VolumeTable { volumes, ..VolumeTable::default() }) };
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
         Ok(all)
     }
@@ -83,9 +83,9 @@ impl Volumes {
         self.create(NewVolume { name: name.to_owned(), ..NewVolume::default() }).map(drop)
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn table(&self) -> MutexGuard<'_, VolumeTable> {
         // A panic while the lock is held leaves maps that are valid.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The directory where a volume's content is found.
@@ -109,17 +109,17 @@ impl Volumes {
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<LocalVolume>> {
-        self.held().volumes.values().cloned().collect()
+        self.table().volumes.values().cloned().collect()
     }
 
     pub(crate) fn find(&self, name: &str) -> Result<Arc<LocalVolume>> {
-        self.held().volumes.get(name).cloned().ok_or_else(|| missing(name))
+        self.table().volumes.get(name).cloned().ok_or_else(|| missing(name))
     }
 
     /// The containers that have a volume.
     pub(crate) fn users(&self, name: &str) -> Vec<String> {
-        let held = self.held();
-        held.users.iter().filter(|(_, volumes)| volumes.contains(name)).map(|(id, _)| id.clone()).collect()
+        let table = self.table();
+        table.users.iter().filter(|(_, volumes)| volumes.contains(name)).map(|(id, _)| id.clone()).collect()
     }
 
     /// The volume of that name, created if it is missing; whether it was.
@@ -130,8 +130,8 @@ impl Volumes {
             return Err(Error::NotFound { kind: "volume driver", name: format!("{driver} (use {DRIVER})") });
         }
         VolumeSource::parse(&new.options).map_err(Error::Invalid)?;
-        let mut held = self.held();
-        if let Some(volume) = held.volumes.get(&new.name) {
+        let mut table = self.table();
+        if let Some(volume) = table.volumes.get(&new.name) {
             if !new.options.is_empty() && new.options != volume.options {
                 let name = &new.name;
                 return Err(Error::Conflict(format!(
@@ -140,7 +140,7 @@ impl Volumes {
             }
             return Ok((Arc::clone(volume), false));
         }
-        if held.volumes.len() >= MAX_VOLUMES {
+        if table.volumes.len() >= MAX_VOLUMES {
             return Err(Error::Conflict(format!("this node has {MAX_VOLUMES} volumes; remove some first")));
         }
         let (created_ns, name) = (unix_ns(SystemTime::now()), new.name);
@@ -150,14 +150,14 @@ impl Volumes {
         let volume = LocalVolume { name: name.clone(), created_ns, labels: new.labels, options: new.options };
         self.records.save(&name, &volume)?;
         let volume = Arc::new(volume);
-        held.volumes.insert(name, Arc::clone(&volume));
+        table.volumes.insert(name, Arc::clone(&volume));
         Ok((volume, true))
     }
 
     /// Changes the record of a volume.
     pub(crate) fn change(&self, name: &str, change: impl FnOnce(&mut LocalVolume)) -> Result<()> {
-        let mut held = self.held();
-        let volume = held.volumes.get_mut(name).ok_or_else(|| missing(name))?;
+        let mut table = self.table();
+        let volume = table.volumes.get_mut(name).ok_or_else(|| missing(name))?;
         let mut changed = volume.as_ref().clone();
         change(&mut changed);
         self.records.save(name, &changed)?;
@@ -167,8 +167,8 @@ impl Volumes {
 
     /// Exchanges the content of a volume with another directory, unless somebody else has opened it.
     pub(crate) fn exchange(&self, name: &str, user: &str, replacement: &Path) -> Result<()> {
-        let held = self.held();
-        if let Some((other, _)) = held.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
+        let table = self.table();
+        if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
             return Err(Error::Conflict(format!("volume {name} is in use by {other}, which has just started")));
         }
         renameat_with(CWD, replacement, CWD, self.mountpoint(name), RenameFlags::EXCHANGE)
@@ -177,11 +177,11 @@ impl Volumes {
 
     /// Removes a volume that no container has.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
-        let mut held = self.held();
-        if !held.volumes.contains_key(name) {
+        let mut table = self.table();
+        if !table.volumes.contains_key(name) {
             return Err(missing(name));
         }
-        let users = held.users.iter().filter(|(_, volumes)| volumes.contains(name));
+        let users = table.users.iter().filter(|(_, volumes)| volumes.contains(name));
         let users: Vec<&str> = users.map(|(id, _)| id.as_str()).collect();
         if !users.is_empty() {
             let users = users.join(", ");
@@ -195,22 +195,22 @@ impl Volumes {
         }
         skep_tree::remove(&self.dir.join(name)).map_err(failed)?;
         self.records.remove(name)?;
-        held.volumes.remove(name);
+        table.volumes.remove(name);
         Ok(())
     }
 
     /// Notes which volumes a container has. They can't be removed before [`Volumes::forget`].
-    pub(crate) fn note(&self, container: &str, volumes: impl IntoIterator<Item = String>) {
+    pub(crate) fn register_use(&self, container: &str, volumes: impl IntoIterator<Item = String>) {
         let volumes: BTreeSet<String> = volumes.into_iter().collect();
         if !volumes.is_empty() {
-            self.held().users.insert(container.to_owned(), volumes);
+            self.table().users.insert(container.to_owned(), volumes);
         }
     }
 
     /// The container is gone. Returns its volumes.
     pub(crate) fn forget(&self, container: &str) -> BTreeSet<String> {
         self.ended(container);
-        self.held().users.remove(container).unwrap_or_default()
+        self.table().users.remove(container).unwrap_or_default()
     }
 
     /// Where the content of a volume is that a container is about to use.
@@ -221,20 +221,20 @@ impl Volumes {
             return Ok(path);
         }
         let path = self.mountpoint(name);
-        let mut held = self.held();
+        let mut table = self.table();
         // A directory that somebody removed by hand.
         let mounted = std::fs::create_dir_all(&path).and_then(|()| mount_volume(&source, &path));
         mounted.map_err(|error| Error::failed(&format!("volume {name} can't be mounted"), &error))?;
-        held.running.entry(container.to_owned()).or_default().insert(name.to_owned());
+        table.running.entry(container.to_owned()).or_default().insert(name.to_owned());
         Ok(path)
     }
 
     /// The container does not run any more: file systems that no other one uses are unmounted.
     pub(crate) fn ended(&self, container: &str) {
-        let mut held = self.held();
-        for name in held.running.remove(container).unwrap_or_default() {
-            let in_use = held.running.values().any(|volumes| volumes.contains(&name));
-            let plain = held.volumes.get(&name).is_none_or(|volume| volume.options.is_empty());
+        let mut table = self.table();
+        for name in table.running.remove(container).unwrap_or_default() {
+            let in_use = table.running.values().any(|volumes| volumes.contains(&name));
+            let plain = table.volumes.get(&name).is_none_or(|volume| volume.options.is_empty());
             if !in_use
                 && !plain
                 && let Err(error) = unmount_volume(&self.mountpoint(&name))
@@ -340,7 +340,7 @@ impl Engine {
 
     /// Creates the volumes of a container that are missing, and keeps all of them from being removed.
     pub(crate) async fn create_volumes(&self, container: &str, mounts: Vec<v1::Mount>) -> Result<()> {
-        self.0.volumes.note(container, names_of(&mounts));
+        self.0.volumes.register_use(container, names_of(&mounts));
         for mount in mounts.iter().filter(|mount| mount.r#type() == MountType::Volume) {
             self.create_volume(wanted(mount)).await?;
         }
@@ -377,7 +377,7 @@ mod tests {
         assert!(volumes.create(volume("data")).unwrap().1);
         assert!(!volumes.create(volume("data")).unwrap().1, "it exists already");
         std::fs::write(volumes.mountpoint("data").join("file"), "kept").unwrap();
-        volumes.note("c1", ["data".to_owned()]);
+        volumes.register_use("c1", ["data".to_owned()]);
         assert_eq!(volumes.open_for("c1", "data").unwrap(), volumes.mountpoint("data"));
         volumes.ended("c1");
         assert!(matches!(volumes.remove("data"), Err(Error::Conflict(text)) if text.contains("c1")));

@@ -25,7 +25,7 @@ pub(crate) mod tree;
 
 use attributes::{attributes, node_attributes, set_owner, set_times};
 use parents::Parents;
-use path::{EntryPath, Meaning, PathError};
+use path::{EntryPath, NameKind, PathError};
 use tree::Tree;
 
 /// Devices that give no access to the machine, by (major, minor): null, zero, full, random, urandom, tty, console,
@@ -186,9 +186,9 @@ impl<'a> Unpacker<'a> {
 
     fn place(&mut self, entry: &Entry, payload: &mut impl Read) -> Result<(), Error> {
         let path = EntryPath::parse(&entry.path, self.limits).map_err(|e| bad_path(&entry.path, e))?;
-        let meaning = if self.plain { Ok(Meaning::Entry) } else { path.meaning() };
+        let meaning = if self.plain { Ok(NameKind::Entry) } else { path.meaning() };
         let meaning = meaning.map_err(|e| bad_path(&entry.path, e))?;
-        if meaning == Meaning::Ignored {
+        if meaning == NameKind::Ignored {
             return Ok(());
         }
         if path.is_root() {
@@ -197,14 +197,14 @@ impl<'a> Unpacker<'a> {
         }
         let (parent_path, parent) = self.parent(&path.parent)?;
         let placed = match meaning {
-            Meaning::Entry => self.entry(&path, entry, parent.as_fd(), payload),
-            Meaning::Whiteout(hidden) => whiteout(parent.as_fd(), &hidden, &path),
-            Meaning::Opaque if path.parent.is_empty() => {
+            NameKind::Entry => self.entry(&path, entry, parent.as_fd(), payload),
+            NameKind::Whiteout(hidden) => whiteout(parent.as_fd(), &hidden, &path),
+            NameKind::Opaque if path.parent.is_empty() => {
                 self.opaque_root = true;
                 Ok(())
             }
-            Meaning::Opaque => tree::make_opaque(parent.as_fd()).map_err(io_error("mark as opaque", &path.parent)),
-            Meaning::Ignored => Ok(()),
+            NameKind::Opaque => tree::make_opaque(parent.as_fd()).map_err(io_error("mark as opaque", &path.parent)),
+            NameKind::Ignored => Ok(()),
         };
         placed?;
         // The replaced entry may have been part of the path to this directory, so resolve the path again next time.

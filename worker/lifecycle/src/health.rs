@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use skep_proto::v1::HealthConfig;
 
 /// The number of results that are kept for `inspect`.
-const REMEMBERED: usize = 5;
+const MAX_RESULTS: usize = 5;
 /// Pause before the first probe. Those that follow come after twice the time, up to the check's own interval: a container
 /// that works is known to work as soon as it does.
 const FIRST: Duration = Duration::from_millis(250);
@@ -121,7 +121,7 @@ impl Health {
                 self.status = HealthStatus::Unhealthy;
             }
         }
-        if self.log.len() >= REMEMBERED {
+        if self.log.len() >= MAX_RESULTS {
             self.log.pop_front();
         }
         self.log.push_back(probe);
@@ -181,6 +181,6 @@ mod tests {
             health.after(Probe { exit_code, ..Probe::default() }, &check, since_start * S);
             assert_eq!((health.status, health.failing_streak), (status, streak));
         }
-        assert_eq!(health.log.len(), REMEMBERED);
+        assert_eq!(health.log.len(), MAX_RESULTS);
     }
 }

@@ -21,10 +21,12 @@ mod task;
 
 pub use exclusive::{Exclusive, conflict};
 pub use health::{Check, Health, HealthStatus, Probe};
-pub use recovery::{Found, Seen, found};
-pub use request::{Answer, Refusal, Request, answer};
+pub use recovery::{RecoveredState, ShimState, found};
+pub use request::{Refusal, Request, RequestAction, answer};
 pub use restart::{Condition, Delay, Policy, Run};
-pub use task::{Command, Container, Desired, Exit, Facts, Failure, MANAGER_WITHIN, Next, Readiness, Sandbox, next};
+pub use task::{
+    Command, Container, Desired, Exit, Failure, Next, RECONNECT_GRACE, Readiness, Sandbox, TaskFacts, next,
+};
 
 /// Who decides when a container runs.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use crate::Owner;
 
 /// What the container's shim, or the files that it left, say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum ShimState {
     /// There are neither a shim nor files.
     Missing,
     /// Its process waits to be started.
@@ -22,7 +22,7 @@ pub enum Seen {
 
 /// The state that the engine gives the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum RecoveredState {
     /// It was never started.
     NeverRan,
     /// Its process waits to be started, and still can be.
@@ -41,16 +41,16 @@ pub enum Found {
 ///
 /// A task never runs twice: the managers replace one that was lost. They keep an address for a container that waits for its
 /// start, so it can still start. A user's container gets its addresses with each start.
-pub fn found(owner: &Owner, seen: Seen, was_started: bool) -> Found {
+pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredState {
     match (seen, owner) {
-        (Seen::Missing, _) if was_started => Found::Lost,
-        (Seen::Missing, _) => Found::NeverRan,
-        (Seen::Created, Owner::User) => Found::HalfStarted,
-        (Seen::Created, Owner::Task(_)) => Found::Created,
-        (Seen::Running | Seen::Silent, _) => Found::Running,
+        (ShimState::Missing, _) if was_started => RecoveredState::Lost,
+        (ShimState::Missing, _) => RecoveredState::NeverRan,
+        (ShimState::Created, Owner::User) => RecoveredState::HalfStarted,
+        (ShimState::Created, Owner::Task(_)) => RecoveredState::Created,
+        (ShimState::Running | ShimState::Silent, _) => RecoveredState::Running,
         // A user's container is also created to reach its files.
-        (Seen::Exited { was_started: false }, Owner::User) if !was_started => Found::NeverRan,
-        (Seen::Exited { .. }, _) => Found::Ended,
+        (ShimState::Exited { was_started: false }, Owner::User) if !was_started => RecoveredState::NeverRan,
+        (ShimState::Exited { .. }, _) => RecoveredState::Ended,
     }
 }
 
@@ -61,19 +61,19 @@ mod tests {
     #[test]
     fn containers_are_found_as_the_last_daemon_left_them() {
         let (user, task) = (Owner::User, Owner::Task("t".to_owned()));
-        let (ran, unused) = (Seen::Exited { was_started: true }, Seen::Exited { was_started: false });
+        let (ran, unused) = (ShimState::Exited { was_started: true }, ShimState::Exited { was_started: false });
         for (seen, was_started, of_user, of_task) in [
-            (Seen::Missing, false, Found::NeverRan, Found::NeverRan),
-            (Seen::Missing, true, Found::Lost, Found::Lost),
-            (Seen::Created, false, Found::HalfStarted, Found::Created),
-            (Seen::Created, true, Found::HalfStarted, Found::Created),
-            (Seen::Running, false, Found::Running, Found::Running),
-            (Seen::Running, true, Found::Running, Found::Running),
-            (Seen::Silent, true, Found::Running, Found::Running),
-            (ran, false, Found::Ended, Found::Ended),
-            (ran, true, Found::Ended, Found::Ended),
-            (unused, false, Found::NeverRan, Found::Ended),
-            (unused, true, Found::Ended, Found::Ended),
+            (ShimState::Missing, false, RecoveredState::NeverRan, RecoveredState::NeverRan),
+            (ShimState::Missing, true, RecoveredState::Lost, RecoveredState::Lost),
+            (ShimState::Created, false, RecoveredState::HalfStarted, RecoveredState::Created),
+            (ShimState::Created, true, RecoveredState::HalfStarted, RecoveredState::Created),
+            (ShimState::Running, false, RecoveredState::Running, RecoveredState::Running),
+            (ShimState::Running, true, RecoveredState::Running, RecoveredState::Running),
+            (ShimState::Silent, true, RecoveredState::Running, RecoveredState::Running),
+            (ran, false, RecoveredState::Ended, RecoveredState::Ended),
+            (ran, true, RecoveredState::Ended, RecoveredState::Ended),
+            (unused, false, RecoveredState::NeverRan, RecoveredState::Ended),
+            (unused, true, RecoveredState::Ended, RecoveredState::Ended),
         ] {
             assert_eq!(found(&user, seen, was_started), of_user, "user's: {seen:?} {was_started}");
             assert_eq!(found(&task, seen, was_started), of_task, "task's: {seen:?} {was_started}");

@@ -34,7 +34,7 @@ pub enum Request {
 
 /// What the engine does for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum RequestAction {
     /// Carries out the request.
     Proceed,
     /// Stops the process, or cancels the pending restart, and then carries out the request.
@@ -78,14 +78,14 @@ pub enum Refusal {
 ///
 /// # Errors
 /// Why it is refused; then nothing changes.
-pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) -> Result<Answer, Refusal> {
+pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) -> Result<RequestAction, Refusal> {
     let of_task = matches!(owner, Owner::Task(_));
     let (running, active, paused) = (phase.is_running(), phase.is_active(), phase.is_running() && is_paused);
     match request {
         Request::Start | Request::Change if of_task => Err(Refusal::OfTask),
-        Request::Stop if !active => Ok(Answer::Unchanged),
+        Request::Stop if !active => Ok(RequestAction::Unchanged),
         // Otherwise a process that fails again and again could only be stopped between two restarts.
-        Request::Kill if phase == Phase::Restarting => Ok(Answer::StopFirst),
+        Request::Kill if phase == Phase::Restarting => Ok(RequestAction::StopFirst),
         Request::Pause | Request::Exec | Request::Attach if phase == Phase::Restarting => Err(Refusal::Restarting),
         Request::Kill | Request::Pause | Request::Exec if !running => Err(Refusal::NotRunning),
         Request::Unpause if !paused => Err(Refusal::NotPaused),
@@ -93,14 +93,16 @@ pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) ->
         Request::Start if paused => Err(Refusal::Paused("start")),
         Request::Attach if paused => Err(Refusal::Paused("attach")),
         Request::Exec if paused => Err(Refusal::Paused("exec")),
-        Request::Start if running => Ok(Answer::Unchanged),
+        Request::Start if running => Ok(RequestAction::Unchanged),
         Request::Pause if paused => Err(Refusal::AlreadyPaused),
-        Request::Restart if of_task => Ok(if active { Answer::StopOnly } else { Answer::Unchanged }),
-        Request::Restart if active => Ok(Answer::StopFirst),
+        Request::Restart if of_task => Ok(if active { RequestAction::StopOnly } else { RequestAction::Unchanged }),
+        Request::Restart if active => Ok(RequestAction::StopFirst),
         Request::Remove { force: false } if paused => Err(Refusal::InUse("paused")),
         Request::Remove { force: false } if running => Err(Refusal::InUse("running")),
         Request::Remove { force: false } if active => Err(Refusal::InUse("restarting")),
-        Request::Remove { .. } if active => Ok(if of_task { Answer::StopOnly } else { Answer::StopFirst }),
+        Request::Remove { .. } if active => {
+            Ok(if of_task { RequestAction::StopOnly } else { RequestAction::StopFirst })
+        }
         Request::Start
         | Request::Stop
         | Request::Restart
@@ -110,7 +112,7 @@ pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) ->
         | Request::Attach
         | Request::Exec
         | Request::Change
-        | Request::Remove { .. } => Ok(Answer::Proceed),
+        | Request::Remove { .. } => Ok(RequestAction::Proceed),
     }
 }
 
@@ -120,8 +122,8 @@ mod tests {
 
     #[test]
     fn requests_are_accepted_by_state() {
-        use Answer::{Proceed, StopFirst, Unchanged};
         use Refusal::{AlreadyPaused, InUse, NotPaused, NotRunning, Paused, Removed, Restarting};
+        use RequestAction::{Proceed, StopFirst, Unchanged};
         let phases = [
             (Phase::Created, false),
             (Phase::Running { pid: 1, started_ns: 1 }, false),
@@ -162,10 +164,10 @@ mod tests {
         for (request, while_running, after_end) in [
             (Request::Start, Err(Refusal::OfTask), Err(Refusal::OfTask)),
             (Request::Change, Err(Refusal::OfTask), Err(Refusal::OfTask)),
-            (Request::Stop, Ok(Answer::Proceed), Ok(Answer::Unchanged)),
-            (Request::Restart, Ok(Answer::StopOnly), Ok(Answer::Unchanged)),
-            (Request::Remove { force: true }, Ok(Answer::StopOnly), Ok(Answer::Proceed)),
-            (Request::Pause, Ok(Answer::Proceed), Err(Refusal::NotRunning)),
+            (Request::Stop, Ok(RequestAction::Proceed), Ok(RequestAction::Unchanged)),
+            (Request::Restart, Ok(RequestAction::StopOnly), Ok(RequestAction::Unchanged)),
+            (Request::Remove { force: true }, Ok(RequestAction::StopOnly), Ok(RequestAction::Proceed)),
+            (Request::Pause, Ok(RequestAction::Proceed), Err(Refusal::NotRunning)),
         ] {
             let answers = [running, Phase::Exited].map(|phase| answer(&task, phase, false, request));
             assert_eq!(answers, [while_running, after_end], "{request:?}");

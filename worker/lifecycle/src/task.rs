@@ -1,7 +1,7 @@
 //! The steps of a task's container: from what the managers want and what is known to be done, to the state that is reported
 //! and the one thing to do next.
 //!
-//! The supervisor of a task calls [`next`], carries out the [`Command`], notes its outcome in [`Facts`], and calls again. A
+//! The supervisor of a task calls [`next`], carries out the [`Command`], notes its outcome in [`TaskFacts`], and calls again. A
 //! daemon that restarts collects the facts from what it finds, and goes on from there.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use skep_proto::v1::TaskState;
 use crate::restart::{Policy, Run};
 
 /// How long a node waits for a session with another manager before it restarts containers itself.
-pub const MANAGER_WITHIN: Duration = Duration::from_secs(3);
+pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
 /// What the managers want of a task on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +106,7 @@ pub struct Failure {
 
 /// What is known to be done.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Facts {
+pub struct TaskFacts {
     /// The image and its layers are on this node.
     pub image: bool,
     /// No other task of this node uses what this one needs for itself.
@@ -131,7 +131,7 @@ pub struct Facts {
     pub failure: Option<Failure>,
 }
 
-impl Facts {
+impl TaskFacts {
     /// The container is created again in place of the one that ended.
     pub fn renewed(&mut self) {
         self.container = Container::Created;
@@ -205,7 +205,7 @@ pub struct Next {
 /// Managers replace a task that has ended. While the node has no session with a manager, it applies the restart policy
 /// itself: it creates the container again in the same sandbox. The task keeps its id and is reported as running, because
 /// the end was never reported.
-pub fn next(desired: Desired, facts: &Facts) -> Next {
+pub fn next(desired: Desired, facts: &TaskFacts) -> Next {
     let next = next_step(desired, facts);
     if facts.restarts > 0 && next.state < TaskState::Running {
         return Next { state: TaskState::Running, ..next };
@@ -214,7 +214,7 @@ pub fn next(desired: Desired, facts: &Facts) -> Next {
 }
 
 /// Like [`next`], but after a restart the state can be lower than RUNNING.
-fn next_step(desired: Desired, facts: &Facts) -> Next {
+fn next_step(desired: Desired, facts: &TaskFacts) -> Next {
     let say = |state, command| Next { state, command };
     if desired == Desired::Gone {
         return Next { state: TaskState::Remove, command: dismantle(facts) };
@@ -246,7 +246,7 @@ fn next_step(desired: Desired, facts: &Facts) -> Next {
 }
 
 /// The delay after which the node itself starts an ended container again; `None`: it does not.
-fn restart_here(desired: Desired, facts: &Facts, exit: &Exit) -> Option<Duration> {
+fn restart_here(desired: Desired, facts: &TaskFacts, exit: &Exit) -> Option<Duration> {
     let is_intact = facts.sandbox == Sandbox::Attached && facts.failure.is_none();
     // A container that is stopped because it is unhealthy has ended by itself.
     let was_stopped = facts.stop_sent && !facts.is_unhealthy();
@@ -254,11 +254,11 @@ fn restart_here(desired: Desired, facts: &Facts, exit: &Exit) -> Option<Duration
     let delay =
         facts.policy.after_exit(&run).filter(|_| desired == Desired::Running && facts.without_manager && is_intact)?;
     // Long enough for a session with another manager to open first.
-    Some(delay.max(MANAGER_WITHIN))
+    Some(delay.max(RECONNECT_GRACE))
 }
 
 /// The next step towards a container.
-fn prepare(facts: &Facts) -> Command {
+fn prepare(facts: &TaskFacts) -> Command {
     match facts.sandbox {
         _ if !facts.image => Command::EnsureImage,
         _ if !facts.reserved => Command::Reserve,
@@ -272,7 +272,7 @@ fn prepare(facts: &Facts) -> Command {
 ///
 /// After a restart of the daemon, it is unknown how far the task had come. States never go back, so STARTING is reported
 /// until the cleanup is complete.
-fn give_up(facts: &Facts) -> Next {
+fn give_up(facts: &TaskFacts) -> Next {
     let command = match (&facts.container, facts.sandbox) {
         (Container::Created, _) => Command::RemoveContainer,
         (_, Sandbox::Open | Sandbox::Attached) => Command::CloseSandbox,
@@ -288,7 +288,7 @@ fn give_up(facts: &Facts) -> Next {
 }
 
 /// The next step of the removal of a task.
-fn dismantle(facts: &Facts) -> Command {
+fn dismantle(facts: &TaskFacts) -> Command {
     match (&facts.container, facts.sandbox) {
         (Container::Running, _) => Command::StopContainer,
         (Container::Created | Container::Exited(_), _) => Command::RemoveContainer,
@@ -298,7 +298,7 @@ fn dismantle(facts: &Facts) -> Command {
 }
 
 /// The terminal state of a task whose process has ended.
-fn ended(facts: &Facts, exit: &Exit) -> TaskState {
+fn ended(facts: &TaskFacts, exit: &Exit) -> TaskState {
     match exit.code {
         _ if facts.is_unhealthy() => TaskState::Failed,
         _ if facts.stop_sent => TaskState::Shutdown,

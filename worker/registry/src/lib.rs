@@ -11,6 +11,7 @@ mod challenge;
 mod credentials;
 mod endpoint;
 mod error;
+mod locks;
 mod progress;
 mod pull;
 mod push;
@@ -19,7 +20,6 @@ mod search;
 mod session;
 mod tls;
 mod transfer;
-mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ use skep_image::{Digest, Store};
 pub use challenge::Challenge;
 pub use credentials::Credentials;
 pub use error::{Error, Result};
+pub use locks::KeyedLocks;
 pub use progress::{Progress, Pushed, Update};
-pub use pull::{Distribution, Found, Pulled};
+pub use pull::{Distribution, Pulled, RemoteImage};
 pub use search::Hit;
-pub use transfer::{Origin, Pieces};
-pub use turns::Turns;
+pub use transfer::{Chunks, Origin};
 
 /// The administrator's settings for registries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,14 +54,14 @@ pub struct Registries {
     store: Arc<Store>,
     settings: Settings,
     /// Locks that ensure that a blob is fetched only once, although several pulls need it.
-    blobs: Turns<Digest>,
+    blobs: KeyedLocks<Digest>,
 }
 
 impl Registries {
     /// Pulls into and pushes from `store`.
     #[must_use]
     pub fn new(store: Arc<Store>, settings: Settings) -> Self {
-        Self { store, settings, blobs: Turns::default() }
+        Self { store, settings, blobs: KeyedLocks::default() }
     }
 
     /// The image store.

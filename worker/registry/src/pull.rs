@@ -39,14 +39,14 @@ pub struct Distribution {
 
 /// An image in a registry or on another node. Its documents are fetched, its layers are not.
 #[derive(Debug)]
-pub struct Found {
+pub struct RemoteImage {
     origin: Arc<dyn Origin>,
     image: Fetched,
     /// Digest of the manifest or index.
     pub digest: Digest,
 }
 
-impl Found {
+impl RemoteImage {
     /// An image whose documents did not come from a registry. `origin` provides its layers.
     #[must_use]
     pub fn elsewhere(origin: Arc<dyn Origin>, image: Fetched, digest: Digest) -> Self {
@@ -81,7 +81,7 @@ impl Registries {
         name: &Reference,
         platform: Option<&Platform>,
         credentials: &Credentials,
-    ) -> Result<Found> {
+    ) -> Result<RemoteImage> {
         let name = name.clone().or_latest();
         let (session, top) = self.top(&name, credentials).await?;
         let wanted = platform.cloned().unwrap_or_else(Platform::host);
@@ -118,7 +118,7 @@ impl Registries {
             pinned,
             in_registry: true,
         };
-        Ok(Found { origin: session, image, digest })
+        Ok(RemoteImage { origin: session, image, digest })
     }
 
     /// Looks up a name without pulling the image.
@@ -165,8 +165,8 @@ impl Registries {
     }
 
     /// Fetches the layers of an image and adds it to the store.
-    pub async fn pull(&self, found: Found, progress: &Progress) -> Result<Pulled> {
-        let Found { origin, image, .. } = found;
+    pub async fn pull(&self, found: RemoteImage, progress: &Progress) -> Result<Pulled> {
+        let RemoteImage { origin, image, .. } = found;
         let limits = Limits::default();
         let store = transfer::shared(self);
         let (present, before, image) = blocking(move || {

@@ -27,7 +27,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_BYTES: u64 = 1 << 20;
 
 /// The content of a blob as a stream of chunks.
-pub type Pieces = BoxStream<'static, Result<Bytes>>;
+pub type Chunks = BoxStream<'static, Result<Bytes>>;
 
 /// A source of layers: a registry or another node.
 pub trait Origin: fmt::Debug + Send + Sync {
@@ -35,7 +35,7 @@ pub trait Origin: fmt::Debug + Send + Sync {
     fn name(&self) -> &str;
     /// The content of a blob from an offset. Also returns the actual offset, which is 0 if the source does not support
     /// ranges.
-    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Pieces)>>;
+    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks)>>;
 }
 
 impl Origin for Session {
@@ -43,7 +43,7 @@ impl Origin for Session {
         &self.endpoint.host
     }
 
-    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Pieces)>> {
+    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks)>> {
         Box::pin(async move {
             let url = self.of_repository(&format!("blobs/{digest}"))?;
             let range = |request: reqwest::RequestBuilder| {
@@ -125,7 +125,7 @@ async fn receive(
     origin: &dyn Origin,
     blob: &Descriptor,
     written: Download,
-    mut stream: Pieces,
+    mut stream: Chunks,
     progress: &Progress,
 ) -> Result<Download> {
     let unreachable = |why| Error::Unreachable { registry: origin.name().to_owned(), why, refused: false };

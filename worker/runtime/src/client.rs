@@ -30,7 +30,7 @@ use crate::log_reader::LogReader;
 use crate::rootfs::{make_skeleton, merge, plain_root};
 use crate::selinux::{self, Labels};
 use crate::shim::exec::ExecRequest;
-use crate::shim::protocol::{Answer, Attach, Request, line};
+use crate::shim::protocol::{Attach, Request, ShimResponse, line};
 use crate::spec::{ContainerSpec, Device, Ids, Resources, valid_id};
 use crate::state::{AskedToStop, Exit, ProcessId, Record, read, write_atomic};
 use crate::usage::Usage;
@@ -249,8 +249,8 @@ impl Runtime {
     /// has then exited with code 127 or 126 and the same reason.
     pub async fn start(&self, id: &str) -> Result<Started> {
         match self.request(id, Request::Start, START_TIMEOUT).await {
-            Ok(Answer::Running { pid, started_at }) => Ok(Started { pid, started_at }),
-            Ok(Answer::Failed { reason }) => Err(Error::Failed { id: id.into(), reason }),
+            Ok(ShimResponse::Running { pid, started_at }) => Ok(Started { pid, started_at }),
+            Ok(ShimResponse::Failed { reason }) => Err(Error::Failed { id: id.into(), reason }),
             Ok(_) => Err(Error::Unresponsive(id.into())),
             Err(error) => Err(error),
         }
@@ -260,7 +260,7 @@ impl Runtime {
     ///
     /// The kernel ignores signals to process 1 for which it has no handler, except SIGKILL and SIGSTOP.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<()> {
-        if let Answer::Failed { reason } =
+        if let ShimResponse::Failed { reason } =
             self.request(id, Request::Signal(signal), self.inner.config.answer_timeout).await?
         {
             return Err(Error::Failed { id: id.into(), reason });
@@ -324,7 +324,7 @@ impl Runtime {
     pub async fn wait(&self, id: &str) -> Result<Exit> {
         let mut again = false;
         loop {
-            match self.look(id).await {
+            match self.read_liveness(id).await {
                 // Another call is creating or removing the container.
                 Err(Error::Busy(_)) => {}
                 Err(error) => return Err(error),
@@ -349,14 +349,14 @@ impl Runtime {
     /// The state of a container. If its shim was killed, this kills the container and reports it as exited, with an
     /// error. Returns [`Error::Busy`] while another call creates or removes the container.
     pub async fn state(&self, id: &str) -> Result<State> {
-        match self.look(id).await? {
+        match self.read_liveness(id).await? {
             Liveness::Missing => return Ok(State::Missing),
             Liveness::Exited(exit) => return Ok(State::Exited(exit)),
             Liveness::Alive => {}
         }
         match self.request(id, Request::State, self.inner.config.answer_timeout).await {
-            Ok(Answer::Running { pid, started_at }) => Ok(State::Running { pid, started_at }),
-            Ok(Answer::Created) => Ok(State::Created),
+            Ok(ShimResponse::Running { pid, started_at }) => Ok(State::Running { pid, started_at }),
+            Ok(ShimResponse::Created) => Ok(State::Created),
             // The start failed, and the shim is about to exit.
             Ok(_) => Ok(State::Exited(self.wait(id).await?)),
             Err(Error::NotRunning(_)) => Ok(State::Exited(self.wait(id).await?)),
@@ -406,7 +406,7 @@ impl Runtime {
     /// Opens the root directory of a container. `mounts`: with the mounts in it, which exist only while the container
     /// runs.
     pub async fn root(&self, id: &str, mounts: bool) -> Result<OwnedFd> {
-        let look = self.look(id).await?;
+        let look = self.read_liveness(id).await?;
         let dirs = self.inner.dirs(id);
         let record = self.inspect(id).await?;
         self.blocking(move |_| {
@@ -430,7 +430,7 @@ impl Runtime {
     pub async fn first_ids(&self, id: &str) -> Result<(u32, u32)> {
         let users = self.inspect(id).await?.spec.namespaces.users;
         // The files of an ended container are opened without an id mapping.
-        let lives = matches!(self.look(id).await?, Liveness::Alive);
+        let lives = matches!(self.read_liveness(id).await?, Liveness::Alive);
         Ok(users.filter(|_| lives).map_or((0, 0), |ids| (ids.uid, ids.gid)))
     }
 
@@ -485,7 +485,7 @@ impl Runtime {
     }
 
     async fn group_of_running(&self, id: &str) -> Result<PathBuf> {
-        match self.look(id).await? {
+        match self.read_liveness(id).await? {
             Liveness::Missing => Err(Error::NotFound(id.into())),
             Liveness::Exited(_) => Err(Error::NotRunning(id.into())),
             Liveness::Alive => Ok(self.inner.group(id)),
@@ -495,7 +495,7 @@ impl Runtime {
     /// Sets the size of a container's terminal.
     pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
         match self.request(id, Request::Resize(rows, columns), self.inner.config.answer_timeout).await? {
-            Answer::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
+            ShimResponse::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
             _ => Ok(()),
         }
     }
@@ -560,7 +560,7 @@ impl Runtime {
     }
 
     /// The container's state according to its files.
-    async fn look(&self, id: &str) -> Result<Liveness> {
+    async fn read_liveness(&self, id: &str) -> Result<Liveness> {
         let dirs = self.inner.checked_dirs(id)?;
         if self.inner.reserved.lock().unwrap_or_else(PoisonError::into_inner).contains(id) {
             return Err(Error::Busy(id.into()));
@@ -569,18 +569,18 @@ impl Runtime {
         let look = move |inner: &Inner| match blocking::found(&dirs)? {
             Some(look) => Ok(look),
             // Another call may be removing the container: killing it needs the reservation.
-            None => runtime.reserve(&id).and_then(|_reservation| inner.look(&id, &dirs)),
+            None => runtime.reserve(&id).and_then(|_reservation| inner.read_liveness(&id, &dirs)),
         };
         self.blocking(look).await
     }
 
     /// Sends one request to the shim. Repeats it until the shim answers, the container has ended, or the deadline has
     /// passed.
-    async fn request(&self, id: &str, request: Request, limit: Duration) -> Result<Answer> {
+    async fn request(&self, id: &str, request: Request, limit: Duration) -> Result<ShimResponse> {
         let dirs = self.inner.checked_dirs(id)?;
         let deadline = tokio::time::Instant::now() + limit;
         loop {
-            match self.look(id).await? {
+            match self.read_liveness(id).await? {
                 Liveness::Missing => return Err(Error::NotFound(id.into())),
                 Liveness::Exited(exit) => {
                     return match (request, exit.error) {

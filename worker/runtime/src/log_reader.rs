@@ -23,7 +23,7 @@ const CHUNK: usize = 64 << 10;
 /// The longest record: a line of the maximum length in which every byte is escaped.
 const MAX_RECORD: usize = 256 << 10;
 /// How often the files are read without an inotify event, in case an event was missed.
-const PATIENCE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same without inotify, because the limit of watches is reached.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -167,7 +167,7 @@ impl LogReader {
     async fn pause(&mut self) {
         let Some(watch) = &self.watch else { return tokio::time::sleep(POLL).await };
         let left = self.until.and_then(|until| Duration::try_from(until.duration_since(Timestamp::now())).ok());
-        let patience = left.map_or(PATIENCE, |left| left.min(PATIENCE));
+        let patience = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
         if let Ok(Ok(mut guard)) = tokio::time::timeout(patience, watch.readable()).await {
             let mut space = [MaybeUninit::uninit(); 4096];
             let _ = rustix::io::read(watch.get_ref(), &mut space);

@@ -100,10 +100,10 @@ const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
 const TABLES: &[(ScmpArch, u32, u32, u32)] = &[];
 
 /// More system calls than any architecture has.
-const MOST_CALLS: u32 = 1024;
+const MAX_SYSCALLS: u32 = 1024;
 
 /// System calls that are allowed with a capability.
-const WITH: &[(&str, &[&str])] = &[
+const BY_CAPABILITY: &[(&str, &[&str])] = &[
     ("CAP_DAC_READ_SEARCH", &["open_by_handle_at"]),
     (
         "CAP_SYS_ADMIN",
@@ -186,7 +186,7 @@ fn rules(caps: &[&str]) -> Vec<Rule> {
     let allow = |name: &&'static str| Rule { name, action: ScmpAction::Allow, condition: None };
     let allow_if = |name, op, value| Rule { name, action: ScmpAction::Allow, condition: Some((op, value)) };
     let mut rules: Vec<Rule> = ALWAYS.iter().chain(ARCH).map(allow).collect();
-    for (cap, names) in WITH {
+    for (cap, names) in BY_CAPABILITY {
         if caps.contains(cap) {
             rules.extend(names.iter().map(allow));
         }
@@ -271,7 +271,7 @@ fn refuse_newer_calls() -> Vec<u64> {
 
 /// The highest system call number that the library knows.
 fn newest_known(arch: ScmpArch, first: u32) -> Option<u32> {
-    (first..first + MOST_CALLS).rev().find(|number| {
+    (first..first + MAX_SYSCALLS).rev().find(|number| {
         let call = i32::try_from(*number).map(ScmpSyscall::from_raw_syscall);
         call.is_ok_and(|call| call.get_name_by_arch(arch).is_ok())
     })
@@ -331,7 +331,7 @@ mod tests {
         for (arch, _, first, last) in TABLES {
             let newest = newest_known(*arch, *first).unwrap();
             // close_range(2) came with Linux 5.9, and has one number everywhere.
-            assert!((first + 436..first + MOST_CALLS - 1).contains(&newest), "{arch:?}: {newest}");
+            assert!((first + 436..first + MAX_SYSCALLS - 1).contains(&newest), "{arch:?}: {newest}");
             assert!(newest < *last);
         }
     }

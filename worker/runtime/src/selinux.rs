@@ -22,7 +22,7 @@ const DISABLE: &str = "disable";
 /// The number of categories in the policies of distributions.
 const CATEGORIES: u64 = 1024;
 /// System directories that must keep their labels.
-const KEPT: [&str; 17] = [
+const SYSTEM_DIRECTORIES: [&str; 17] = [
     "/", "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/lib64", "/opt", "/proc", "/root", "/run", "/sbin", "/sys",
     "/tmp", "/usr", "/var",
 ];
@@ -187,7 +187,7 @@ pub(crate) fn relabel(volume: &OwnedFd, path: &Path, labels: &Labels, how: Relab
         Relabel::Shared | Relabel::Once => shared(labels),
     };
     let path = path.canonicalize()?;
-    if KEPT.iter().any(|kept| path == Path::new(kept)) {
+    if SYSTEM_DIRECTORIES.iter().any(|kept| path == Path::new(kept)) {
         let why = format!(
             "{} is a system directory and must keep its SELinux label: remove the options z and Z",
             path.display()

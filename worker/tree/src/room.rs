@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use rustix::fs::{StatVfs, fstatvfs};
 
 /// What is left free: this much, on a small disk a tenth of it.
-const FLOOR: u64 = 256 << 20;
+const MIN_FREE_BYTES: u64 = 256 << 20;
 
 /// Refuses to write `bytes` to the disk of `file` if too little would be left.
 pub fn check(file: impl AsFd, bytes: u64) -> io::Result<()> {
@@ -16,7 +16,7 @@ pub fn check(file: impl AsFd, bytes: u64) -> io::Result<()> {
 
 fn judge(disk: &StatVfs, bytes: u64) -> io::Result<()> {
     let unit = disk.f_frsize;
-    let floor = FLOOR.min(disk.f_blocks.saturating_mul(unit) / 10);
+    let floor = MIN_FREE_BYTES.min(disk.f_blocks.saturating_mul(unit) / 10);
     let free = disk.f_bfree.saturating_mul(unit);
     if bytes.saturating_add(floor) <= free {
         return Ok(());

@@ -11,7 +11,7 @@ const MAY_USE: &[&str] =
     &["croner", "fnv", "imbl", "ipnet", "jiff", "prost", "prost-types", "serde", "serde_json", "thiserror", "zstd"];
 
 /// Words that pure code must not contain, and what they give access to.
-const WAYS_OUT: &[(&str, &str)] = &[
+const IMPURE_WORDS: &[(&str, &str)] = &[
     ("std::fs", "files"),
     ("skep_common::file", "files"),
     ("std::io::stdin", "the terminal"),
@@ -48,7 +48,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
         }
         let code = code(&file.text);
         let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        for (word, what) in WAYS_OUT {
+        for (word, what) in IMPURE_WORDS {
             for line in lines_with(code, word) {
                 wrong.push(format!("{}:{line}: {} is pure; {word} reaches {what}", file.path, krate.name));
             }

@@ -4,13 +4,13 @@
 use crate::source::{code, lines_with};
 use crate::world::World;
 
-const MAY: &[&str] = &["skep-net-kernel", "skep-runtime", "skep-seeded"];
+const ALLOWED_CRATES: &[&str] = &["skep-net-kernel", "skep-runtime", "skep-seeded"];
 
 const FORBID: &str = "#![forbid(unsafe_code)]";
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();
-    for krate in world.crates.iter().filter(|c| !MAY.contains(&c.name.as_str())) {
+    for krate in world.crates.iter().filter(|c| !ALLOWED_CRATES.contains(&c.name.as_str())) {
         for root in &krate.roots {
             let text = world.text(root).map(code).unwrap_or_default();
             if !text.lines().any(|line| line.trim() == FORBID) {
@@ -18,7 +18,7 @@ pub(super) fn check(world: &World) -> Vec<String> {
             }
         }
     }
-    for (krate, file) in world.rust().filter(|(krate, _)| !MAY.contains(&krate.name.as_str())) {
+    for (krate, file) in world.rust().filter(|(krate, _)| !ALLOWED_CRATES.contains(&krate.name.as_str())) {
         for line in lines_with(&code(&file.text), "unsafe") {
             wrong.push(format!(
                 "{}:{line}: unsafe code in {}; it belongs into netdrv/kernel or worker/runtime",

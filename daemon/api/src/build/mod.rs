@@ -97,7 +97,7 @@ async fn build(State(api): State<Api>, params: Params, request: Request) -> Resu
         "" => builder.receive(body.upload(), dockerfile).await,
         address => builder.fetch(address, dockerfile, &*client).await,
     };
-    let received = body.settle(received).await?;
+    let received = body.drain_on_error(received).await?;
     let file = Dockerfile::parse(&received.dockerfile).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let plan = Plan::new(file, &options).map_err(|error| ApiError::bad_request(error.to_string()))?;
     // Limited by `MAX_UNREAD` instead of a number of messages.

@@ -24,12 +24,12 @@ pub(super) struct ProgressSender {
     /// The receiving end, until a client takes it.
     reader: Mutex<Option<mpsc::UnboundedReceiver<StatusResponse>>>,
     unread: Arc<AtomicUsize>,
-    kept: Mutex<Kept>,
+    kept: Mutex<StoredMessages>,
 }
 
 /// The messages that the history of builds keeps.
 #[derive(Default)]
-struct Kept {
+struct StoredMessages {
     messages: Vec<StatusResponse>,
     /// Bytes of output in the messages.
     bytes: usize,

@@ -26,7 +26,7 @@ use target::{ContainerPath, exec_id, is_id, take_filter, volume_path, with_path}
 
 /// Lists, removals of unused objects, and requests about the daemon's program: with the filter `node`, another node answers them, as
 /// all requests about one volume. The lists of containers and volumes are in [`lists`].
-const OF_A_NODE: [&str; 8] = [
+const NODE_PATHS: [&str; 8] = [
     "/build/prune",
     "/containers/prune",
     "/images/json",
@@ -57,7 +57,7 @@ impl ExecNodes {
 }
 
 /// Where a request is answered.
-enum Place {
+enum Destination {
     /// On this node, perhaps under another path.
     Here(Option<Uri>),
     Node(EngineNode, Uri),
@@ -111,13 +111,13 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
     }
     let uri = request.uri().clone();
     match place(api, version, request.method(), &uri).await? {
-        Place::Here(renamed) => {
+        Destination::Here(renamed) => {
             if let Some(renamed) = renamed {
                 *request.uri_mut() = renamed;
             }
             Ok(routes.oneshot(request).await.into_response())
         }
-        Place::Node(node, uri) => {
+        Destination::Node(node, uri) => {
             let creates_exec = request.method() == Method::POST && uri.path().ends_with("/exec");
             let response = forward(api, &node, version, &uri, request).await?;
             if !creates_exec || response.status() != StatusCode::CREATED {
@@ -133,22 +133,22 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
 }
 
 /// Finds the node that answers a request.
-async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Result<Place, ApiError> {
-    if (OF_A_NODE.contains(&uri.path()) || uri.path().starts_with("/volumes/"))
+async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Result<Destination, ApiError> {
+    if (NODE_PATHS.contains(&uri.path()) || uri.path().starts_with("/volumes/"))
         && let Some((names, uri)) = take_filter(uri, "node")
     {
         let node = node(api, names.first().map_or("", String::as_str))?;
-        return Ok(if node.is_self { Place::Here(Some(uri)) } else { Place::Node(node, uri) });
+        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some((name, path)) = volume_path(method, uri.path()) {
         let node = node(api, &name)?;
         let uri = with_path(uri, &path).ok_or_else(|| ApiError::bad_request("invalid volume name"))?;
-        return Ok(if node.is_self { Place::Here(Some(uri)) } else { Place::Node(node, uri) });
+        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some(id) = exec_id(uri.path()) {
         return exec_place(api, version, id, uri).await;
     }
-    let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Place::Here(None)) };
+    let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Destination::Here(None)) };
     let renamed = |container: &str| {
         let uri = with_path(uri, &path.with_container(container));
         uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))
@@ -158,32 +158,32 @@ async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Re
         let node = node(api, name)?;
         let task = task.filter(|task| task.node_id == node.id);
         let uri = renamed(task.as_ref().map_or(&path.container, |task| &task.container_id))?;
-        return Ok(if node.is_self { Place::Here(Some(uri)) } else { Place::Node(node, uri) });
+        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if !matches!(api.engine()?.inspect(&path.container), Err(skep_engine::Error::NotFound { .. })) {
-        return Ok(Place::Here(None));
+        return Ok(Destination::Here(None));
     }
     if let Some(task) = task {
         let (node, uri) = (node(api, &task.node_id)?, renamed(&task.container_id)?);
-        return Ok(if node.is_self { Place::Here(Some(uri)) } else { Place::Node(node, uri) });
+        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if !is_id(&path.container) {
-        return Ok(Place::Here(None));
+        return Ok(Destination::Here(None));
     }
     // A container that a user created on another node.
     let known = search(api, version, &format!("/containers/{}/json", path.container)).await;
-    Ok(known.map_or(Place::Here(None), |node| Place::Node(node, uri.clone())))
+    Ok(known.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
 
-async fn exec_place(api: &Api, version: ApiVersion, id: &str, uri: &Uri) -> Result<Place, ApiError> {
+async fn exec_place(api: &Api, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {
     if api.engine()?.inspect_exec(id).await.is_ok() {
-        return Ok(Place::Here(None));
+        return Ok(Destination::Here(None));
     }
     let node = match api.execs.get(id) {
         Some(node_id) => Some(node(api, &node_id)?),
         None => search(api, version, &format!("/exec/{id}/json")).await,
     };
-    Ok(node.map_or(Place::Here(None), |node| Place::Node(node, uri.clone())))
+    Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
 
 /// The kind and name of the object that a request is about, if the name contains that of its node: `container: n2/web`.

@@ -139,7 +139,7 @@ impl Builder {
         let facilities = Arc::new(Sandbox { node, client, workspace: Arc::clone(&workspace), limits });
         let built = skep_build::build(plan, options, directory, workspace, facilities, progress).await?;
         let name = built.names.first().unwrap_or(&built.id);
-        self.0.images.tell("tag", &built.id, name).await;
+        self.0.images.emit("tag", &built.id, name).await;
         Ok(built)
     }
 
@@ -214,7 +214,7 @@ impl Builder {
         let made = made.await.map_err(|error| Failure::Internal(error.to_string()))??;
         guard.disarm();
         if let Some(name) = made.references.first() {
-            self.0.images.tell("tag", &made.id, name).await;
+            self.0.images.emit("tag", &made.id, name).await;
         }
         let reference = made.references.first().cloned().unwrap_or_default();
         let spec = container.spec.clone().unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_engine::{Health, Life, Phase};
+use skep_engine::{Health, Phase, RunState};
 use skep_proto::network::shown;
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalContainer, LocalNetwork};
@@ -86,7 +86,7 @@ pub(super) fn system_cpu_ns() -> u64 {
 /// The state of a container.
 pub(super) fn status(
     record: &LocalContainer,
-    life: &Life,
+    life: &RunState,
     paused: bool,
     health: Option<Health>,
     execs: Vec<String>,

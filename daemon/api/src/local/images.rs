@@ -109,7 +109,7 @@ impl Images {
         let reader = pipe::reader(archive);
         let loaded = self.blocking(move |store| store.load(reader, &Limits::default())).await?;
         for image in &loaded {
-            self.tell("load", &image.id, &image.id).await;
+            self.emit("load", &image.id, &image.id).await;
         }
         Ok(loaded
             .into_iter()
@@ -131,7 +131,7 @@ impl Images {
                 store.import(reader, reference, (&request.changes, comment), &platform, &Limits::default())
             })
             .await?;
-        self.tell("import", &loaded.id, &loaded.id).await;
+        self.emit("import", &loaded.id, &loaded.id).await;
         Ok(loaded.id)
     }
 
@@ -156,7 +156,7 @@ impl Images {
     }
 
     /// Publishes an event of an image with its labels.
-    pub(super) async fn tell(&self, action: &str, id: &str, name: &str) {
+    pub(super) async fn emit(&self, action: &str, id: &str, name: &str) {
         let labels = self.inspect(id).await.map(|image| image.config.labels).unwrap_or_default();
         self.events.publish(event(action, id, name, labels));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use skep_image::{Digest, Platform, Reference};
-use skep_registry::{Credentials, Distribution, Error, Found, Hit, Progress, Update};
+use skep_registry::{Credentials, Distribution, Error, Hit, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -15,7 +15,7 @@ use super::images;
 use crate::backend::{BoxStream, Failure};
 
 /// Deadline for a registry to resolve the name of an image that this node has.
-const REGISTRY_WITHIN: Duration = Duration::from_secs(5);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Updates = BoxStream<Result<Update, Failure>>;
 
@@ -98,7 +98,7 @@ impl Registries {
             progress.line(format!("The push refers to repository [{}]", name.repository())).await;
             for name in &names {
                 this.0.registries.push(name, &credentials, &progress).await.map_err(|e| failure(&e))?;
-                this.0.images.tell("push", &name.familiar(), &name.familiar_repository()).await;
+                this.0.images.emit("push", &name.familiar(), &name.familiar_repository()).await;
             }
             Ok(())
         }))
@@ -124,7 +124,7 @@ impl Registries {
         }
         let asked = self.0.registries.distribution(&reference, credentials);
         let Some((local, _)) = local else { return asked.await.map_err(|error| failure(&error)) };
-        match tokio::time::timeout(REGISTRY_WITHIN, asked).await {
+        match tokio::time::timeout(REGISTRY_TIMEOUT, asked).await {
             Ok(Ok(found)) => Ok(found),
             Ok(Err(error)) => {
                 tracing::info!(image = name, %error, "the registry can't resolve the name; the image of this node is used");
@@ -151,7 +151,7 @@ impl Registries {
 }
 
 impl Registries {
-    async fn pull_one(&self, name: &Reference, found: Found, progress: &Progress) -> Result<(), Error> {
+    async fn pull_one(&self, name: &Reference, found: RemoteImage, progress: &Progress) -> Result<(), Error> {
         let tag = name.digest().map(skep_image::Digest::as_str).or(name.tag()).unwrap_or_default();
         progress.status(tag, format!("Pulling from {}", name.path())).await;
         let digest = found.digest.clone();
@@ -160,7 +160,7 @@ impl Registries {
         progress.line(format!("Digest: {digest}")).await;
         let status = if newer { "Downloaded newer image for" } else { "Image is up to date for" };
         progress.line(format!("Status: {status} {familiar}")).await;
-        self.0.images.tell("pull", &familiar, &name.familiar_repository()).await;
+        self.0.images.emit("pull", &familiar, &name.familiar_repository()).await;
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl Registries {
         self.0.cluster.fetch_image(&familiar, digest).await.map_err(Failure::Internal)?;
         progress.line(format!("Digest: {digest}")).await;
         progress.line(format!("Status: Downloaded newer image for {familiar}")).await;
-        self.0.images.tell("pull", &familiar, &name.familiar_repository()).await;
+        self.0.images.emit("pull", &familiar, &name.familiar_repository()).await;
         Ok(())
     }
 

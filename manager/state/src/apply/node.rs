@@ -5,13 +5,13 @@ use std::sync::Arc;
 use skep_proto::v1::{NodeChange, ObjectKind, Refusal};
 
 use super::put::change;
-use super::{Moment, not_found};
+use super::{CommandStamp, not_found};
 use crate::change::{Change, Value};
 use crate::index::node_addresses;
 use crate::tables::{Id, Owner, State};
 
 impl State {
-    pub(super) fn change_node(&mut self, now: Moment, wanted: &NodeChange) -> Result<Option<Change>, Refusal> {
+    pub(super) fn change_node(&mut self, now: CommandStamp, wanted: &NodeChange) -> Result<Option<Change>, Refusal> {
         let old = self.node(&wanted.id).ok_or_else(|| not_found(ObjectKind::Node, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if let Some(status) = &wanted.status {

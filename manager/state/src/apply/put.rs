@@ -9,7 +9,7 @@ use skep_proto::v1::{
     TaskSpec, object,
 };
 
-use super::{Moment, in_use, invalid, not_found, refuse, word};
+use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::subnet::subnets_of;
@@ -24,7 +24,7 @@ fn is_manager(node: &Node) -> bool {
 }
 
 impl State {
-    pub(super) fn put(&mut self, now: Moment, object: &Object) -> Result<Change, Refusal> {
+    pub(super) fn put(&mut self, now: CommandStamp, object: &Object) -> Result<Change, Refusal> {
         match &object.kind {
             Some(object::Kind::Cluster(cluster)) => self.put_cluster(now, cluster),
             Some(object::Kind::Node(node)) => self.put_node(now, node),
@@ -37,7 +37,7 @@ impl State {
         }
     }
 
-    fn put_cluster(&mut self, now: Moment, cluster: &Cluster) -> Result<Change, Refusal> {
+    fn put_cluster(&mut self, now: CommandStamp, cluster: &Cluster) -> Result<Change, Refusal> {
         let old = self.cluster.clone();
         if let Some(old) = &old
             && old.id != cluster.id
@@ -52,7 +52,7 @@ impl State {
         Ok(change(ObjectKind::Cluster, &cluster.id, old.map(Value::Cluster), Value::Cluster(new)))
     }
 
-    fn put_node(&mut self, now: Moment, node: &Node) -> Result<Change, Refusal> {
+    fn put_node(&mut self, now: CommandStamp, node: &Node) -> Result<Change, Refusal> {
         let old = self.node(&node.id);
         let meta = check(now, ObjectKind::Node, &node.id, node.meta(), old.as_deref().map(Node::meta))?;
         if self.removed.contains(&node.id) {
@@ -74,7 +74,7 @@ impl State {
         Ok(change(ObjectKind::Node, &node.id, old.map(Value::Node), Value::Node(new)))
     }
 
-    fn put_service(&mut self, now: Moment, service: &Service) -> Result<Change, Refusal> {
+    fn put_service(&mut self, now: CommandStamp, service: &Service) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Service;
         let old = self.service(&service.id);
         let meta = check(now, KIND, &service.id, service.meta(), old.as_deref().map(Service::meta))?;
@@ -161,7 +161,7 @@ impl State {
         Ok(())
     }
 
-    fn put_task(&mut self, now: Moment, task: &Task) -> Result<Change, Refusal> {
+    fn put_task(&mut self, now: CommandStamp, task: &Task) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Task;
         let old = self.task(&task.id);
         let meta = check(now, KIND, &task.id, task.meta(), old.as_deref().map(Task::meta))?;
@@ -221,7 +221,7 @@ impl State {
         }
     }
 
-    fn put_network(&mut self, now: Moment, network: &Network) -> Result<Change, Refusal> {
+    fn put_network(&mut self, now: CommandStamp, network: &Network) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Network;
         let old = self.network(&network.id);
         let meta = check(now, KIND, &network.id, network.meta(), old.as_deref().map(Network::meta))?;
@@ -248,7 +248,7 @@ impl State {
         Ok(change(KIND, &network.id, old.map(Value::Network), Value::Network(new)))
     }
 
-    fn put_secret(&mut self, now: Moment, secret: &Secret) -> Result<Change, Refusal> {
+    fn put_secret(&mut self, now: CommandStamp, secret: &Secret) -> Result<Change, Refusal> {
         let old = self.secret(&secret.id);
         let meta = check(now, ObjectKind::Secret, &secret.id, secret.meta(), old.as_deref().map(Secret::meta))?;
         self.check_name(ObjectKind::Secret, Named::Secret, secret.name(), &secret.id)?;
@@ -257,7 +257,7 @@ impl State {
         Ok(change(ObjectKind::Secret, &secret.id, old.map(Value::Secret), Value::Secret(new)))
     }
 
-    fn put_config(&mut self, now: Moment, config: &Config) -> Result<Change, Refusal> {
+    fn put_config(&mut self, now: CommandStamp, config: &Config) -> Result<Change, Refusal> {
         let old = self.config(&config.id);
         let meta = check(now, ObjectKind::Config, &config.id, config.meta(), old.as_deref().map(Config::meta))?;
         self.check_name(ObjectKind::Config, Named::Config, config.name(), &config.id)?;
@@ -268,7 +268,13 @@ impl State {
 }
 
 /// Checks the version of an object: 0 creates it, any other value has to be its current version. Returns the new metadata.
-fn check(now: Moment, kind: ObjectKind, id: &str, given: &Meta, old: Option<&Meta>) -> Result<Option<Meta>, Refusal> {
+fn check(
+    now: CommandStamp,
+    kind: ObjectKind,
+    id: &str,
+    given: &Meta,
+    old: Option<&Meta>,
+) -> Result<Option<Meta>, Refusal> {
     if id.is_empty() {
         return Err(invalid(kind, id, format!("a {} needs an id", word(kind))));
     }
@@ -292,7 +298,7 @@ fn check(now: Moment, kind: ObjectKind, id: &str, given: &Meta, old: Option<&Met
 }
 
 /// Sets the version for clients, unless the specification is unchanged.
-fn with_spec(now: Moment, meta: Option<Meta>, same: bool) -> Option<Meta> {
+fn with_spec(now: CommandStamp, meta: Option<Meta>, same: bool) -> Option<Meta> {
     if same { meta } else { meta.map(|m| Meta { spec_index: now.index, ..m }) }
 }
 

@@ -2,15 +2,15 @@
 
 use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, TaskSpec, TaskState};
 
-use super::{Moment, in_use, invalid, not_found, refuse, word};
+use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
 use crate::change::{Change, Value};
 use crate::tables::State;
 
 /// Advice for objects whose address is still in use.
-const AGAIN: &str = "try again once that has ended";
+const RETRY_HINT: &str = "try again once that has ended";
 
 impl State {
-    pub(super) fn remove(&mut self, now: Moment, reference: &ObjectRef) -> Result<Change, Refusal> {
+    pub(super) fn remove(&mut self, now: CommandStamp, reference: &ObjectRef) -> Result<Change, Refusal> {
         let (kind, id) = (reference.kind(), reference.id.as_str());
         let found = match kind {
             ObjectKind::Cluster => return Err(invalid(kind, id, "the cluster itself can't be removed")),
@@ -64,7 +64,9 @@ impl State {
                     spec.networks.iter().any(|n| n.target == id)
                 })?;
                 match self.addresses_of(id).find(|(_, owner)| !matches!(owner, crate::tables::Owner::Node(_))) {
-                    Some((_, owner)) => Err(in_use(kind, id, format!("network {id} is in use by {owner}: {AGAIN}"))),
+                    Some((_, owner)) => {
+                        Err(in_use(kind, id, format!("network {id} is in use by {owner}: {RETRY_HINT}")))
+                    }
                     None => Ok(()),
                 }
             }

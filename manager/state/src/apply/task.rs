@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skep_proto::v1::{ObjectKind, Refusal, TaskChange, TaskState};
 
 use super::put::change;
-use super::{Moment, invalid, not_found};
+use super::{CommandStamp, invalid, not_found};
 use crate::change::{Change, Value};
 use crate::index::task_addresses;
 use crate::tables::{Id, Owner, State};
@@ -13,7 +13,7 @@ use crate::tables::{Id, Owner, State};
 const KIND: ObjectKind = ObjectKind::Task;
 
 impl State {
-    pub(super) fn change_task(&mut self, now: Moment, wanted: &TaskChange) -> Result<Option<Change>, Refusal> {
+    pub(super) fn change_task(&mut self, now: CommandStamp, wanted: &TaskChange) -> Result<Option<Change>, Refusal> {
         let old = self.task(&wanted.id).ok_or_else(|| not_found(KIND, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if !wanted.reporter_node_id.is_empty() {

@@ -5,7 +5,7 @@ use rustix::io::Errno;
 use super::object::{Chain, DATA_TYPE_VERDICT, Data, Hook, Policy, Set};
 use super::value::{Element, layout};
 use super::{Error, Result, Rule, SUBSYSTEM, Socket, Table, message};
-use crate::netlink::{Answer, F_ACK, F_APPEND, F_CREATE, F_EXCL, F_REQUEST, Writer};
+use crate::netlink::{F_ACK, F_APPEND, F_CREATE, F_EXCL, F_REQUEST, ReplyMessage, Writer};
 
 /// Maximum size of a batch in bytes, about 150,000 elements. The kernel stores a batch in one buffer.
 const MAX_BATCH: usize = 16 << 20;
@@ -299,7 +299,7 @@ impl Batch {
         let mut first: Option<(u32, Errno, Option<String>)> = None;
         let (mut refused, mut acknowledged) = (0, false);
         let complete = socket.netlink.collect(|answer| {
-            let Answer::Outcome(sequence, outcome) = answer else {
+            let ReplyMessage::Outcome(sequence, outcome) = answer else {
                 return false;
             };
             if let Some((errno, text)) = outcome {

@@ -26,7 +26,7 @@ use skep_deploy::lab::{Lab, Plan, Stage};
 use skep_tests::{released, request, shell_archive};
 
 /// The longest wait. Docker Swarm is known to need more than a minute for some steps.
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The data directory and the runtime directory of labs.
 const DATA: &str = "/var/lib/skep-lab";
@@ -41,7 +41,7 @@ const ROUNDS: usize = 5;
 /// The number of containers in the test with many containers.
 const MANY: usize = 300;
 /// The number of parallel requests for them.
-const AT_ONCE: usize = 4;
+const PARALLEL_REQUESTS: usize = 4;
 
 /// The measured values, in this order.
 const ROWS: [&str; 7] = [
@@ -94,7 +94,7 @@ fn main() -> Result<()> {
     // Each leader is killed once it is known, and started again.
     let leaders = on_stage("leaders", false, 3, Contestant::leaders).context("leaders killed one after the other")?;
     let mut text = format!("{}{}\n", introduction()?, table(&ROWS, &ours, &peer)?);
-    writeln!(text, "{MANY} containers with a network on one node, {AT_ONCE} requests at a time, once:\n")?;
+    writeln!(text, "{MANY} containers with a network on one node, {PARALLEL_REQUESTS} requests at a time, once:\n")?;
     writeln!(text, "{}\n{}\n", table(&ROWS_OF_MANY, &[many], &[many_of_peer])?, in_a_row(&leaders))?;
     println!("{text}");
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/benchmarks.md");
@@ -187,15 +187,15 @@ impl Contestant {
     /// Starts many containers on one node.
     fn many(&mut self) -> Result<Vec<f64>> {
         let post = |method: &str, path: &str, body: Option<&serde_json::Value>| {
-            let (status, answer) = request(UnixStream::connect(self.socket("n1"))?, method, path, body, PATIENCE)?;
+            let (status, answer) = request(UnixStream::connect(self.socket("n1"))?, method, path, body, WAIT_TIMEOUT)?;
             ensure!((200..300).contains(&status), "{method} {path}: {status} {answer}");
             Ok(answer)
         };
         let all = |work: &(dyn Fn(usize) -> Result<()> + Sync)| -> Result<f64> {
             let begun = Instant::now();
             std::thread::scope(|scope| {
-                let part = |first: usize| move || (first..MANY).step_by(AT_ONCE).try_for_each(work);
-                let parts: Vec<_> = (0..AT_ONCE).map(|first| scope.spawn(part(first))).collect();
+                let part = |first: usize| move || (first..MANY).step_by(PARALLEL_REQUESTS).try_for_each(work);
+                let parts: Vec<_> = (0..PARALLEL_REQUESTS).map(|first| scope.spawn(part(first))).collect();
                 parts.into_iter().try_for_each(|part| part.join().map_err(|_| anyhow!("a thread panicked"))?)
             })?;
             Ok(begun.elapsed().as_secs_f64())
@@ -349,7 +349,7 @@ impl Contestant {
     }
 
     fn until(&self, what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             match attempt() {
                 Ok(()) => return Ok(()),

@@ -111,13 +111,13 @@ pub fn split(text: &str, escape: char) -> Vec<String> {
 
 /// The result, both as a text and as words.
 #[derive(Default)]
-struct Out {
+struct Expansion {
     text: String,
     words: Vec<String>,
     word: String,
 }
 
-impl Out {
+impl Expansion {
     /// Appends quoted text, which is not split at whitespace.
     fn quoted(&mut self, text: &str) {
         self.text.push_str(text);
@@ -157,7 +157,7 @@ struct Reader<'a> {
     /// Whether quotes have a special meaning.
     quotes: bool,
     lookup: Lookup<'a>,
-    out: Out,
+    out: Expansion,
     depth: usize,
     /// Maximum length of the result.
     limit: usize,
@@ -166,7 +166,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn new(text: &'a str, escape: char, lookup: Lookup<'a>) -> Self {
         let limit = text.len() + MAX_LENGTH;
-        let (raw, quotes, out, depth) = (false, true, Out::default(), 0);
+        let (raw, quotes, out, depth) = (false, true, Expansion::default(), 0);
         Self { chars: text.chars().peekable(), escape, raw, quotes, lookup, out, depth, limit }
     }
 

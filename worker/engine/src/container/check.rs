@@ -38,7 +38,7 @@ pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
         }
         mounts.push(spec::mount(mount, PathBuf::from(if bind { &mount.source } else { "/" }))?);
     }
-    let given = spec::Given {
+    let given = spec::SpecInputs {
         image,
         layers: vec![PathBuf::from("/")],
         dns: &NodeDns::default(),

@@ -29,8 +29,8 @@ impl Engine {
             let made = self.0.runtime.inspect(&id).await.ok();
             let record = rebuilt(&id, made, |path| self.0.volumes.at(path));
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
-            self.0.volumes.note(&id, volumes::names_of(mounts));
-            match self.keep(record) {
+            self.0.volumes.register_use(&id, volumes::names_of(mounts));
+            match self.register(record) {
                 Ok(record) => tracing::error!(
                     container.id = id,
                     container.name = record.name,

@@ -24,11 +24,11 @@ use crate::new_id;
 /// Programs that are remembered: those that run, and the last that ended.
 const MAX_EXECS: usize = 1000;
 /// How long output may follow the end of a program.
-const OUTPUT_WITHIN: Duration = Duration::from_secs(2);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a program that was started may have no process.
-const PROCESS_WITHIN: Duration = Duration::from_secs(2);
+const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two looks for it.
-const ASK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once.
 const CHUNK: usize = 32 << 10;
 
@@ -63,7 +63,7 @@ pub struct ExecInfo {
 }
 
 #[derive(Debug)]
-struct Held {
+struct ExecEntry {
     container: Arc<LocalContainer>,
     info: Mutex<ExecInfo>,
     /// The terminal of the program while it runs.
@@ -74,7 +74,7 @@ struct Held {
 
 /// The programs of users.
 #[derive(Debug, Default)]
-pub(crate) struct Execs(Mutex<BTreeMap<String, Arc<Held>>>);
+pub(crate) struct Execs(Mutex<BTreeMap<String, Arc<ExecEntry>>>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // A panic while one is held leaves a value that is valid.
@@ -82,38 +82,38 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Execs {
-    fn find(&self, id: &str) -> Result<Arc<Held>> {
+    fn find(&self, id: &str) -> Result<Arc<ExecEntry>> {
         lock(&self.0).get(id).cloned().ok_or_else(|| Error::NotFound { kind: "exec instance", name: id.to_owned() })
     }
 
-    fn add(&self, held: Held) -> Result<()> {
+    fn add(&self, entry: ExecEntry) -> Result<()> {
         let mut all = lock(&self.0);
         if all.len() >= MAX_EXECS {
-            let over = |held: &Arc<Held>| lock(&held.info).exit_code.is_some();
-            let idle = |held: &Arc<Held>| !lock(&held.info).running;
+            let over = |entry: &Arc<ExecEntry>| lock(&entry.info).exit_code.is_some();
+            let idle = |entry: &Arc<ExecEntry>| !lock(&entry.info).running;
             // Those that were never started go last.
-            let old = all.iter().find(|(_, held)| over(held)).or_else(|| all.iter().find(|(_, held)| idle(held)));
+            let old = all.iter().find(|(_, entry)| over(entry)).or_else(|| all.iter().find(|(_, entry)| idle(entry)));
             let old = old.map(|(id, _)| id.clone());
             let old = old.ok_or_else(|| {
                 Error::Conflict(format!("{MAX_EXECS} programs were started with exec on this node; end some first"))
             })?;
             all.remove(&old);
         }
-        let id = lock(&held.info).id.clone();
-        all.insert(id, Arc::new(held));
+        let id = lock(&entry.info).id.clone();
+        all.insert(id, Arc::new(entry));
         Ok(())
     }
 
     /// The container is gone.
     pub(crate) fn forget(&self, container: &str) {
-        lock(&self.0).retain(|_, held| held.container.id != container || lock(&held.info).running);
+        lock(&self.0).retain(|_, entry| entry.container.id != container || lock(&entry.info).running);
     }
 
     /// Programs of a container, which `inspect` lists.
     fn of_container(&self, id: &str) -> Vec<String> {
         let all = lock(&self.0);
-        let runs = |held: &Arc<Held>| held.container.id == id && lock(&held.info).running;
-        all.iter().filter(|(_, held)| runs(held)).map(|(id, _)| id.clone()).collect()
+        let runs = |entry: &Arc<ExecEntry>| entry.container.id == id && lock(&entry.info).running;
+        all.iter().filter(|(_, entry)| runs(entry)).map(|(id, _)| id.clone()).collect()
     }
 }
 
@@ -128,9 +128,9 @@ impl Engine {
     /// # Errors
     /// The container does not run or is paused, or too many programs run.
     pub fn create_exec(&self, reference: &str, config: ExecConfig) -> Result<String> {
-        let held = self.find(reference)?;
-        let container = held.record();
-        self.answer(&held, Request::Exec)?;
+        let entry = self.find(reference)?;
+        let container = entry.record();
+        self.answer(&entry, Request::Exec)?;
         if config.program.args.iter().all(String::is_empty) {
             return Err(Error::Invalid("No exec command specified".to_owned()));
         }
@@ -144,13 +144,13 @@ impl Engine {
         let id = new_id();
         let command = shown(&config.program.args);
         let info = ExecInfo { id: id.clone(), container_id: container.id.clone(), config, ..ExecInfo::default() };
-        self.0.execs.add(Held {
+        self.0.execs.add(ExecEntry {
             container: Arc::clone(&container),
             info: Mutex::new(info),
             terminal: Mutex::default(),
             process: Mutex::default(),
         })?;
-        self.tell(&container, Action::ExecCreate { exec_id: id.clone(), command });
+        self.emit(&container, Action::ExecCreate { exec_id: id.clone(), command });
         Ok(id)
     }
 
@@ -159,14 +159,14 @@ impl Engine {
     /// # Errors
     /// `NotFound`.
     pub async fn inspect_exec(&self, id: &str) -> Result<ExecInfo> {
-        let held = self.0.execs.find(id)?;
-        let until = Instant::now() + PROCESS_WITHIN;
+        let entry = self.0.execs.find(id)?;
+        let until = Instant::now() + PROCESS_START_TIMEOUT;
         loop {
-            let (info, process) = (lock(&held.info).clone(), lock(&held.process).clone());
+            let (info, process) = (lock(&entry.info).clone(), lock(&entry.process).clone());
             let pid = process.and_then(|process| process.pid()).unwrap_or(0);
             // It has just been started, and has no process yet.
             if info.running && pid == 0 && Instant::now() < until {
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             return Ok(ExecInfo { pid, ..info });
@@ -191,9 +191,9 @@ impl Engine {
         raw: bool,
         size: Option<(u16, u16)>,
     ) -> Result<Option<UnixStream>> {
-        let held = self.0.execs.find(id)?;
+        let entry = self.0.execs.find(id)?;
         let wanted = {
-            let mut info = lock(&held.info);
+            let mut info = lock(&entry.info);
             let state = if info.running { "is already running" } else { "has already run" };
             if info.running || info.exit_code.is_some() {
                 Err(format!("Error: Exec command {id} {state}"))
@@ -207,28 +207,28 @@ impl Engine {
             Err(reason) if detached => return Err(Error::Conflict(reason)),
             Err(reason) => return refuse_on_stream(&reason, raw).await.map(Some),
         };
-        let started = self.0.runtime.exec(&held.container.id, &wanted).await;
+        let started = self.0.runtime.exec(&entry.container.id, &wanted).await;
         let mut exec = started.map_err(|error| {
-            (lock(&held.info).running, lock(&held.info).exit_code) = (false, Some(126));
+            (lock(&entry.info).running, lock(&entry.info).exit_code) = (false, Some(126));
             Error::Conflict(match error {
                 skep_runtime::Error::Failed { reason, .. } => reason,
                 other => other.to_string(),
             })
         })?;
-        let streams = self.connect_exec(&held, &mut exec, detached, raw);
+        let streams = self.connect_exec(&entry, &mut exec, detached, raw);
         let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
-        *lock(&held.process) = exec.process();
-        self.tell(&held.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
+        *lock(&entry.process) = exec.process();
+        self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let engine = self.clone();
         self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(async move {
             let (exit_code, ours) = finish(&mut exec, output).await;
             let id = {
-                let mut info = lock(&held.info);
+                let mut info = lock(&entry.info);
                 (info.running, info.exit_code) = (false, Some(exit_code));
                 info.id.clone()
             };
-            (*lock(&held.terminal), *lock(&held.process)) = (None, None);
-            engine.tell(&held.container, Action::ExecDie { exec_id: id, exit_code });
+            (*lock(&entry.terminal), *lock(&entry.process)) = (None, None);
+            engine.emit(&entry.container, Action::ExecDie { exec_id: id, exit_code });
             // The client asks for the exit code once its connection ends.
             drop(ours);
         }));
@@ -239,19 +239,19 @@ impl Engine {
     /// the output.
     fn connect_exec(
         &self,
-        held: &Held,
+        entry: &ExecEntry,
         exec: &mut Exec,
         detached: bool,
         raw: bool,
-    ) -> io::Result<(Option<UnixStream>, Work)> {
+    ) -> io::Result<(Option<UnixStream>, OutputCopy)> {
         let terminal = exec.terminal.take();
         if let Some(terminal) = &terminal {
-            *lock(&held.terminal) = Some(terminal.try_clone()?);
+            *lock(&entry.terminal) = Some(terminal.try_clone()?);
         }
         let (client, ours) = UnixStream::pair()?;
         let (from, to) = ours.into_split();
-        let mut work: Work = Box::pin(std::future::ready(None));
-        let config = lock(&held.info).config.clone();
+        let mut work: OutputCopy = Box::pin(std::future::ready(None));
+        let config = lock(&entry.info).config.clone();
         let tasks = &self.0.jobs.tasks;
         let run = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
             drop(tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(work)))
@@ -278,8 +278,8 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it does not run, or has none.
     pub fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
-        let held = self.0.execs.find(id)?;
-        let terminal = lock(&held.terminal);
+        let entry = self.0.execs.find(id)?;
+        let terminal = lock(&entry.terminal);
         let terminal = terminal.as_ref();
         let terminal = terminal.ok_or_else(|| Error::Conflict(format!("exec {id} does not run in a terminal")))?;
         resize_terminal(terminal, rows, columns).map_err(|error| Error::failed("the terminal can't be resized", &error))
@@ -296,10 +296,10 @@ async fn refuse_on_stream(reason: &str, raw: bool) -> Result<UnixStream> {
 }
 
 /// Copies output; gives back the client's connection.
-type Work = std::pin::Pin<Box<dyn Future<Output = Option<OwnedWriteHalf>> + Send>>;
+type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<OwnedWriteHalf>> + Send>>;
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
-async fn finish(exec: &mut Exec, mut output: Work) -> (i32, Option<OwnedWriteHalf>) {
+async fn finish(exec: &mut Exec, mut output: OutputCopy) -> (i32, Option<OwnedWriteHalf>) {
     let (mut client, mut copied) = (None, false);
     let code = loop {
         tokio::select! {
@@ -308,7 +308,7 @@ async fn finish(exec: &mut Exec, mut output: Work) -> (i32, Option<OwnedWriteHal
         }
     };
     if !copied {
-        client = tokio::time::timeout(OUTPUT_WITHIN, output).await.unwrap_or_default();
+        client = tokio::time::timeout(OUTPUT_TIMEOUT, output).await.unwrap_or_default();
     }
     // It could not be entered or run.
     (if code == 125 { 126 } else { code }, client)
@@ -322,18 +322,18 @@ async fn output(
     raw: bool,
 ) -> Option<OwnedWriteHalf> {
     let mut buffers = (vec![0; CHUNK], vec![0; CHUNK]);
-    let mut is_there = true;
+    let mut is_connected = true;
     while stdout.is_some() || stderr.is_some() {
         let (stream, bytes) = tokio::select! {
             count = read(&mut stdout, &mut buffers.0) => (1, &buffers.0[..count]),
             count = read(&mut stderr, &mut buffers.1) => (2, &buffers.1[..count]),
         };
-        if bytes.is_empty() || !is_there {
+        if bytes.is_empty() || !is_connected {
             continue;
         }
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let header = [stream, 0, 0, 0, length[0], length[1], length[2], length[3]];
-        is_there = (raw || client.write_all(&header).await.is_ok()) && client.write_all(bytes).await.is_ok();
+        is_connected = (raw || client.write_all(&header).await.is_ok()) && client.write_all(bytes).await.is_ok();
     }
     Some(client)
 }

@@ -101,9 +101,9 @@ impl Engine {
         let (runtime, id) = (&self.0.runtime, &container.id);
         let failed = |error: skep_runtime::Error| Error::failed("the container's files can't be opened", &error);
         // It must not start or be removed meanwhile; one that runs may take its time to stop.
-        let held = self.find(id).ok().filter(|held| !held.phase().is_active());
-        let _lock = match &held {
-            Some(held) => Some(held.lock.lock().await),
+        let entry = self.find(id).ok().filter(|entry| !entry.phase().is_active());
+        let _lock = match &entry {
+            Some(entry) => Some(entry.lock.lock().await),
             None => None,
         };
         let (mut created, mut ended) = (false, None);
@@ -170,7 +170,7 @@ impl Engine {
     pub async fn read_files(&self, reference: &str, path: &str, out: impl Write + Send + 'static) -> Result<()> {
         let container = &self.find(reference)?.record();
         let (shown, container_name) = (path.to_owned(), container.name.clone());
-        self.tell(container, Action::CopyOut { path: path.to_owned() });
+        self.emit(container, Action::CopyOut { path: path.to_owned() });
         let first = self.0.runtime.first_ids(&container.id).await.unwrap_or_default();
         self.with_files(container, path, Access::Read, move |view| {
             let entries = view.entries(Path::new(&base(&shown)));
@@ -199,7 +199,7 @@ impl Engine {
         let user = if own { self.0.runtime.user(&container.id).await.ok().flatten() } else { None };
         let owners = user.map_or(Owners::Archived(uid, gid), |user| Owners::One(user.0 + uid, user.1 + gid));
         let (shown, name) = (path.to_owned(), container.name.clone());
-        self.tell(container, Action::CopyIn { path: path.to_owned() });
+        self.emit(container, Action::CopyIn { path: path.to_owned() });
         self.with_files(container, path, Access::Write, move |view| {
             let target = view.root.directory(&view.path).map_err(|error| not_found(&shown, &name, error.into()))?;
             let (first, archive) =
@@ -225,7 +225,7 @@ impl Engine {
     /// Whatever `out` says.
     pub async fn export(&self, reference: &str, out: impl Write + Send + 'static) -> Result<()> {
         let container = &self.find(reference)?.record();
-        self.tell(container, Action::Export);
+        self.emit(container, Action::Export);
         // One that never ran has one then.
         self.with_files(container, "/", Access::Read, |_| Ok(())).await?;
         let root = self.0.runtime.root(&container.id, false).await;

@@ -19,18 +19,18 @@ const MAX_OUTPUT: u64 = 4096;
 /// The checks of all containers that run, and what those of users' containers said last.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
-    running: Mutex<HashMap<String, Running>>,
+    running: Mutex<HashMap<String, RunningCheck>>,
     ended: Mutex<HashMap<String, Health>>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningCheck {
     health: watch::Receiver<Health>,
     _work: AbortOnDropHandle<()>,
 }
 
 impl Checks {
-    fn all(&self) -> MutexGuard<'_, HashMap<String, Running>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<String, RunningCheck>> {
         // A panic while the lock is held leaves a map that is valid.
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -55,7 +55,7 @@ impl Checks {
         let (sender, health) = watch::channel(Health::default());
         let (runtime, id) = (Arc::clone(runtime), container.to_owned());
         let work = tokio::spawn(async move { run(&runtime, &id, &check, &sender, changed).await });
-        let running = Running { health: health.clone(), _work: AbortOnDropHandle::new(work) };
+        let running = RunningCheck { health: health.clone(), _work: AbortOnDropHandle::new(work) };
         self.all().insert(container.to_owned(), running);
         self.forget(container);
         health

@@ -10,7 +10,7 @@ use skep_runtime::{LogFormat, LogForward};
 use crate::error::{Error, Result};
 
 /// How long the name of a log server may take to resolve.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(20);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Where systemd's journal and the syslog of a machine listen.
 const JOURNAL: &str = "/run/systemd/journal/socket";
 const SYSLOG: &str = "/dev/log";
@@ -53,8 +53,8 @@ pub(crate) async fn address(driver: Option<&v1::Driver>) -> Result<Option<Addres
 async fn resolve(host: &str, port: u16) -> Result<std::net::SocketAddr> {
     let failed =
         |why: String| Error::Invalid(format!("failed to initialize logging driver: dial: lookup {host}: {why}"));
-    let found = tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((host, port))).await;
-    let found = found.map_err(|_| failed(format!("no answer within {} s", RESOLVE_WITHIN.as_secs())))?;
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
+    let found = found.map_err(|_| failed(format!("no answer within {} s", RESOLVE_TIMEOUT.as_secs())))?;
     let mut found: Vec<_> = found.map_err(|error| failed(error.to_string()))?.collect();
     // Most log servers listen on IPv4 addresses.
     found.sort_by_key(std::net::SocketAddr::is_ipv6);

@@ -6,7 +6,6 @@
 
 pub(crate) mod build;
 mod check;
-mod connect;
 mod damaged;
 pub(crate) mod exec;
 pub(crate) mod files;
@@ -14,6 +13,7 @@ pub(crate) mod health;
 mod log_driver;
 pub(crate) mod logs;
 mod mounted;
+mod port_forward;
 pub(crate) mod processes;
 pub(crate) mod processors;
 mod recover;
@@ -29,7 +29,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use skep_image::Image;
-use skep_lifecycle::{Answer, Health, Owner, Phase, Refusal, Request, answer};
+use skep_lifecycle::{Health, Owner, Phase, Refusal, Request, RequestAction, answer};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Attach, Exit, LogReader};
@@ -40,7 +40,7 @@ use crate::events::{Action, Event};
 use crate::network::attach;
 use crate::network::node::Local;
 use crate::{names, new_id, volumes};
-use state::{ContainerInfo, Held, Life};
+use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
 
 /// Containers of users on one node. Each that runs has a supervisor, and all are listed at once.
@@ -58,18 +58,18 @@ pub enum Condition {
 }
 
 impl Engine {
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Held>>> {
+    fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
         // A panic while the lock is held leaves a map that is valid.
-        self.0.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Held>> {
-        self.held().values().cloned().collect()
+    pub(crate) fn all(&self) -> Vec<Arc<ContainerEntry>> {
+        self.containers().values().cloned().collect()
     }
 
     /// All containers.
     pub fn list(&self) -> Vec<ContainerInfo> {
-        self.all().iter().map(|held| held.info()).collect()
+        self.all().iter().map(|entry| entry.info()).collect()
     }
 
     /// The container of that id, name, or unambiguous beginning of an id.
@@ -77,41 +77,41 @@ impl Engine {
     /// # Errors
     /// `NotFound`, or `Invalid` if several ids begin so.
     pub fn inspect(&self, reference: &str) -> Result<ContainerInfo> {
-        self.find(reference).map(|held| held.info())
+        self.find(reference).map(|entry| entry.info())
     }
 
     /// A container that only users change: managers replace a task, with its container, when its specification changes.
-    pub(crate) fn find_of_user(&self, reference: &str) -> Result<Arc<Held>> {
-        let held = self.find(reference)?;
-        self.answer(&held, Request::Change)?;
-        Ok(held)
+    pub(crate) fn find_of_user(&self, reference: &str) -> Result<Arc<ContainerEntry>> {
+        let entry = self.find(reference)?;
+        self.answer(&entry, Request::Change)?;
+        Ok(entry)
     }
 
     /// A container whose process runs.
-    pub(crate) fn find_running(&self, reference: &str) -> Result<Arc<Held>> {
-        let held = self.find(reference)?;
-        match held.phase() {
-            Phase::Running { .. } => Ok(held),
-            Phase::Restarting => Err(refused(&held.record(), Refusal::Restarting)),
-            Phase::Created | Phase::Exited | Phase::Removed => Err(refused(&held.record(), Refusal::NotRunning)),
+    pub(crate) fn find_running(&self, reference: &str) -> Result<Arc<ContainerEntry>> {
+        let entry = self.find(reference)?;
+        match entry.phase() {
+            Phase::Running { .. } => Ok(entry),
+            Phase::Restarting => Err(refused(&entry.record(), Refusal::Restarting)),
+            Phase::Created | Phase::Exited | Phase::Removed => Err(refused(&entry.record(), Refusal::NotRunning)),
         }
     }
 
     /// What is to be done for a request in the container's present state.
-    pub(crate) fn answer(&self, held: &Held, request: Request) -> Result<Answer> {
-        let record = held.record();
+    pub(crate) fn answer(&self, entry: &ContainerEntry, request: Request) -> Result<RequestAction> {
+        let record = entry.record();
         let is_paused = self.0.runtime.is_paused(&record.id);
-        answer(&held.owner, held.phase(), is_paused, request).map_err(|refusal| refused(&record, refusal))
+        answer(&entry.owner, entry.phase(), is_paused, request).map_err(|refusal| refused(&record, refusal))
     }
 
-    pub(crate) fn find(&self, reference: &str) -> Result<Arc<Held>> {
+    pub(crate) fn find(&self, reference: &str) -> Result<Arc<ContainerEntry>> {
         let reference = reference.trim_start_matches('/');
-        let held = self.held();
-        let by_name = || held.values().find(|held| held.record().name == reference);
-        if let Some(found) = held.get(reference).or_else(by_name) {
+        let containers = self.containers();
+        let by_name = || containers.values().find(|entry| entry.record().name == reference);
+        if let Some(found) = containers.get(reference).or_else(by_name) {
             return Ok(Arc::clone(found));
         }
-        let mut matching = held.iter().filter(|(id, _)| !reference.is_empty() && id.starts_with(reference));
+        let mut matching = containers.iter().filter(|(id, _)| !reference.is_empty() && id.starts_with(reference));
         match (matching.next(), matching.next()) {
             (Some((_, found)), None) => Ok(Arc::clone(found)),
             (Some(_), Some(_)) => {
@@ -161,9 +161,9 @@ impl Engine {
         self.find_networks(&mut record)?;
         let id = record.id.clone();
         let mounts = record.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
-        let kept = self.create_volumes(&id, mounts).await.and_then(|()| self.keep(record));
+        let kept = self.create_volumes(&id, mounts).await.and_then(|()| self.register(record));
         match kept {
-            Ok(record) => self.tell(&record, Action::Create),
+            Ok(record) => self.emit(&record, Action::Create),
             Err(error) => {
                 self.forget_volumes(&id, true).await;
                 return Err(error);
@@ -173,10 +173,10 @@ impl Engine {
     }
 
     /// Adds a container to those that exist, under a name that no other has.
-    pub(crate) fn keep(&self, mut record: LocalContainer) -> Result<Arc<LocalContainer>> {
+    pub(crate) fn register(&self, mut record: LocalContainer) -> Result<Arc<LocalContainer>> {
         {
-            let mut held = self.held();
-            let taken = |name: &str| held.values().find(|other| other.record().name == name).cloned();
+            let mut containers = self.containers();
+            let taken = |name: &str| containers.values().find(|other| other.record().name == name).cloned();
             if record.name.is_empty() {
                 record.name = names::random(|name| taken(name).is_some());
             } else {
@@ -190,27 +190,27 @@ impl Engine {
                     other.record().id
                 )));
             }
-            if held.values().filter(|held| held.owner == Owner::User).count() >= MAX_CONTAINERS {
+            if containers.values().filter(|entry| entry.owner == Owner::User).count() >= MAX_CONTAINERS {
                 return Err(Error::Conflict(format!("this node has {MAX_CONTAINERS} containers; remove some first")));
             }
             self.0.records.save(&record.id, &record)?;
-            let created = Arc::new(Held::new(Owner::User, record, Life::default()));
+            let created = Arc::new(ContainerEntry::new(Owner::User, record, RunState::default()));
             let record = created.record();
-            held.insert(record.id.clone(), created);
+            containers.insert(record.id.clone(), created);
             Ok(record)
         }
     }
 
     /// Enters the container of a task, or replaces what was known of it.
-    pub(crate) fn enter(&self, task_id: &str, mut record: LocalContainer, life: Life) {
+    pub(crate) fn register_task(&self, task_id: &str, mut record: LocalContainer, life: RunState) {
         self.0.task_connections.add_to(&mut record);
         let id = record.id.clone();
-        self.held().insert(id, Arc::new(Held::new(Owner::Task(task_id.to_owned()), record, life)));
+        self.containers().insert(id, Arc::new(ContainerEntry::new(Owner::Task(task_id.to_owned()), record, life)));
     }
 
     /// Forgets the containers of tasks, which nobody supervises any more.
     pub(crate) fn forget_tasks(&self) {
-        self.held().retain(|_, held| held.owner == Owner::User);
+        self.containers().retain(|_, entry| entry.owner == Owner::User);
     }
 
     /// Starts a container.
@@ -218,24 +218,24 @@ impl Engine {
     /// # Errors
     /// `Unchanged` if it runs; else why it can't run.
     pub async fn start(&self, reference: &str) -> Result<()> {
-        let held = self.find_of_user(reference)?;
-        let _lock = held.lock.lock().await;
-        if self.answer(&held, Request::Start)? == Answer::Unchanged {
-            return Err(Error::Unchanged(held.record().id.clone()));
+        let entry = self.find_of_user(reference)?;
+        let _lock = entry.lock.lock().await;
+        if self.answer(&entry, Request::Start)? == RequestAction::Unchanged {
+            return Err(Error::Unchanged(entry.record().id.clone()));
         }
-        held.life.send_modify(|life| life.delay = None);
-        self.change(&held, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
-        self.launch(&held).await
+        entry.life.send_modify(|life| life.delay = None);
+        self.change(&entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
+        self.launch(&entry).await
     }
 
     /// Starts a container that its restart policy brings back, unless something else happened to it.
-    pub(crate) async fn start_again(&self, held: &Arc<Held>) -> Result<()> {
-        let _lock = held.lock.lock().await;
-        if matches!(held.phase(), Phase::Running { .. } | Phase::Removed) || self.0.jobs.stop.is_cancelled() {
+    pub(crate) async fn start_again(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+        let _lock = entry.lock.lock().await;
+        if matches!(entry.phase(), Phase::Running { .. } | Phase::Removed) || self.0.jobs.stop.is_cancelled() {
             return Ok(());
         }
-        self.change(held, |record| (record.wanted, record.restarts, record.lost_ns) = (true, record.restarts + 1, 0))?;
-        self.launch(held).await
+        self.change(entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, record.restarts + 1, 0))?;
+        self.launch(entry).await
     }
 
     /// Stops a container: its stop signal, and a kill after `grace` (by default the container's own).
@@ -243,24 +243,24 @@ impl Engine {
     /// # Errors
     /// `Unchanged` if it does not run.
     pub async fn stop(&self, reference: &str, grace: Option<Duration>) -> Result<()> {
-        let held = self.find(reference)?;
-        let _lock = self.lock_within(&held, grace.unwrap_or_else(|| spec::grace(&held.record()))).await;
-        self.end(&held, grace).await?;
-        self.tell(&held.record(), Action::Stop);
+        let entry = self.find(reference)?;
+        let _lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
+        self.end(&entry, grace).await?;
+        self.emit(&entry.record(), Action::Stop);
         Ok(())
     }
 
-    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `patience`
+    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
     /// the container is killed, so that this request can go on.
-    async fn lock_within<'a>(&self, held: &'a Held, patience: Duration) -> tokio::sync::MutexGuard<'a, ()> {
-        if let Ok(lock) = tokio::time::timeout(patience, held.lock.lock()).await {
+    async fn lock_within<'a>(&self, entry: &'a ContainerEntry, timeout: Duration) -> tokio::sync::MutexGuard<'a, ()> {
+        if let Ok(lock) = tokio::time::timeout(timeout, entry.lock.lock()).await {
             return lock;
         }
-        let id = held.record().id.clone();
+        let id = entry.record().id.clone();
         if let Err(error) = self.0.runtime.signal(&id, SIGKILL).await {
             tracing::debug!(container.id = id, %error, "there is nothing to kill");
         }
-        held.lock.lock().await
+        entry.lock.lock().await
     }
 
     /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
@@ -269,62 +269,62 @@ impl Engine {
     /// # Errors
     /// Those of [`Engine::start`].
     pub async fn restart(&self, reference: &str, grace: Option<Duration>) -> Result<()> {
-        let held = self.find(reference)?;
-        if matches!(self.answer(&held, Request::Restart)?, Answer::StopOnly | Answer::Unchanged) {
+        let entry = self.find(reference)?;
+        if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {
             return self.stop(reference, grace).await;
         }
-        let _lock = held.lock.lock().await;
-        let auto_remove = held.record().auto_remove;
+        let _lock = entry.lock.lock().await;
+        let auto_remove = entry.record().auto_remove;
         // This end is not the container's last one.
-        self.change(&held, |record| record.auto_remove = false)?;
-        let ended = self.end(&held, grace).await;
-        self.change(&held, |record| record.auto_remove = auto_remove)?;
+        self.change(&entry, |record| record.auto_remove = false)?;
+        let ended = self.end(&entry, grace).await;
+        self.change(&entry, |record| record.auto_remove = auto_remove)?;
         match &ended {
             Ok(()) | Err(Error::Unchanged(_)) => {}
             Err(_) => return ended,
         }
         if ended.is_ok() {
-            self.tell(&held.record(), Action::Stop);
+            self.emit(&entry.record(), Action::Stop);
         }
-        held.life.send_modify(|life| life.delay = None);
-        self.change(&held, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
-        self.launch(&held).await?;
-        self.tell(&held.record(), Action::Restart);
+        entry.life.send_modify(|life| life.delay = None);
+        self.change(&entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
+        self.launch(&entry).await?;
+        self.emit(&entry.record(), Action::Restart);
         Ok(())
     }
 
     /// Ends a container's process. The caller holds the container's lock.
-    async fn end(&self, held: &Arc<Held>, grace: Option<Duration>) -> Result<()> {
-        let record = held.record();
-        match held.phase() {
+    async fn end(&self, entry: &Arc<ContainerEntry>, grace: Option<Duration>) -> Result<()> {
+        let record = entry.record();
+        match entry.phase() {
             Phase::Running { .. } => {}
             Phase::Restarting => {
-                self.change(held, |record| record.wanted = false)?;
-                held.life.send_modify(|life| life.phase = Phase::Exited);
+                self.change(entry, |record| record.wanted = false)?;
+                entry.life.send_modify(|life| life.phase = Phase::Exited);
                 return Ok(());
             }
             Phase::Created | Phase::Exited | Phase::Removed => return Err(Error::Unchanged(record.id.clone())),
         }
-        self.change(held, |record| record.wanted = false)?;
+        self.change(entry, |record| record.wanted = false)?;
         if let Some(signal) = self.stop_signal(&record.id).await {
-            self.tell(&record, Action::Kill { signal });
+            self.emit(&record, Action::Kill { signal });
         }
         let grace = grace.unwrap_or_else(|| spec::grace(&record));
         let exit = match self.0.runtime.stop(&record.id, grace).await {
             Ok(exit) => {
                 // It did not end within the grace period.
                 if exit.signal == Some(SIGKILL) && !exit.oom_killed {
-                    self.tell(&record, Action::Kill { signal: SIGKILL });
+                    self.emit(&record, Action::Kill { signal: SIGKILL });
                 }
                 exit
             }
             Err(error @ skep_runtime::Error::NotFound(_)) => lost_exit(&error),
             Err(error) => return Err(Error::failed(&format!("container {} can't be stopped", record.name), &error)),
         };
-        match held.owner {
-            Owner::User => drop(self.settle(held, exit).await),
+        match entry.owner {
+            Owner::User => drop(self.record_exit(entry, exit).await),
             // Its supervisor sees the same, and does the rest.
-            Owner::Task(_) => held.exited(exit),
+            Owner::Task(_) => entry.exited(exit),
         }
         Ok(())
     }
@@ -335,25 +335,25 @@ impl Engine {
     /// # Errors
     /// `Conflict` if the container does not run.
     pub async fn kill(&self, reference: &str, signal: i32) -> Result<()> {
-        let held = self.find(reference)?;
-        let record = held.record();
-        let answer = self.answer(&held, Request::Kill);
+        let entry = self.find(reference)?;
+        let record = entry.record();
+        let answer = self.answer(&entry, Request::Kill);
         let answer = answer.map_err(|error| Error::Conflict(format!("Cannot kill container: {reference}: {error}")))?;
-        if answer == Answer::StopFirst {
-            let _lock = held.lock.lock().await;
-            if held.phase() == Phase::Restarting {
-                return self.end(&held, None).await;
+        if answer == RequestAction::StopFirst {
+            let _lock = entry.lock.lock().await;
+            if entry.phase() == Phase::Restarting {
+                return self.end(&entry, None).await;
             }
         }
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
-            self.change(&held, |record| record.wanted = false)?;
+            self.change(&entry, |record| record.wanted = false)?;
         }
-        let (mut life, ends) = (held.life.subscribe(), held.life.borrow().ends);
+        let (mut life, ends) = (entry.life.subscribe(), entry.life.borrow().ends);
         self.0.runtime.signal(&record.id, signal).await.map_err(|e| Error::failed("cannot kill container", &e))?;
-        self.tell(&record, Action::Kill { signal });
+        self.emit(&record, Action::Kill { signal });
         if signal == SIGKILL {
             let ended = life.wait_for(|life| life.ends > ends || life.phase == Phase::Removed);
-            if tokio::time::timeout(KILLED_WITHIN, ended).await.is_err() {
+            if tokio::time::timeout(KILL_TIMEOUT, ended).await.is_err() {
                 let name = &record.name;
                 return Err(Error::Failed(format!(
                     "container {name} was killed, but runs on: see the node's kernel log"
@@ -373,28 +373,28 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it runs.
     pub async fn remove(&self, reference: &str, force: bool, volumes: bool) -> Result<()> {
-        let held = self.find(reference)?;
-        let _lock = if force { self.lock_within(&held, AT_ONCE).await } else { held.lock.lock().await };
-        match self.answer(&held, Request::Remove { force })? {
-            Answer::Proceed | Answer::Unchanged => {}
-            Answer::StopFirst => self.end(&held, Some(Duration::ZERO)).await?,
+        let entry = self.find(reference)?;
+        let _lock = if force { self.lock_within(&entry, FORCED_LOCK_TIMEOUT).await } else { entry.lock.lock().await };
+        match self.answer(&entry, Request::Remove { force })? {
+            RequestAction::Proceed | RequestAction::Unchanged => {}
+            RequestAction::StopFirst => self.end(&entry, Some(Duration::ZERO)).await?,
             // The managers still want to know how it ended.
-            Answer::StopOnly => return self.end(&held, Some(Duration::ZERO)).await,
+            RequestAction::StopOnly => return self.end(&entry, Some(Duration::ZERO)).await,
         }
         // With automatic removal the end has removed it.
-        if held.phase() == Phase::Removed { Ok(()) } else { self.discard(&held, volumes).await }
+        if entry.phase() == Phase::Removed { Ok(()) } else { self.discard(&entry, volumes).await }
     }
 
     /// Removes a container that does not run. The caller holds the container's lock.
-    pub(crate) async fn discard(&self, held: &Arc<Held>, volumes: bool) -> Result<()> {
-        let record = held.record();
+    pub(crate) async fn discard(&self, entry: &Arc<ContainerEntry>, volumes: bool) -> Result<()> {
+        let record = entry.record();
         let failed = |e: skep_runtime::Error| Error::failed(&format!("container {} can't be removed", record.name), &e);
         self.0.runtime.remove(&record.id).await.map_err(failed)?;
-        match held.owner {
+        match entry.owner {
             Owner::User => {
                 self.0.records.remove(&record.id)?;
                 self.forget(&record.id, volumes).await;
-                self.tell(&record, Action::Destroy);
+                self.emit(&record, Action::Destroy);
             }
             // Its supervisor tells of it, once the task is gone.
             Owner::Task(_) => self.forget(&record.id, true).await,
@@ -407,10 +407,10 @@ impl Engine {
         self.forget_volumes(id, volumes).await;
         self.0.execs.forget(id);
         self.0.checks.forget(id);
-        let held = self.held().remove(id);
-        if let Some(held) = held {
-            drop(held.take_waiting());
-            held.life.send_modify(|life| life.phase = Phase::Removed);
+        let entry = self.containers().remove(id);
+        if let Some(entry) = entry {
+            drop(entry.take_waiting());
+            entry.life.send_modify(|life| life.phase = Phase::Removed);
         }
     }
 
@@ -420,27 +420,27 @@ impl Engine {
     /// A name that is not valid or in use.
     pub async fn rename(&self, reference: &str, name: &str) -> Result<()> {
         names::check("container", name)?;
-        let held = self.find_of_user(reference)?;
-        let _lock = held.lock.lock().await;
+        let entry = self.find_of_user(reference)?;
+        let _lock = entry.lock.lock().await;
         let old_name = {
-            let all = self.held();
+            let all = self.containers();
             if let Some(other) = all.values().find(|other| other.record().name == name) {
                 let id = &other.record().id;
                 return Err(Error::Conflict(format!("the name \"/{name}\" is already in use by container \"{id}\"")));
             }
-            let mut record = LocalContainer::clone(&held.record());
+            let mut record = LocalContainer::clone(&entry.record());
             let old_name = std::mem::replace(&mut record.name, name.to_owned());
             self.0.records.save(&record.id, &record)?;
-            held.set_record(record);
+            entry.set_record(record);
             old_name
         };
-        let record = held.record();
-        if held.phase().is_running() && record.network_mode() == LocalNetworkMode::Bridge {
+        let record = entry.record();
+        if entry.phase().is_running() && record.network_mode() == LocalNetworkMode::Bridge {
             // Others find it by its new name.
             let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
             self.0.network.set_local(|local, _| restore(local))?;
         }
-        self.tell(&record, Action::Rename { old_name });
+        self.emit(&record, Action::Rename { old_name });
         Ok(())
     }
 
@@ -449,10 +449,10 @@ impl Engine {
     /// # Errors
     /// `NotFound`.
     pub async fn wait(&self, reference: &str, condition: Condition) -> Result<(i32, String)> {
-        let held = self.find(reference)?;
-        let mut life = held.life.subscribe();
+        let entry = self.find(reference)?;
+        let mut life = entry.life.subscribe();
         let ends = life.borrow().ends;
-        let met = |life: &Life| match condition {
+        let met = |life: &RunState| match condition {
             Condition::NotRunning => !life.phase.is_active(),
             Condition::NextExit => life.ends > ends || life.phase == Phase::Removed,
             Condition::Removed => life.phase == Phase::Removed,
@@ -474,18 +474,18 @@ impl Engine {
     /// # Errors
     /// `NotFound`.
     pub async fn attach(&self, reference: &str, wanted: Attach) -> Result<Attachment> {
-        let held = self.find(reference)?;
-        let _lock = held.lock.lock().await;
-        let record = held.record();
-        self.answer(&held, Request::Attach)?;
-        self.tell(&record, Action::Attach);
-        if !held.phase().is_running() {
-            return Ok(Attachment::waiting(Arc::clone(&held), wanted));
+        let entry = self.find(reference)?;
+        let _lock = entry.lock.lock().await;
+        let record = entry.record();
+        self.answer(&entry, Request::Attach)?;
+        self.emit(&record, Action::Attach);
+        if !entry.phase().is_running() {
+            return Ok(Attachment::waiting(Arc::clone(&entry), wanted));
         }
         match self.0.runtime.attach(&record.id, wanted).await {
-            Ok(stream) => Ok(Attachment::connected_to(stream, Arc::clone(&held))),
+            Ok(stream) => Ok(Attachment::connected_to(stream, Arc::clone(&entry))),
             // It ends at this moment.
-            Err(skep_runtime::Error::NotRunning(_)) => Ok(Attachment::waiting(Arc::clone(&held), wanted)),
+            Err(skep_runtime::Error::NotRunning(_)) => Ok(Attachment::waiting(Arc::clone(&entry), wanted)),
             Err(error) => Err(Error::failed("the container's streams can't be opened", &error)),
         }
     }
@@ -503,35 +503,35 @@ impl Engine {
         let check = labels.iter().find(|(name, _)| name == health::HEALTH_LABEL);
         let Some(check) = check.and_then(|(_, text)| serde_json::from_str(text).ok()) else { return };
         let (engine, told) = (self.clone(), Arc::clone(container));
-        let changed = move |status| engine.tell(&told, Action::Health(status));
+        let changed = move |status| engine.emit(&told, Action::Health(status));
         self.0.checks.start(&self.0.runtime, &container.id, check, changed);
     }
 
     /// Changes a container's record, on disk first. Managers keep what a task's container is like.
-    pub(crate) fn change(&self, held: &Held, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
-        let before = held.record();
+    pub(crate) fn change(&self, entry: &ContainerEntry, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
+        let before = entry.record();
         let mut record = LocalContainer::clone(&before);
         change(&mut record);
         if record != *before {
-            match held.owner {
+            match entry.owner {
                 Owner::User => self.0.records.save(&record.id, &record)?,
                 Owner::Task(_) => self.0.task_connections.save(&record)?,
             }
-            held.set_record(record);
+            entry.set_record(record);
         }
         Ok(())
     }
 
-    pub(crate) fn tell(&self, container: &Arc<LocalContainer>, action: Action) {
+    pub(crate) fn emit(&self, container: &Arc<LocalContainer>, action: Action) {
         let at_ns = unix_ns(SystemTime::now());
         self.0.observer.event(Event { at_ns, container: Arc::clone(container), action });
     }
 }
 
 /// How long a forced removal waits for another change of the container.
-const AT_ONCE: Duration = Duration::from_millis(500);
+const FORCED_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container that was killed may take to end: the kernel first finishes what its processes do.
-const KILLED_WITHIN: Duration = Duration::from_secs(30);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// SIGKILL.
 const SIGKILL: i32 = 9;
 

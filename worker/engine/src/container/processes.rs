@@ -61,7 +61,7 @@ impl Engine {
         let container = self.find_running(reference)?.record();
         let found = self.0.runtime.processes(&container.id).await;
         let mut found = found.map_err(|_| Error::Conflict(format!("Container {} is not running", container.id)))?;
-        self.tell(&container, Action::Top);
+        self.emit(&container, Action::Top);
         found.sort_unstable();
         found.truncate(MAX_PROCESSES);
         let is_own = |process: &Process| !process.command.ends_with(EXEC_HELPER);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_lifecycle::{Found, Phase, Policy, Seen, found};
+use skep_lifecycle::{Phase, Policy, RecoveredState, ShimState, found};
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode};
 use skep_runtime::{Exit, Mount, State};
@@ -13,17 +13,17 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::container::lost_exit;
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 use crate::engine::{Engine, blocking};
 use crate::network::attach;
 use crate::network::node::Local;
 
 /// How long shims may take to answer when the daemon starts.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
+const SHIM_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause before a shim is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of shims that are asked at the same time.
-const ASKED_AT_ONCE: usize = 64;
+const MAX_PARALLEL_QUERIES: usize = 64;
 
 impl Engine {
     /// Finds out what became of each container since the last daemon, supervises those that run, and starts those that
@@ -35,21 +35,21 @@ impl Engine {
         self.restore_lost().await;
         let mut local = Local::default();
         let (mut running, mut ended) = (Vec::new(), Vec::new());
-        for (held, state) in self.states().await {
-            let record = held.record();
-            match found(&held.owner, seen(&state), record.wanted) {
-                Found::NeverRan => {}
-                Found::Running => {
-                    self.recover_running(&held, state, &mut local).await;
-                    running.push(held);
+        for (entry, state) in self.states().await {
+            let record = entry.record();
+            match found(&entry.owner, seen(&state), record.wanted) {
+                RecoveredState::NeverRan => {}
+                RecoveredState::Running => {
+                    self.recover_running(&entry, state, &mut local).await;
+                    running.push(entry);
                 }
-                Found::Created | Found::HalfStarted => {
+                RecoveredState::Created | RecoveredState::HalfStarted => {
                     let stopped = self.0.runtime.stop(&record.id, Duration::ZERO).await;
-                    ended.push((held, stopped.unwrap_or_else(|error| lost_exit(&error))));
+                    ended.push((entry, stopped.unwrap_or_else(|error| lost_exit(&error))));
                 }
-                Found::Ended | Found::Lost => {
+                RecoveredState::Ended | RecoveredState::Lost => {
                     let exit = if let Ok(State::Exited(exit)) = state { exit } else { lost(&record) };
-                    ended.push((held, exit));
+                    ended.push((entry, exit));
                 }
             }
         }
@@ -58,32 +58,32 @@ impl Engine {
         if let Err(error) = self.0.networks.renew_default(|id| local.networks.contains_key(id)) {
             tracing::warn!(%error, "the default network stays as it was");
         }
-        self.0.networks.show_named(&mut local);
+        self.0.networks.add_named_bridges(&mut local);
         // In one step: what runs must never be missing from the node's network.
-        self.0.network.set_local(|held, _| *held = local);
-        for held in running {
-            self.supervise(held);
+        self.0.network.set_local(|current, _| *current = local);
+        for entry in running {
+            self.supervise(entry);
         }
         let mut wanted = Vec::new();
-        for (held, exit) in ended {
-            if self.recover_ended(&held, exit).await {
-                wanted.push(held);
+        for (entry, exit) in ended {
+            if self.recover_ended(&entry, exit).await {
+                wanted.push(entry);
             }
         }
         // Those that ended, or were about to start, while no daemon ran.
-        for held in self.all() {
-            let _lock = held.lock.lock().await;
-            if !held.phase().is_active() {
-                self.remove_automatically(&held).await;
+        for entry in self.all() {
+            let _lock = entry.lock.lock().await;
+            if !entry.phase().is_active() {
+                self.remove_automatically(&entry).await;
             }
         }
         self.remove_lost_steps().await;
         // Last: one that can't start yet must not hold up the daemon.
-        for held in wanted {
+        for entry in wanted {
             let engine = self.clone();
             self.0.jobs.tasks.spawn(async move {
-                if let Err(error) = engine.start_again(&held).await {
-                    tracing::error!(container.id = held.record().id, %error, "the container can't be started again");
+                if let Err(error) = engine.start_again(&entry).await {
+                    tracing::error!(container.id = entry.record().id, %error, "the container can't be started again");
                 }
             });
         }
@@ -92,8 +92,8 @@ impl Engine {
     /// Mounts the sockets of the API again in running containers that have mounted those of an earlier daemon.
     pub async fn renew_socket_mounts(&self, sockets: &[PathBuf]) {
         let sockets: Vec<_> = sockets.iter().filter_map(|path| path.canonicalize().ok()).collect();
-        for held in self.all() {
-            let id = held.record().id.clone();
+        for entry in self.all() {
+            let id = entry.record().id.clone();
             let Ok(made) = self.0.runtime.inspect(&id).await else { continue };
             let mounts = made.spec.filesystem.mounts.into_iter().filter_map(|mount| match mount {
                 Mount::Bind { source, target, read_only, .. } => {
@@ -126,8 +126,13 @@ impl Engine {
     }
 
     /// Recovers a running container: its state, its health check, and its networks.
-    async fn recover_running(&self, held: &Held, state: Result<State, skep_runtime::Error>, local: &mut Local) {
-        let record = held.record();
+    async fn recover_running(
+        &self,
+        entry: &ContainerEntry,
+        state: Result<State, skep_runtime::Error>,
+        local: &mut Local,
+    ) {
+        let record = entry.record();
         let (pid, started) = match state {
             Ok(State::Running { pid, started_at }) => (pid, started_at),
             Ok(State::Missing | State::Created | State::Exited(_)) => (0, None),
@@ -137,7 +142,7 @@ impl Engine {
             }
         };
         let started_ns = started.map_or(record.created_ns, timestamp_ns);
-        held.life.send_modify(|life| life.phase = Phase::Running { pid, started_ns });
+        entry.life.send_modify(|life| life.phase = Phase::Running { pid, started_ns });
         if let Ok(made) = self.0.runtime.inspect(&record.id).await {
             self.check_health(&record, &made.spec.labels);
         }
@@ -149,36 +154,36 @@ impl Engine {
     }
 
     /// Records the end of a container that ended while no daemon ran. Returns whether its restart policy starts it again.
-    async fn recover_ended(&self, held: &Held, exit: Exit) -> bool {
-        held.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
+    async fn recover_ended(&self, entry: &ContainerEntry, exit: Exit) -> bool {
+        entry.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
         if exit.started_at.is_none()
-            && let Err(error) = self.change(held, |record| record.lost_ns = timestamp_ns(exit.finished_at))
+            && let Err(error) = self.change(entry, |record| record.lost_ns = timestamp_ns(exit.finished_at))
         {
-            tracing::warn!(container.id = held.record().id, %error, "the time of its end can't be saved");
+            tracing::warn!(container.id = entry.record().id, %error, "the time of its end can't be saved");
         }
-        let record = held.record();
+        let record = entry.record();
         self.detach(&record.id).await;
         Policy::from(record.restart.unwrap_or_default()).starts_with_daemon(exit.code, !record.wanted)
     }
 
     /// The state of each container. A shim that does not answer is asked again until the deadline.
-    async fn states(&self) -> Vec<(Arc<Held>, Result<State, skep_runtime::Error>)> {
+    async fn states(&self) -> Vec<(Arc<ContainerEntry>, Result<State, skep_runtime::Error>)> {
         let (mut asked, mut states) = (JoinSet::new(), Vec::new());
-        for held in self.all() {
-            if asked.len() >= ASKED_AT_ONCE {
+        for entry in self.all() {
+            if asked.len() >= MAX_PARALLEL_QUERIES {
                 states.extend(asked.join_next().await.and_then(std::result::Result::ok));
             }
             let runtime = Arc::clone(&self.0.runtime);
             asked.spawn(async move {
-                let id = held.record().id.clone();
-                let until = Instant::now() + ANSWERS_WITHIN;
+                let id = entry.record().id.clone();
+                let until = Instant::now() + SHIM_TIMEOUT;
                 loop {
                     // One that gets no processor time must not keep the daemon from starting.
                     let left = until.saturating_duration_since(Instant::now());
                     let state = tokio::time::timeout(left, runtime.state(&id)).await;
                     match state.unwrap_or_else(|_| Err(skep_runtime::Error::Stuck(id.clone()))) {
-                        Err(_) if Instant::now() < until => tokio::time::sleep(ASK_AGAIN).await,
-                        state => return (held, state),
+                        Err(_) if Instant::now() < until => tokio::time::sleep(RETRY_DELAY).await,
+                        state => return (entry, state),
                     }
                 }
             });
@@ -190,13 +195,13 @@ impl Engine {
     }
 }
 
-fn seen(state: &Result<State, skep_runtime::Error>) -> Seen {
+fn seen(state: &Result<State, skep_runtime::Error>) -> ShimState {
     match state {
-        Ok(State::Missing) => Seen::Missing,
-        Ok(State::Created) => Seen::Created,
-        Ok(State::Running { .. }) => Seen::Running,
-        Ok(State::Exited(exit)) => Seen::Exited { was_started: exit.started_at.is_some() || exit.error.is_some() },
-        Err(_) => Seen::Silent,
+        Ok(State::Missing) => ShimState::Missing,
+        Ok(State::Created) => ShimState::Created,
+        Ok(State::Running { .. }) => ShimState::Running,
+        Ok(State::Exited(exit)) => ShimState::Exited { was_started: exit.started_at.is_some() || exit.error.is_some() },
+        Err(_) => ShimState::Silent,
     }
 }
 

@@ -10,16 +10,16 @@ use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Exit, Namespace, Namespaces, State};
 
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 use crate::container::{log_driver, lost_exit, spec, streams};
 use crate::engine::{Engine, blocking};
 use crate::error::{Error, Result};
-use crate::events::{Action, NetworkAction, tell_volumes};
+use crate::events::{Action, NetworkAction, emit_volume_events};
 
 /// How long attached clients may take to read the rest of the output before a container is removed automatically.
-const READ_WITHIN: Duration = Duration::from_secs(5);
+const READER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a shim that did not answer is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The node's own network namespace, as the shim of a container sees it.
 pub(crate) const HOST_NETWORK: &str = "/proc/self/ns/net";
 
@@ -40,41 +40,41 @@ fn failure(what: &str, error: skep_runtime::Error) -> Error {
 
 impl Engine {
     /// Runs a container's process. The caller holds the container's lock.
-    pub(crate) async fn launch(&self, held: &Arc<Held>) -> Result<()> {
-        let launched = self.try_launch(held).await;
+    pub(crate) async fn launch(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+        let launched = self.try_launch(entry).await;
         if let Err(error) = &launched {
-            drop(held.take_waiting());
-            let id = held.record().id.clone();
+            drop(entry.take_waiting());
+            let id = entry.record().id.clone();
             self.detach(&id).await;
             self.0.volumes.ended(&id);
             let exit = match self.0.runtime.state(&id).await {
                 Ok(State::Exited(exit)) if exit.error.is_some() => exit,
                 _ => Exit { code: NOT_CREATED, ..lost_exit(&skep_runtime::Error::NotRunning(id)) },
             };
-            held.life.send_modify(|life| {
+            entry.life.send_modify(|life| {
                 life.exit = Some(exit);
                 life.phase = if life.run > 0 { Phase::Exited } else { Phase::Created };
                 life.error = error.to_string();
                 life.ends += 1;
             });
-            self.change(held, |record| record.wanted = false).ok();
-            self.remove_automatically(held).await;
+            self.change(entry, |record| record.wanted = false).ok();
+            self.remove_automatically(entry).await;
         }
         launched
     }
 
-    async fn try_launch(&self, held: &Arc<Held>) -> Result<()> {
-        let id = held.record().id.clone();
-        let netns = match held.record().network_mode() {
-            LocalNetworkMode::Bridge => Some(self.join_networks(held).await?),
+    async fn try_launch(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+        let id = entry.record().id.clone();
+        let netns = match entry.record().network_mode() {
+            LocalNetworkMode::Bridge => Some(self.join_networks(entry).await?),
             LocalNetworkMode::Host => Some(PathBuf::from(HOST_NETWORK)),
             LocalNetworkMode::None => None,
             LocalNetworkMode::Container => {
-                let other = &held.record().network_container;
+                let other = &entry.record().network_container;
                 Some(PathBuf::from(format!("/proc/{}/ns/net", self.process_of(other).await?)))
             }
         };
-        let record = held.record();
+        let record = entry.record();
         let mut wanted = self.runtime_spec(&record, &self.image(&record.image_id).await?, netns).await?;
         self.add_links(&record, &mut wanted).await?;
         let failed = |e: skep_runtime::Error| failure("failed to create the container", e);
@@ -83,16 +83,16 @@ impl Engine {
             State::Exited(_) => self.0.runtime.recreate(&wanted).await.map_err(failed)?,
             State::Created | State::Running { .. } => {}
         }
-        streams::connect(&self.0.runtime, &id, held.take_waiting()).await;
+        streams::connect(&self.0.runtime, &id, entry.take_waiting()).await;
         let failed = |e: skep_runtime::Error| failure("failed to start the container", e);
         let started = self.0.runtime.start(&id).await.map_err(failed)?;
         let started_ns = started.started_at.map_or_else(|| unix_ns(SystemTime::now()), timestamp_ns);
-        held.started(started.pid, started_ns);
-        self.tell_networks(&record, NetworkAction::Connect);
-        tell_volumes(self.0.observer.as_ref(), &record, true);
-        self.tell(&record, Action::Start);
+        entry.started(started.pid, started_ns);
+        self.emit_network_events(&record, NetworkAction::Connect);
+        emit_volume_events(self.0.observer.as_ref(), &record, true);
+        self.emit(&record, Action::Start);
         self.check_health(&record, &wanted.labels);
-        self.supervise(Arc::clone(held));
+        self.supervise(Arc::clone(entry));
         Ok(())
     }
 
@@ -126,7 +126,7 @@ impl Engine {
         let named = other.as_deref().unwrap_or(container);
         let dns = Arc::clone(&self.0.dns.borrow());
         let (trees, ids) = self.mounted_images(container).await?;
-        let given = spec::Given {
+        let given = spec::SpecInputs {
             image,
             layers,
             dns: &dns,
@@ -233,7 +233,7 @@ impl Engine {
 
     /// The first process of a container that runs.
     async fn process_of(&self, reference: &str) -> Result<i32> {
-        let id = self.find(reference).map_or_else(|_| reference.to_owned(), |held| held.record().id.clone());
+        let id = self.find(reference).map_or_else(|_| reference.to_owned(), |entry| entry.record().id.clone());
         match self.0.runtime.state(&id).await {
             Ok(State::Running { pid, .. }) => Ok(pid),
             _ => Err(Error::Conflict(format!("cannot join the namespace of a non running container: {reference}"))),
@@ -241,31 +241,31 @@ impl Engine {
     }
 
     /// Waits for the end of a run in the background, and follows the restart policy then.
-    pub(crate) fn supervise(&self, held: Arc<Held>) {
+    pub(crate) fn supervise(&self, entry: Arc<ContainerEntry>) {
         let engine = self.clone();
         let stop = self.0.jobs.stop.clone();
-        let run = held.life.borrow().run;
+        let run = entry.life.borrow().run;
         self.0.jobs.tasks.spawn(stop.run_until_cancelled_owned(async move {
-            let id = held.record().id.clone();
-            engine.learn_process(&held).await;
+            let id = entry.record().id.clone();
+            engine.recover_pid(&entry).await;
             let exit = match engine.0.runtime.wait(&id).await {
                 Ok(exit) => exit,
                 Err(error) => lost_exit(&error),
             };
             let delay = {
-                let _lock = held.lock.lock().await;
-                let life = held.life.borrow().clone();
+                let _lock = entry.lock.lock().await;
+                let life = entry.life.borrow().clone();
                 if life.run != run || !matches!(life.phase, Phase::Running { .. }) {
                     return;
                 }
-                engine.settle(&held, exit).await
+                engine.record_exit(&entry, exit).await
             };
             if let Some(delay) = delay {
                 // A user may stop, start or remove it meanwhile.
-                let mut life = held.life.subscribe();
+                let mut life = entry.life.subscribe();
                 let changed = life.wait_for(|life| life.phase != Phase::Restarting);
                 if tokio::time::timeout(delay, changed).await.is_err()
-                    && let Err(error) = engine.start_again(&held).await
+                    && let Err(error) = engine.start_again(&entry).await
                 {
                     tracing::warn!(container.id = id, %error, "the container can't be started again");
                 }
@@ -274,11 +274,11 @@ impl Engine {
     }
 
     /// Finds out the process of a container whose shim did not answer when the daemon started.
-    async fn learn_process(&self, held: &Held) {
-        while let Phase::Running { pid: 0, .. } = held.phase() {
-            match self.0.runtime.state(&held.record().id).await {
+    async fn recover_pid(&self, entry: &ContainerEntry) {
+        while let Phase::Running { pid: 0, .. } = entry.phase() {
+            match self.0.runtime.state(&entry.record().id).await {
                 Ok(State::Running { pid, started_at }) => {
-                    held.life.send_if_modified(|life| {
+                    entry.life.send_if_modified(|life| {
                         // A user may have stopped it meanwhile.
                         let unknown = matches!(life.phase, Phase::Running { pid: 0, .. });
                         if unknown {
@@ -288,15 +288,15 @@ impl Engine {
                     });
                 }
                 Ok(_) => return,
-                Err(_) => tokio::time::sleep(ASK_AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Records the end of a run. Returns the delay before the next start, or `None`. The caller holds the container's lock.
-    pub(crate) async fn settle(&self, held: &Arc<Held>, exit: Exit) -> Option<Duration> {
-        let record = held.record();
-        let life = held.life.borrow().clone();
+    pub(crate) async fn record_exit(&self, entry: &Arc<ContainerEntry>, exit: Exit) -> Option<Duration> {
+        let record = entry.record();
+        let life = entry.life.borrow().clone();
         self.0.checks.end(&record.id);
         self.0.volumes.ended(&record.id);
         let ran = match life.phase {
@@ -312,13 +312,13 @@ impl Engine {
         };
         let delay = Policy::from(record.restart.unwrap_or_default()).after_exit(&run);
         if delay.is_none() {
-            self.change(held, |record| record.wanted = false).ok();
+            self.change(entry, |record| record.wanted = false).ok();
         }
         let removal = async {
             if delay.is_none() && record.auto_remove {
-                let mut readers = held.readers.subscribe();
+                let mut readers = entry.readers.subscribe();
                 // A client that does not read must not prevent the removal.
-                let _ = tokio::time::timeout(READ_WITHIN, readers.wait_for(|readers| *readers == 0)).await;
+                let _ = tokio::time::timeout(READER_TIMEOUT, readers.wait_for(|readers| *readers == 0)).await;
                 // An error is reported below.
                 let _ = self.0.runtime.remove(&record.id).await;
             }
@@ -326,28 +326,28 @@ impl Engine {
         // Removes the container's files and disconnects its networks at the same time.
         tokio::join!(self.detach(&record.id), removal);
         let (code, oom_killed) = (exit.code, exit.oom_killed);
-        held.life.send_modify(|life| {
+        entry.life.send_modify(|life| {
             life.phase = if delay.is_some() { Phase::Restarting } else { Phase::Exited };
             life.exit = Some(exit);
             life.delay = delay;
             life.ends += 1;
         });
         // Sent last, because clients stop or remove a container as soon as they receive the event.
-        Action::of_exit(code, oom_killed).for_each(|action| self.tell(&record, action));
-        self.tell_networks(&record, NetworkAction::Disconnect);
-        tell_volumes(self.0.observer.as_ref(), &record, false);
+        Action::of_exit(code, oom_killed).for_each(|action| self.emit(&record, action));
+        self.emit_network_events(&record, NetworkAction::Disconnect);
+        emit_volume_events(self.0.observer.as_ref(), &record, false);
         if delay.is_none() && record.auto_remove {
-            self.remove_automatically(held).await;
+            self.remove_automatically(entry).await;
         }
         delay
     }
 
     /// Removes a container that does not run, if it was created with automatic removal. The caller holds the container's
     /// lock.
-    pub(crate) async fn remove_automatically(&self, held: &Arc<Held>) {
-        let record = held.record();
+    pub(crate) async fn remove_automatically(&self, entry: &Arc<ContainerEntry>) {
+        let record = entry.record();
         if record.auto_remove
-            && let Err(error) = self.discard(held, true).await
+            && let Err(error) = self.discard(entry, true).await
         {
             tracing::error!(container.id = record.id, %error, "the container can't be removed");
         }

@@ -313,7 +313,7 @@ pub fn seccomp(spec: &v1::ContainerSpec) -> Seccomp {
 }
 
 /// What the runtime needs to create a container, besides its description.
-pub(crate) struct Given<'a> {
+pub(crate) struct SpecInputs<'a> {
     /// Its image.
     pub(crate) image: &'a skep_image::Image,
     /// Directories of the image's layers, the base first.
@@ -362,7 +362,7 @@ fn health_config(image: &Healthcheck) -> v1::HealthConfig {
 }
 
 /// What the runtime creates for a container.
-pub(crate) fn of_container(record: &v1::LocalContainer, given: Given<'_>) -> Result<skep_runtime::ContainerSpec> {
+pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -> Result<skep_runtime::ContainerSpec> {
     let wanted = record.spec.clone().unwrap_or_default();
     let process = process(&wanted, &given.image.config)?;
     let named = given.named.spec.clone().unwrap_or_default();

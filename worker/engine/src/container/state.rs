@@ -8,11 +8,11 @@ use skep_proto::v1::LocalContainer;
 use skep_runtime::Exit;
 use tokio::sync::{Mutex, watch};
 
-use crate::container::streams::Waiting;
+use crate::container::streams::WaitingClient;
 
 /// A container's state and its runs.
 #[derive(Debug, Clone, Default)]
-pub struct Life {
+pub struct RunState {
     /// Where it is.
     pub phase: Phase,
     /// How the last run ended.
@@ -35,25 +35,25 @@ pub struct ContainerInfo {
     /// Its specification.
     pub record: Arc<LocalContainer>,
     /// Its state.
-    pub life: Life,
+    pub life: RunState,
 }
 
 /// A container that the engine has.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct ContainerEntry {
     pub(crate) owner: Owner,
     record: watch::Sender<Arc<LocalContainer>>,
-    pub(crate) life: watch::Sender<Life>,
+    pub(crate) life: watch::Sender<RunState>,
     /// The container's lock: held while the container is changed.
     pub(crate) lock: Mutex<()>,
     /// Clients that read the output of its current run.
     pub(crate) readers: watch::Sender<usize>,
     /// Clients that wait for its next run.
-    waiting: std::sync::Mutex<Vec<Waiting>>,
+    waiting: std::sync::Mutex<Vec<WaitingClient>>,
 }
 
-impl Held {
-    pub(crate) fn new(owner: Owner, record: LocalContainer, life: Life) -> Self {
+impl ContainerEntry {
+    pub(crate) fn new(owner: Owner, record: LocalContainer, life: RunState) -> Self {
         Self {
             owner,
             record: watch::Sender::new(Arc::new(record)),
@@ -64,19 +64,19 @@ impl Held {
         }
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<Waiting>> {
+    fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<WaitingClient>> {
         // A panic while the lock is held leaves a list that is valid.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn wait_for_streams(&self, client: Waiting) {
+    pub(crate) fn wait_for_streams(&self, client: WaitingClient) {
         let mut waiting = self.waiting();
-        waiting.retain(Waiting::is_there);
+        waiting.retain(WaitingClient::is_connected);
         waiting.push(client);
     }
 
     /// The clients that wait for the next run.
-    pub(crate) fn take_waiting(&self) -> Vec<Waiting> {
+    pub(crate) fn take_waiting(&self) -> Vec<WaitingClient> {
         std::mem::take(&mut self.waiting())
     }
 

@@ -6,17 +6,17 @@ use skep_runtime::{Attach, Runtime};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 
 /// A client that waits for the next run of a container.
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitingClient {
     wanted: Attach,
     client: oneshot::Sender<UnixStream>,
 }
 
-impl Waiting {
-    pub(crate) fn is_there(&self) -> bool {
+impl WaitingClient {
+    pub(crate) fn is_connected(&self) -> bool {
         !self.client.is_closed()
     }
 }
@@ -30,12 +30,12 @@ pub struct Attachment {
 
 /// Counts a client among those that read the output of a container.
 #[derive(Debug)]
-struct Reader(Arc<Held>);
+struct Reader(Arc<ContainerEntry>);
 
 impl Reader {
-    fn new(held: Arc<Held>) -> Self {
-        held.readers.send_modify(|readers| *readers += 1);
-        Self(held)
+    fn new(entry: Arc<ContainerEntry>) -> Self {
+        entry.readers.send_modify(|readers| *readers += 1);
+        Self(entry)
     }
 }
 
@@ -47,18 +47,18 @@ impl Drop for Reader {
 
 impl Attachment {
     /// A connection that is there already.
-    pub(crate) fn connected_to(stream: UnixStream, held: Arc<Held>) -> Self {
+    pub(crate) fn connected_to(stream: UnixStream, entry: Arc<ContainerEntry>) -> Self {
         let (client, receiver) = oneshot::channel();
         // The receiver is there.
         let _ = client.send(stream);
-        Self { stream: receiver, _reader: Reader::new(held) }
+        Self { stream: receiver, _reader: Reader::new(entry) }
     }
 
     /// Waits for the next run of a container.
-    pub(crate) fn waiting(held: Arc<Held>, wanted: Attach) -> Self {
+    pub(crate) fn waiting(entry: Arc<ContainerEntry>, wanted: Attach) -> Self {
         let (client, stream) = oneshot::channel();
-        held.wait_for_streams(Waiting { wanted, client });
-        Self { stream, _reader: Reader::new(held) }
+        entry.wait_for_streams(WaitingClient { wanted, client });
+        Self { stream, _reader: Reader::new(entry) }
     }
 
     /// The container's streams, once it runs: output raw from a terminal, else in frames of stream (1 = output, 2 = errors),
@@ -69,8 +69,8 @@ impl Attachment {
 }
 
 /// Connects the clients that waited for this run, before it starts: they miss nothing.
-pub(crate) async fn connect(runtime: &Runtime, id: &str, waiting: Vec<Waiting>) {
-    for Waiting { wanted, client } in waiting {
+pub(crate) async fn connect(runtime: &Runtime, id: &str, waiting: Vec<WaitingClient>) {
+    for WaitingClient { wanted, client } in waiting {
         match runtime.attach(id, wanted).await {
             Ok(stream) => drop(client.send(stream)),
             Err(error) => tracing::warn!(container.id = id, %error, "a client can't be attached"),

@@ -55,9 +55,9 @@ impl Engine {
     /// # Errors
     /// A limit that the kernel refuses; then nothing is changed.
     pub async fn update(&self, reference: &str, update: Update) -> Result<()> {
-        let held = self.find_of_user(reference)?;
-        let _lock = held.lock.lock().await;
-        let record = held.record();
+        let entry = self.find_of_user(reference)?;
+        let _lock = entry.lock.lock().await;
+        let record = entry.record();
         if record.auto_remove && update.restart.is_some_and(|policy| policy.condition != 0) {
             let text = "Restart policy cannot be updated because AutoRemove is enabled for the container";
             return Err(Error::Conflict(text.to_owned()));
@@ -76,12 +76,12 @@ impl Engine {
         if memory != 0 && u64::try_from(memory).is_ok_and(|memory| memory < skep_common::container::MIN_MEMORY) {
             return Err(Error::Invalid("Minimum memory limit allowed is 6MB".to_owned()));
         }
-        if held.phase().is_running() {
+        if entry.phase().is_running() {
             let limits = spec::resources(&resources, &fine)?;
             let changed = self.0.runtime.limit(&record.id, &limits).await;
             changed.map_err(|error| Error::failed(&format!("Cannot update container {}", record.id), &error))?;
         }
-        self.change(&held, |record| {
+        self.change(&entry, |record| {
             record.resources = Some(resources);
             record.spec.get_or_insert_default().fine_limits = Some(fine);
             record.restart = update.restart.or(record.restart);
@@ -89,7 +89,7 @@ impl Engine {
                 record.host_config = update.host_config;
             }
         })?;
-        self.tell(&held.record(), Action::Update);
+        self.emit(&entry.record(), Action::Update);
         Ok(())
     }
 
@@ -98,14 +98,14 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it does not run, or is so already.
     pub async fn pause(&self, reference: &str, paused: bool) -> Result<()> {
-        let held = self.find(reference)?;
-        let _lock = held.lock.lock().await;
-        let record = held.record();
-        self.answer(&held, if paused { Request::Pause } else { Request::Unpause })?;
+        let entry = self.find(reference)?;
+        let _lock = entry.lock.lock().await;
+        let record = entry.record();
+        self.answer(&entry, if paused { Request::Pause } else { Request::Unpause })?;
         let runtime = &self.0.runtime;
         let done = if paused { runtime.pause(&record.id).await } else { runtime.unpause(&record.id).await };
         done.map_err(|error| Error::failed(&format!("container {}", record.name), &error))?;
-        self.tell(&record, if paused { Action::Pause } else { Action::Unpause });
+        self.emit(&record, if paused { Action::Pause } else { Action::Unpause });
         Ok(())
     }
 
@@ -117,7 +117,7 @@ impl Engine {
         let record = self.find_running(reference)?.record();
         let resized = self.0.runtime.resize(&record.id, rows, columns).await;
         resized.map_err(|error| Error::Conflict(error.to_string()))?;
-        self.tell(&record, Action::Resize);
+        self.emit(&record, Action::Resize);
         Ok(())
     }
 }

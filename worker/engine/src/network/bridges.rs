@@ -75,14 +75,14 @@ pub(crate) struct Networks {
     /// Attachments of tasks to networks whose addresses this node chooses.
     pub(crate) tasks: TaskAttachments,
     records: Records<LocalNetwork>,
-    held: Mutex<Held>,
+    table: Mutex<NetworkTable>,
     /// Subnets that no network may take.
     reserved: Vec<Ipv4Net>,
     settings: NetworkSettings,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct NetworkTable {
     networks: BTreeMap<String, Arc<LocalNetwork>>,
     /// The last address given in each network, by id.
     last: BTreeMap<String, Ipv4Addr>,
@@ -97,31 +97,31 @@ impl Networks {
             records.remove(&id)?;
         }
         let networks = stored.found.into_iter().map(|network| (network.id.clone(), Arc::new(network))).collect();
-        let held = Mutex::new(Held { networks, ..Held::default() });
-        let all = Self { tasks: TaskAttachments::open(dir)?, records, held, reserved, settings };
+        let table = Mutex::new(NetworkTable { networks, ..NetworkTable::default() });
+        let all = Self { tasks: TaskAttachments::open(dir)?, records, table, reserved, settings };
         if all.find(DEFAULT_NETWORK).is_err() {
             all.add(all.settings.default_network(None), &BTreeMap::new())?;
         }
         Ok(all)
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn table(&self) -> MutexGuard<'_, NetworkTable> {
         // A panic while the lock is held leaves maps that are valid.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<LocalNetwork>> {
-        self.held().networks.values().cloned().collect()
+        self.table().networks.values().cloned().collect()
     }
 
     /// The network of that id, name, or unambiguous beginning of an id.
     pub(crate) fn find(&self, reference: &str) -> Result<Arc<LocalNetwork>> {
-        let held = self.held();
-        let by_name = || held.networks.values().find(|network| network.name == reference);
-        if let Some(network) = held.networks.get(reference).or_else(by_name) {
+        let table = self.table();
+        let by_name = || table.networks.values().find(|network| network.name == reference);
+        if let Some(network) = table.networks.get(reference).or_else(by_name) {
             return Ok(Arc::clone(network));
         }
-        let mut matching = held.networks.values().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
+        let mut matching = table.networks.values().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
         match (matching.next(), matching.next()) {
             (Some(network), None) => Ok(Arc::clone(network)),
             (Some(_), Some(_)) => Err(Error::Invalid(format!("network {reference} is ambiguous"))),
@@ -147,31 +147,31 @@ impl Networks {
         if !new.config_from.is_empty() {
             self.configure(&mut new)?;
         }
-        let mut held = self.held();
-        if held.networks.values().any(|network| network.name == new.name) {
+        let mut table = self.table();
+        if table.networks.values().any(|network| network.name == new.name) {
             return Err(Error::Conflict(format!("network with name {} already exists", new.name)));
         }
-        if held.networks.len() >= MAX_NETWORKS {
+        if table.networks.len() >= MAX_NETWORKS {
             return Err(Error::Conflict(format!("this node already has {MAX_NETWORKS} networks; remove one first")));
         }
-        let network = Arc::new(self.record(&held, new, links, None)?);
+        let network = Arc::new(self.record(&table, new, links, None)?);
         if let Network::Direct(direct) = shown(&network)? {
             check_parent(&direct.parent)?;
         }
         self.records.save(&network.id, &network)?;
-        held.networks.insert(network.id.clone(), Arc::clone(&network));
+        table.networks.insert(network.id.clone(), Arc::clone(&network));
         Ok(network)
     }
 
     /// The record of a new network, or of one that replaces another.
     fn record(
         &self,
-        held: &Held,
+        table: &NetworkTable,
         mut new: NewNetwork,
         links: &BTreeMap<String, bool>,
         replaced: Option<&LocalNetwork>,
     ) -> Result<LocalNetwork> {
-        let others = || held.networks.values().filter(|other| replaced.is_none_or(|replaced| replaced.id != other.id));
+        let others = || table.networks.values().filter(|other| replaced.is_none_or(|replaced| replaced.id != other.id));
         let is_bridge = new.driver.is_empty() && !new.config_only;
         if is_bridge {
             for (name, value) in &self.settings.options {
@@ -241,11 +241,11 @@ impl Networks {
 
     /// Applies changed settings to the default network. Fails if `in_use` says that a container runs on it.
     pub(crate) fn renew_default(&self, in_use: impl Fn(&str) -> bool) -> Result<()> {
-        let mut held = self.held();
-        let Some(old) = held.networks.values().find(|network| network.name == DEFAULT_NETWORK).cloned() else {
+        let mut table = self.table();
+        let Some(old) = table.networks.values().find(|network| network.name == DEFAULT_NETWORK).cloned() else {
             return Ok(());
         };
-        let new = self.record(&held, self.settings.default_network(Some(&old)), &BTreeMap::new(), Some(&old))?;
+        let new = self.record(&table, self.settings.default_network(Some(&old)), &BTreeMap::new(), Some(&old))?;
         if new == *old {
             return Ok(());
         }
@@ -255,8 +255,8 @@ impl Networks {
         }
         shown(&new)?;
         self.records.save(&new.id, &new)?;
-        held.last.remove(&new.id);
-        held.networks.insert(new.id.clone(), Arc::new(new));
+        table.last.remove(&new.id);
+        table.networks.insert(new.id.clone(), Arc::new(new));
         Ok(())
     }
 
@@ -279,7 +279,7 @@ impl Networks {
     }
 
     /// Adds networks whose Linux bridge has a name that a user chose. These bridges exist without containers, too.
-    pub(crate) fn show_named(&self, local: &mut Local) {
+    pub(crate) fn add_named_bridges(&self, local: &mut Local) {
         for network in self.list().iter().filter(|network| !network.config_only) {
             if let Ok(shown) = shown(network)
                 && shown.bridge().is_some_and(Bridge::is_named)
@@ -290,10 +290,10 @@ impl Networks {
     }
 
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
-        let mut held = self.held();
+        let mut table = self.table();
         self.records.remove(id)?;
-        held.networks.remove(id);
-        held.last.remove(id);
+        table.networks.remove(id);
+        table.last.remove(id);
         Ok(())
     }
 
@@ -325,10 +325,10 @@ impl Networks {
         if let Ok(range) = network.range.parse::<Ipv4Net>() {
             return free_in_range(&gateway, &range, taken);
         }
-        let mut held = self.held();
-        let newest = held.last.get(&network.id).copied().unwrap_or(gateway.host());
+        let mut table = self.table();
+        let newest = table.last.get(&network.id).copied().unwrap_or(gateway.host());
         let address = free_address(&gateway, taken, newest)?;
-        held.last.insert(network.id.clone(), address);
+        table.last.insert(network.id.clone(), address);
         Ok(address)
     }
 }

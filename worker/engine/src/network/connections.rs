@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_lifecycle::Owner;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 use crate::engine::{Engine, blocking};
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
@@ -27,8 +27,8 @@ fn never_on_host() -> Error {
 
 impl Engine {
     /// Puts a container on its networks; the path of its network namespace.
-    pub(crate) async fn join_networks(&self, held: &Arc<Held>) -> Result<PathBuf> {
-        let record = held.record();
+    pub(crate) async fn join_networks(&self, entry: &Arc<ContainerEntry>) -> Result<PathBuf> {
+        let record = entry.record();
         let network = &self.0.network;
         let ports: Vec<_> = record.ports.iter().filter_map(attach::host_port).collect();
         check_own(ports.iter().filter_map(|(address, _)| *address))?;
@@ -41,11 +41,11 @@ impl Engine {
             let text = format!("network {name} not found: use \"docker network disconnect\", and connect another one");
             return Err(Error::Conflict(text));
         }
-        self.join_swarm_networks(held).await?;
-        let record = held.record();
+        self.join_swarm_networks(entry).await?;
+        let record = entry.record();
         let attached =
             network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks))?;
-        self.change(held, |record| (record.networks, record.ports) = attached)?;
+        self.change(entry, |record| (record.networks, record.ports) = attached)?;
         let path = network.driver().open_sandbox(&record.id).await;
         let path = path.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
         network.attached(&record.id).await?;
@@ -58,15 +58,15 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it is attached already, `Invalid` if it can't have more networks.
     pub async fn connect(&self, reference: &str, network: &str, settings: LocalAttachment) -> Result<()> {
-        let held = self.find(reference)?;
+        let entry = self.find(reference)?;
         let found = self.0.networks.find(network);
-        let _lock = held.lock.lock().await;
-        self.prepare_network_change(&held)?;
-        let record = held.record();
+        let _lock = entry.lock.lock().await;
+        self.prepare_network_change(&entry)?;
+        let record = entry.record();
         match network {
             HOST => return Err(never_on_host()),
-            NONE if held.owner != Owner::User => return Err(needs_service_update(&record, network)),
-            NONE => return self.isolate(&held),
+            NONE if entry.owner != Owner::User => return Err(needs_service_update(&record, network)),
+            NONE => return self.isolate(&entry),
             _ => {}
         }
         if record.network_mode() != LocalNetworkMode::Bridge {
@@ -86,11 +86,11 @@ impl Engine {
             Err(Error::NotFound { .. }) if self.0.network.managers().is_some() => {
                 let network_id = network.to_owned();
                 let new = LocalAttachment { network_id, ..settings };
-                return self.connect_to_swarm(&held, new).await;
+                return self.connect_to_swarm(&entry, new).await;
             }
             found => found?,
         };
-        let running = held.phase().is_running();
+        let running = entry.phase().is_running();
         if running && record.networks.iter().any(|attachment| attachment.network_id == network.id) {
             let text = format!("endpoint with name {} already exists in network {}", record.name, network.name);
             return Err(Error::Conflict(text));
@@ -99,7 +99,7 @@ impl Engine {
         if !running {
             // A network that was removed since would keep it from starting.
             let exists = |attachment: &LocalAttachment| self.0.networks.find(&attachment.network_id).is_ok();
-            return self.change(&held, |record| {
+            return self.change(&entry, |record| {
                 record.networks.retain(exists);
                 match record.networks.iter_mut().find(|attachment| attachment.network_id == new.network_id) {
                     Some(before) => *before = new,
@@ -109,8 +109,8 @@ impl Engine {
         }
         let node = &self.0.network;
         let attached = node.set_local(|local, _| attach::connect(local, &record, new, &self.0.networks))?;
-        self.change(&held, |record| record.networks = attached)?;
-        node.attached(&held.sandbox_id()).await?;
+        self.change(&entry, |record| record.networks = attached)?;
+        node.attached(&entry.sandbox_id()).await?;
         self.0.observer.network(&network, &record.id, NetworkAction::Connect);
         Ok(())
     }
@@ -120,21 +120,21 @@ impl Engine {
     /// # Errors
     /// `Conflict` if it is not attached.
     pub async fn disconnect(&self, reference: &str, network: &str) -> Result<()> {
-        let held = self.find(reference)?;
-        let _lock = held.lock.lock().await;
-        self.prepare_network_change(&held)?;
+        let entry = self.find(reference)?;
+        let _lock = entry.lock.lock().await;
+        self.prepare_network_change(&entry)?;
         if [HOST, NONE].contains(&network) {
-            return self.leave_predefined(&held, network);
+            return self.leave_predefined(&entry, network);
         }
-        let mut record = LocalContainer::clone(&held.record());
+        let mut record = LocalContainer::clone(&entry.record());
         let is_named = |at: &SwarmAttachment| network == at.network || network == at.network_id;
         if let Some(at) = record.swarm_networks.iter().position(is_named) {
-            return self.disconnect_from_swarm(&held, at).await;
+            return self.disconnect_from_swarm(&entry, at).await;
         }
         let network = match self.0.networks.find(network) {
             Ok(network) => network,
-            Err(_) if held.owner != Owner::User => return Err(needs_service_update(&record, network)),
-            Err(error) => return self.forget_network(&held, network).unwrap_or(Err(error)),
+            Err(_) if entry.owner != Owner::User => return Err(needs_service_update(&record, network)),
+            Err(error) => return self.forget_network(&entry, network).unwrap_or(Err(error)),
         };
         let before = record.networks.len();
         record.networks.retain(|attachment| attachment.network_id != network.id);
@@ -142,19 +142,19 @@ impl Engine {
             let text = format!("container {} is not connected to network {}", record.name, network.name);
             return Err(Error::Conflict(text));
         }
-        if held.phase().is_running() {
+        if entry.phase().is_running() {
             let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
             self.0.network.set_local(|local, _| restore(local))?;
             self.0.observer.network(&network, &record.id, NetworkAction::Disconnect);
         }
-        self.change(&held, |changed| changed.networks = record.networks)
+        self.change(&entry, |changed| changed.networks = record.networks)
     }
 
     /// Puts a container without networks on the network `none`. Nothing changes for its process.
-    fn isolate(&self, held: &Held) -> Result<()> {
-        let record = held.record();
+    fn isolate(&self, entry: &ContainerEntry) -> Result<()> {
+        let record = entry.record();
         match record.network_mode() {
-            LocalNetworkMode::None if !held.phase().is_running() => return Ok(()),
+            LocalNetworkMode::None if !entry.phase().is_running() => return Ok(()),
             LocalNetworkMode::None => {
                 let text = format!("endpoint with name {} already exists in network {NONE}", record.name);
                 return Err(Error::Conflict(text));
@@ -162,18 +162,18 @@ impl Engine {
             LocalNetworkMode::Bridge if record.networks.is_empty() && record.swarm_networks.is_empty() => {}
             _ => return Err(Error::Invalid(PRIVATE.to_owned())),
         }
-        self.change(held, |record| record.set_network_mode(LocalNetworkMode::None))
+        self.change(entry, |record| record.set_network_mode(LocalNetworkMode::None))
     }
 
     /// Takes a container off the network `none` or `host`, so that it can be connected to others.
-    fn leave_predefined(&self, held: &Held, network: &str) -> Result<()> {
-        let record = held.record();
+    fn leave_predefined(&self, entry: &ContainerEntry, network: &str) -> Result<()> {
+        let record = entry.record();
         let mode = if network == HOST { LocalNetworkMode::Host } else { LocalNetworkMode::None };
         if record.network_mode() != mode {
             let text = format!("container {} is not connected to network {network}", record.name);
             return Err(Error::Conflict(text));
         }
-        if held.phase().is_running() {
+        if entry.phase().is_running() {
             if mode == LocalNetworkMode::Host {
                 return Err(never_on_host());
             }
@@ -187,14 +187,14 @@ impl Engine {
                 return Err(Error::Conflict(text));
             }
         }
-        self.change(held, |record| record.set_network_mode(LocalNetworkMode::Bridge))
+        self.change(entry, |record| record.set_network_mode(LocalNetworkMode::Bridge))
     }
 
     /// Takes a container off a network that was removed while it did not run. `None`: it was on none with that name or id.
-    fn forget_network(&self, held: &Held, name: &str) -> Option<Result<()>> {
+    fn forget_network(&self, entry: &ContainerEntry, name: &str) -> Option<Result<()>> {
         let is_named = |at: &LocalAttachment| [&at.network, &at.network_id].into_iter().any(|known| known == name);
-        let at = held.record().networks.iter().position(is_named)?;
-        Some(self.change(held, |record| drop(record.networks.remove(at))))
+        let at = entry.record().networks.iter().position(is_named)?;
+        Some(self.change(entry, |record| drop(record.networks.remove(at))))
     }
 
     /// Takes a container off its networks; its addresses and ports are free then.
@@ -209,7 +209,7 @@ impl Engine {
     }
 
     /// Tells the same of all networks of this node that a container is on.
-    pub(crate) fn tell_networks(&self, container: &LocalContainer, action: NetworkAction) {
+    pub(crate) fn emit_network_events(&self, container: &LocalContainer, action: NetworkAction) {
         let predefined = match container.network_mode() {
             LocalNetworkMode::Host => Some(("host", "host")),
             LocalNetworkMode::None => Some(("none", "null")),
@@ -238,7 +238,7 @@ impl Engine {
         let links = skep_netdrv::links_of_others().await;
         let links = links.map_err(|e| Error::failed("the network interfaces of this node can't be listed", &e))?;
         let network = self.0.networks.create(new, &links)?;
-        self.0.network.set_local(|local, _| self.0.networks.show_named(local));
+        self.0.network.set_local(|local, _| self.0.networks.add_named_bridges(local));
         self.0.observer.network(&network, "", NetworkAction::Create);
         Ok(network)
     }
@@ -257,11 +257,11 @@ impl Engine {
             let name = &network.name;
             Error::Conflict(format!("error while removing network: network {name} has active endpoints ({by})"))
         };
-        let uses = |held: &Arc<Held>| {
-            held.phase().is_active() && held.record().networks.iter().any(|n| n.network_id == network.id)
+        let uses = |entry: &Arc<ContainerEntry>| {
+            entry.phase().is_active() && entry.record().networks.iter().any(|n| n.network_id == network.id)
         };
-        if let Some(held) = self.all().iter().find(|held| uses(held)) {
-            return Err(in_use(&held.record().name));
+        if let Some(entry) = self.all().iter().find(|entry| uses(entry)) {
+            return Err(in_use(&entry.record().name));
         }
         // Containers that are about to start have their addresses already, and get them in the same way.
         self.0.network.set_local(|local, _| {

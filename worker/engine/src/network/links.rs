@@ -26,7 +26,7 @@ impl Engine {
     ) -> Result<()> {
         for at in &container.networks {
             for (name, alias) in at.links.iter().filter_map(|link| link.split_once(':')) {
-                let Ok(other) = self.find(name).map(|held| held.record()) else { continue };
+                let Ok(other) = self.find(name).map(|entry| entry.record()) else { continue };
                 let Some(own) = other.networks.iter().find(|own| own.network_id == at.network_id) else { continue };
                 // The resolver knows these names, also when the address changes.
                 let is_known =

@@ -26,9 +26,9 @@ use crate::network::swarm::SwarmNetworks;
 /// MTU that stands for the underlay's on a node that is in no swarm and has no underlay.
 const LOCAL_MTU: u32 = 1500;
 /// How long a network stays in the kernel without containers: to make a bridge again takes longer than to start a container.
-const UNUSED_FOR: Duration = Duration::from_secs(10);
+const UNUSED_NETWORK_TTL: Duration = Duration::from_secs(10);
 /// How long a change of a container's network may take: longer than any transient failure, also on a busy machine.
-const ATTACHED_WITHIN: Duration = Duration::from_secs(120);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The swarm's part of the desired state.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -330,7 +330,7 @@ impl NodeNetwork {
         if self.0.resumes.load(Ordering::Acquire) {
             let mut managers = self.0.managers.subscribe();
             // Without them, the caller says what is missing.
-            drop(tokio::time::timeout(ATTACHED_WITHIN, managers.wait_for(Option::is_some)).await);
+            drop(tokio::time::timeout(ATTACH_TIMEOUT, managers.wait_for(Option::is_some)).await);
         }
         self.managers()
     }
@@ -353,11 +353,11 @@ impl NodeNetwork {
         let missing = || record.swarm_networks.iter().find(|attachment| self.address_of(attachment).is_none());
         let mut changed = self.0.addresses.subscribe();
         let all = changed.wait_for(|()| missing().is_none());
-        let done = tokio::time::timeout(ATTACHED_WITHIN, all).await.is_ok();
+        let done = tokio::time::timeout(ATTACH_TIMEOUT, all).await.is_ok();
         match missing().filter(|_| !done) {
             None => Ok(()),
             Some(attachment) => Err(Error::Failed(format!(
-                "the managers gave the container no address on network {} within {ATTACHED_WITHIN:?}: it may be full, or \
+                "the managers gave the container no address on network {} within {ATTACH_TIMEOUT:?}: it may be full, or \
                  this node may not take tasks (see \"docker node ls\")",
                 attachment.network
             ))),
@@ -404,7 +404,7 @@ impl NodeNetwork {
         // Must not keep the driver of a node that stops.
         let network = Arc::downgrade(&self.0);
         tokio::spawn(async move {
-            tokio::time::sleep(UNUSED_FOR).await;
+            tokio::time::sleep(UNUSED_NETWORK_TTL).await;
             if let Some(network) = network.upgrade().map(Self) {
                 network.0.forgets.store(false, Ordering::Release);
                 network.set_local(|local, _| attach::forget_unused(local));
@@ -430,10 +430,10 @@ impl NodeNetwork {
         let done = change(&mut parts);
         // Published under the lock: of two changes the later one has to be the one that stays.
         if let Some(desired) = merge(&parts) {
-            self.0.desired.send_if_modified(|held| {
-                let changed = **held != desired;
+            self.0.desired.send_if_modified(|current| {
+                let changed = **current != desired;
                 if changed {
-                    *held = Arc::new(desired);
+                    *current = Arc::new(desired);
                 }
                 changed
             });
@@ -454,7 +454,7 @@ impl NodeNetwork {
             Some(SandboxState::Ready { shown, .. }) => self.0.desired.borrow().attachments.get(sandbox) == Some(shown),
             _ => false,
         });
-        match tokio::time::timeout(ATTACHED_WITHIN, ready).await {
+        match tokio::time::timeout(ATTACH_TIMEOUT, ready).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(_)) => return Err(Error::Failed("the network driver has stopped".into())),
             Err(_) => {}
@@ -467,7 +467,7 @@ impl NodeNetwork {
             }
             _ => last.last_error.as_deref().unwrap_or("the network driver gave no reason"),
         };
-        Err(Error::Failed(format!("the container's network was not set up within {ATTACHED_WITHIN:?}: {why}")))
+        Err(Error::Failed(format!("the container's network was not set up within {ATTACH_TIMEOUT:?}: {why}")))
     }
 
     /// Ends the driver. The kernel stays as it is.

@@ -20,7 +20,7 @@ use crate::records::Records;
 #[derive(Debug)]
 pub(crate) struct TaskAttachments {
     records: Records<LocalContainer>,
-    held: Mutex<BTreeMap<String, LocalContainer>>,
+    by_task: Mutex<BTreeMap<String, LocalContainer>>,
 }
 
 impl TaskAttachments {
@@ -30,13 +30,13 @@ impl TaskAttachments {
             tracing::error!(task.id = task_id, "its addresses on networks of this node may be given to other tasks");
             records.remove(&task_id)?;
         }
-        let held = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
-        Ok(Self { records, held })
+        let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
+        Ok(Self { records, by_task })
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
+    fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
         // A panic while the lock is held leaves a map that is valid.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -48,24 +48,24 @@ impl Engine {
             return Ok(());
         }
         let tasks = &self.0.networks.tasks;
-        let mut held = tasks.held();
-        if held.contains_key(task_id) {
+        let mut by_task = tasks.by_task();
+        if by_task.contains_key(task_id) {
             return Ok(());
         }
         for at in &mut networks {
-            at.address = free_address_of_task(&self.0.networks, &held, at)?;
+            at.address = free_address_of_task(&self.0.networks, &by_task, at)?;
         }
         let record = LocalContainer { id: task_id.to_owned(), networks, ..LocalContainer::default() };
         tasks.records.save(task_id, &record)?;
-        self.0.network.set_local(|local, _| show(local, &record, &self.0.networks))?;
-        held.insert(task_id.to_owned(), record);
+        self.0.network.set_local(|local, _| add_to_desired(local, &record, &self.0.networks))?;
+        by_task.insert(task_id.to_owned(), record);
         Ok(())
     }
 
     /// The task's network namespace is gone.
     pub(crate) fn leave_node_networks(&self, task_id: &str) {
         let tasks = &self.0.networks.tasks;
-        if tasks.held().remove(task_id).is_none() {
+        if tasks.by_task().remove(task_id).is_none() {
             return;
         }
         self.0.network.set_local(|local, _| {
@@ -81,8 +81,8 @@ impl Engine {
     pub(crate) fn recover_node_networks(&self, local: &mut Local) {
         let open: BTreeSet<String> = self.0.network.task_sandboxes().into_iter().collect();
         let tasks = &self.0.networks.tasks;
-        tasks.held().retain(|task_id, record| {
-            let shown = open.contains(task_id).then(|| show(local, record, &self.0.networks));
+        tasks.by_task().retain(|task_id, record| {
+            let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.0.networks));
             if let Some(Err(error)) = &shown {
                 tracing::error!(task.id = task_id, %error, "the task's network can't be restored");
             }
@@ -116,17 +116,17 @@ fn of_node(networks: &Networks, at: &LocalAttachment) -> Result<(Arc<LocalNetwor
 
 fn free_address_of_task(
     networks: &Networks,
-    held: &BTreeMap<String, LocalContainer>,
+    by_task: &BTreeMap<String, LocalContainer>,
     at: &LocalAttachment,
 ) -> Result<String> {
     let (config, _) = of_node(networks, at)?;
     let name = |at: &LocalAttachment| at.config.as_ref().map(|config| config.name.clone());
-    let others = held.values().flat_map(|record| &record.networks).filter(|other| name(other) == name(at));
+    let others = by_task.values().flat_map(|record| &record.networks).filter(|other| name(other) == name(at));
     let taken: BTreeSet<Ipv4Addr> = others.filter_map(|other| other.address.parse().ok()).collect();
     Ok(networks.address(&config, &taken, ["", ""])?.to_string())
 }
 
-fn show(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
+fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
     let mut attachments = BTreeMap::new();
     for at in &record.networks {
         let (_, network) = of_node(networks, at)?;

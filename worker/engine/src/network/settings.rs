@@ -39,10 +39,10 @@ impl Pool {
 }
 
 impl NetworkSettings {
-    /// The default network for these settings. `held`: the current one, whose subnet is kept if the settings allow it.
-    pub(crate) fn default_network(&self, held: Option<&LocalNetwork>) -> NewNetwork {
-        let held = held.and_then(|network| network.gateway.parse::<Ipv4Net>().ok());
-        let kept = held.filter(|subnet| self.pools.is_empty() || self.pools.iter().any(|pool| pool.has(subnet)));
+    /// The default network for these settings. `current`: the current one, whose subnet is kept if the settings allow it.
+    pub(crate) fn default_network(&self, current: Option<&LocalNetwork>) -> NewNetwork {
+        let current = current.and_then(|network| network.gateway.parse::<Ipv4Net>().ok());
+        let kept = current.filter(|subnet| self.pools.is_empty() || self.pools.iter().any(|pool| pool.has(subnet)));
         let gateway = self.default_gateway.or(kept);
         let addresses = NewAddresses {
             subnet: gateway.map(|gateway| gateway.trunc()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use skep_common::callers;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
@@ -37,7 +37,7 @@ impl Engine {
     pub fn uses_attachment(&self, service_id: &str) -> bool {
         let has_it = |attachment: &SwarmAttachment| attachment.service_id == service_id;
         self.0.task_connections.uses_attachment(service_id)
-            || self.all().iter().any(|held| held.record().swarm_networks.iter().any(has_it))
+            || self.all().iter().any(|entry| entry.record().swarm_networks.iter().any(has_it))
     }
 
     /// Sorts the networks of a new container: those that this node does not have are the swarm's, if it is in one.
@@ -82,20 +82,20 @@ impl Engine {
     }
 
     /// Attaches a container that is about to run to its networks of the swarm, and waits for the addresses.
-    pub(crate) async fn join_swarm_networks(&self, held: &Arc<Held>) -> Result<()> {
-        let record = held.record();
+    pub(crate) async fn join_swarm_networks(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+        let record = entry.record();
         let Some(first) = record.swarm_networks.first() else { return Ok(()) };
         let network = &self.0.network;
         let managers = network.resumed_managers().await.ok_or_else(|| Error::network(&first.network))?;
-        let runs = held.phase().is_running();
+        let runs = entry.phase().is_running();
         // A start renumbers all links. The links to the node's own networks come first.
         let first = u32::try_from(record.networks.len()).unwrap_or(u32::MAX);
         for (number, attachment) in (first..).zip(&record.swarm_networks).filter(|(_, at)| at.service_id.is_empty()) {
-            let link = if runs { attach::free_link(&held.record()) } else { number };
+            let link = if runs { attach::free_link(&entry.record()) } else { number };
             let mut attachment = SwarmAttachment { link, service_id: skep_proto::id::new(), ..attachment.clone() };
             // Recorded before it exists, because attachments that no container uses are released.
             let noted = attachment.clone();
-            self.change(held, |record| note(record, noted))?;
+            self.change(entry, |record| replace_attachment(record, noted))?;
             let asked = SwarmAttachment { aliases: aliases(&record, &attachment), ..attachment.clone() };
             attachment.network_id = managers
                 .join(&record, &asked)
@@ -107,40 +107,40 @@ impl Engine {
                     format!("endpoint with name {} already exists in network {}", record.name, attachment.network);
                 return Err(Error::Conflict(text));
             }
-            self.change(held, |record| note(record, attachment))?;
+            self.change(entry, |record| replace_attachment(record, attachment))?;
         }
-        network.await_addresses(&held.record()).await
+        network.await_addresses(&entry.record()).await
     }
 
     /// Attaches a container to one more network of the swarm, also while it runs. The caller holds the container's lock.
-    pub(crate) async fn connect_to_swarm(&self, held: &Arc<Held>, new: LocalAttachment) -> Result<()> {
+    pub(crate) async fn connect_to_swarm(&self, entry: &Arc<ContainerEntry>, new: LocalAttachment) -> Result<()> {
         let network = &new.network_id;
         let is_named = |at: &SwarmAttachment| at.network == *network || at.network_id == *network;
-        if held.record().swarm_networks.iter().any(is_named) {
-            let name = &held.record().name;
+        if entry.record().swarm_networks.iter().any(is_named) {
+            let name = &entry.record().name;
             return Err(Error::Conflict(format!("endpoint with name {name} already exists in network {network}")));
         }
-        self.change(held, |record| record.swarm_networks.push(on_swarm(new)))?;
-        if !held.phase().is_running() {
+        self.change(entry, |record| record.swarm_networks.push(on_swarm(new)))?;
+        if !entry.phase().is_running() {
             return Ok(());
         }
-        let joined = match self.join_swarm_networks(held).await {
-            Ok(()) => self.show_networks(held).await,
+        let joined = match self.join_swarm_networks(entry).await {
+            Ok(()) => self.apply_networks(entry).await,
             failed => failed,
         };
         if joined.is_err() {
-            let added = held.record().swarm_networks.len().saturating_sub(1);
-            self.disconnect_from_swarm(held, added).await?;
+            let added = entry.record().swarm_networks.len().saturating_sub(1);
+            self.disconnect_from_swarm(entry, added).await?;
         }
         joined
     }
 
     /// Detaches a container from one of its swarm networks, also while it runs. The caller holds the container's lock.
-    pub(crate) async fn disconnect_from_swarm(&self, held: &Arc<Held>, at: usize) -> Result<()> {
-        let attachment = held.record().swarm_networks.get(at).cloned().unwrap_or_default();
-        self.change(held, |record| record.swarm_networks.retain(|other| *other != attachment))?;
-        if held.phase().is_running() {
-            self.show_networks(held).await?;
+    pub(crate) async fn disconnect_from_swarm(&self, entry: &Arc<ContainerEntry>, at: usize) -> Result<()> {
+        let attachment = entry.record().swarm_networks.get(at).cloned().unwrap_or_default();
+        self.change(entry, |record| record.swarm_networks.retain(|other| *other != attachment))?;
+        if entry.phase().is_running() {
+            self.apply_networks(entry).await?;
         }
         if !attachment.service_id.is_empty() {
             self.release_attachment(attachment.service_id);
@@ -149,21 +149,21 @@ impl Engine {
     }
 
     /// Applies the networks in the record of a running container.
-    async fn show_networks(&self, held: &Arc<Held>) -> Result<()> {
-        let (record, network) = (held.record(), &self.0.network);
+    async fn apply_networks(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+        let (record, network) = (entry.record(), &self.0.network);
         let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
         network.set_local(|local, _| restore(local))?;
-        network.attached(&held.sandbox_id()).await
+        network.attached(&entry.sandbox_id()).await
     }
 
     /// Releases the attachments of a container that has ended.
     pub(crate) fn leave_swarm_networks(&self, id: &str) {
-        let Ok(held) = self.find(id) else { return };
-        let services: Vec<String> = held.record().swarm_networks.iter().map(|at| at.service_id.clone()).collect();
+        let Ok(entry) = self.find(id) else { return };
+        let services: Vec<String> = entry.record().swarm_networks.iter().map(|at| at.service_id.clone()).collect();
         if services.iter().all(String::is_empty) {
             return;
         }
-        let forgotten = self.change(&held, |record| {
+        let forgotten = self.change(&entry, |record| {
             record.swarm_networks.iter_mut().for_each(|attachment| {
                 attachment.service_id.clear();
                 attachment.network_id.clear();
@@ -191,7 +191,7 @@ fn on_swarm(attachment: LocalAttachment) -> SwarmAttachment {
     SwarmAttachment { network, aliases, wanted_address, ..SwarmAttachment::default() }
 }
 
-fn note(record: &mut LocalContainer, changed: SwarmAttachment) {
+fn replace_attachment(record: &mut LocalContainer, changed: SwarmAttachment) {
     if let Some(attachment) = record.swarm_networks.iter_mut().find(|at| at.network == changed.network) {
         *attachment = changed;
     }

@@ -12,7 +12,7 @@ use skep_lifecycle::Owner;
 use skep_proto::v1::{ContainerSpec, LocalContainer};
 
 use crate::container::spec;
-use crate::container::state::Held;
+use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
@@ -85,9 +85,9 @@ pub(crate) fn needs_service_update(container: &LocalContainer, network: &str) ->
 
 impl Engine {
     /// Call before a user changes the networks of a container, with the container's lock. Refuses a task that does not run.
-    pub(crate) fn prepare_network_change(&self, held: &Held) -> Result<()> {
-        let Owner::Task(task_id) = &held.owner else { return Ok(()) };
-        let record = held.record();
+    pub(crate) fn prepare_network_change(&self, entry: &ContainerEntry) -> Result<()> {
+        let Owner::Task(task_id) = &entry.owner else { return Ok(()) };
+        let record = entry.record();
         self.find_running(&record.id)?;
         self.0.task_connections.lock().insert(record.id.clone(), added_by_user(&record));
         self.0.network.set_local(|local, _| local.task_ids.insert(record.id.clone(), task_id.clone()));
@@ -98,17 +98,17 @@ impl Engine {
     /// the container's lock for a long time.
     pub(crate) fn release_task_connections(&self, task_id: &str) {
         let (engine, id) = (self.clone(), task_container_id(task_id));
-        let held = self.find(&id).ok();
+        let entry = self.find(&id).ok();
         self.0.jobs.tasks.spawn(async move {
-            let _lock = match &held {
-                Some(held) => Some(held.lock.lock().await),
+            let _lock = match &entry {
+                Some(entry) => Some(entry.lock.lock().await),
                 None => None,
             };
             let Some(stored) = engine.0.task_connections.lock().remove(&id) else { return };
             engine.0.network.set_local(|local, _| attach::detach(local, &id));
             engine.0.network.forget_unused_later();
-            if let Some(held) = &held {
-                held.set_record(LocalContainer { swarm_networks: Vec::new(), ..LocalContainer::clone(&held.record()) });
+            if let Some(entry) = &entry {
+                entry.set_record(LocalContainer { swarm_networks: Vec::new(), ..LocalContainer::clone(&entry.record()) });
             }
             for attachment in stored.swarm_networks.into_iter().filter(|at| !at.service_id.is_empty()) {
                 engine.release_attachment(attachment.service_id);

@@ -4,11 +4,11 @@
 //! A supervisor ends when its task is gone, or when the daemon stops; then the container runs on, and the next daemon's
 //! supervisor finds it.
 
-mod node;
+mod permits;
 mod reservations;
 mod status;
+mod steps;
 mod supervisor;
-mod turns;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use skep_lifecycle::{Desired, Exclusive, Exit, Facts, Failure, Health, Policy};
+use skep_lifecycle::{Desired, Exclusive, Exit, Failure, Health, Policy, TaskFacts};
 use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
@@ -27,10 +27,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::engine::Engine;
 use crate::events::Observer;
-use node::NodeSteps;
+use permits::Permits;
 use reservations::Reservations;
+use steps::NodeSteps;
 use supervisor::{Ended, Supervisor};
-use turns::Turns;
 
 /// A container that a task of the swarm wants on this node.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,7 +97,7 @@ pub trait Agent: Send + Sync + 'static {
 /// The effects of a supervisor's commands. Every call may be repeated, and has a deadline.
 pub(crate) trait Steps: Send + Sync + 'static {
     /// What is there already of a task; an error when that can't be found out.
-    fn find(&self, task: &TaskContainer) -> impl Future<Output = Result<(Facts, Process), Failure>> + Send;
+    fn find(&self, task: &TaskContainer) -> impl Future<Output = Result<(TaskFacts, Process), Failure>> + Send;
     /// The image is on this node.
     fn ensure_image(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
     /// The network namespace exists; refused while somebody else has a port that the task publishes on this node.
@@ -150,7 +150,7 @@ pub(crate) struct Supervisors<S> {
     connected: watch::Receiver<Option<String>>,
     wanted: Arc<Mutex<Wanted>>,
     tasks: TaskTracker,
-    turns: Arc<Turns>,
+    permits: Arc<Permits>,
     reservations: Arc<Reservations>,
     stop: CancellationToken,
 }
@@ -163,10 +163,10 @@ impl<S: Steps> Supervisors<S> {
         observer: Arc<dyn Observer>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
-        let turns = Arc::new(Turns::new(std::thread::available_parallelism().map_or(1, usize::from)));
+        let permits = Arc::new(Permits::new(std::thread::available_parallelism().map_or(1, usize::from)));
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let (wanted, reservations) = Default::default();
-        Self { steps, agent, observer, connected, wanted, tasks, turns, reservations, stop }
+        Self { steps, agent, observer, connected, wanted, tasks, permits, reservations, stop }
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
@@ -191,7 +191,7 @@ impl<S: Steps> Supervisors<S> {
         for task in tasks {
             match wanted.get(&task.task_id) {
                 Some(sender) => {
-                    sender.send_if_modified(|held| update(held, task));
+                    sender.send_if_modified(|entry| update(entry, task));
                 }
                 None => self.supervise(&mut wanted, Arc::clone(task)),
             }
@@ -240,7 +240,7 @@ impl<S: Steps> Supervisors<S> {
         let (sender, receiver) = watch::channel(task);
         wanted.insert(id.clone(), sender);
         let (steps, agent, observer) = (Arc::clone(&self.steps), Arc::clone(&self.agent), Arc::clone(&self.observer));
-        let (connected, turns, stop) = (self.connected.clone(), Arc::clone(&self.turns), self.stop.clone());
+        let (connected, permits, stop) = (self.connected.clone(), Arc::clone(&self.permits), self.stop.clone());
         let (all, reservations) = (Arc::clone(&self.wanted), Arc::clone(&self.reservations));
         self.tasks.spawn(async move {
             let supervisor = Supervisor {
@@ -249,7 +249,7 @@ impl<S: Steps> Supervisors<S> {
                 agent: agent.as_ref(),
                 observer: observer.as_ref(),
                 connected,
-                turns: &turns,
+                permits: &permits,
                 reservations: &reservations,
                 stop: &stop,
             };
@@ -262,18 +262,18 @@ impl<S: Steps> Supervisors<S> {
 }
 
 /// Takes over what is wanted now. The desired state never goes back.
-fn update(held: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
-    if Arc::ptr_eq(held, new) {
+fn update(entry: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
+    if Arc::ptr_eq(entry, new) {
         return false;
     }
-    let desired = new.desired.max(held.desired);
+    let desired = new.desired.max(entry.desired);
     let next = if desired == new.desired {
         Arc::clone(new)
     } else {
         Arc::new(TaskContainer { desired, ..TaskContainer::clone(new) })
     };
-    let news = **held != *next;
-    *held = next;
+    let news = **entry != *next;
+    *entry = next;
     news
 }
 

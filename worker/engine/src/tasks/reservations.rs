@@ -16,13 +16,13 @@ const RETRY: Duration = Duration::from_secs(1);
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    used: watch::Sender<Used>,
+    used: watch::Sender<ReservedResources>,
     /// What an earlier daemon left has been read.
     found: OnceCell<()>,
 }
 
 #[derive(Debug, Default)]
-struct Used {
+struct ReservedResources {
     by_task: BTreeMap<String, Exclusive>,
     /// Tasks that ended before that was read: what is read of them may be older.
     ended: BTreeSet<String>,

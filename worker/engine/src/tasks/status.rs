@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use skep_lifecycle::{Command, Container, Facts, Readiness};
+use skep_lifecycle::{Command, Container, Readiness, TaskFacts};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
@@ -35,7 +35,7 @@ pub(super) fn step(command: Command) -> Option<&'static str> {
     })
 }
 
-pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts, process: Process) -> TaskStatus {
+pub(super) fn status(container_id: &str, state: TaskState, facts: &TaskFacts, process: Process) -> TaskStatus {
     let exit = match &facts.container {
         Container::Exited(exit) => Some(exit),
         _ => None,
@@ -123,7 +123,7 @@ mod tests {
             // Its networks are being closed.
             (exited, Readiness::Ready, true),
         ] {
-            let facts = Facts { container, readiness, ..Facts::default() };
+            let facts = TaskFacts { container, readiness, ..TaskFacts::default() };
             let told = status("c", TaskState::Running, &facts, Process::default());
             assert_eq!(told.unready, unready, "{facts:?}");
         }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_lifecycle::{
-    Command, Container, Desired, Exit, Facts, Failure, Found, HealthStatus, Next, Owner, Readiness, Sandbox, Seen,
-    found, next,
+    Command, Container, Desired, Exit, Failure, HealthStatus, Next, Owner, Readiness, RecoveredState, Sandbox,
+    ShimState, TaskFacts, found, next,
 };
 use skep_proto::time::unix_ns;
 use skep_proto::v1::TaskStatus;
@@ -17,11 +17,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::permits::{self, Permit, PermitKind, Permits};
 use super::reservations::Reservations;
 use super::status::{status, step};
-use super::turns::{self, Kind, Turn, Turns};
 use super::{Agent, Process, Steps, TaskContainer};
-use crate::events::{Action, Event, Observer, tell_volumes};
+use crate::events::{Action, Event, Observer, emit_volume_events};
 
 /// First pause after a removal has failed; doubles up to [`RETRY_MAX`].
 const RETRY: Duration = Duration::from_millis(200);
@@ -29,21 +29,21 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// How long the state of a task from an earlier daemon may be unreadable before the task is removed. Its shim may only be slow,
 /// so it is asked several times.
-pub(super) const READABLE_WITHIN: Duration = Duration::from_secs(300);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A step that takes longer is named in the task's status.
 pub(super) const SLOW: Duration = Duration::from_secs(5);
 /// How long one step of a start may take: more than any limit within it.
-pub(super) const STEP_WITHIN: Duration = Duration::from_secs(300);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a task may wait for its turn: a node starts thousands of containers in that time.
-const TURN_WITHIN: Duration = Duration::from_secs(600);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Pause between two looks whether a process accepts connections: this long at first, doubled up to [`LOOK_MAX`].
-const LOOK: Duration = Duration::from_millis(5);
-const LOOK_MAX: Duration = Duration::from_millis(50);
+/// Pause between two looks whether a process accepts connections: this long at first, doubled up to [`PROBE_INTERVAL_MAX`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// How long balancers may take to forget a task that is unhealthy, before it is stopped.
-const DRAINED_WITHIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is wanted of the task now.
 type Wanted = watch::Receiver<Arc<TaskContainer>>;
@@ -70,16 +70,16 @@ pub(super) struct Supervisor<'a, S> {
     pub(super) agent: &'a dyn Agent,
     pub(super) observer: &'a dyn Observer,
     pub(super) connected: watch::Receiver<Option<String>>,
-    pub(super) turns: &'a Turns,
+    pub(super) permits: &'a Permits,
     pub(super) reservations: &'a Reservations,
     pub(super) stop: &'a CancellationToken,
 }
 
 /// What a supervisor knows of its task, and its place among those that are started or removed at a time.
 struct Progress<'a> {
-    facts: Facts,
+    facts: TaskFacts,
     process: Process,
-    turn: Option<Turn<'a>>,
+    permit: Option<Permit<'a>>,
 }
 
 impl<'a, S: Steps> Supervisor<'a, S> {
@@ -105,7 +105,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             if command == Command::Forget {
                 return Ended::Gone;
             }
-            let outcome = match self.take_turn(command, &mut progress.turn, &mut wanted, report.as_ref()).await {
+            let outcome = match self.acquire_permit(command, &mut progress.permit, &mut wanted, report.as_ref()).await {
                 Outcome::Done(Ok(())) => {
                     self.perform(command, &task, &mut progress, &mut wanted, report.as_ref()).await
                 }
@@ -116,7 +116,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
                 Outcome::Interrupted => {}
                 Outcome::Done(Ok(())) => (pause, trouble) = (RETRY, String::new()),
                 Outcome::Done(Err(failure)) if is_repeated(command) => {
-                    progress.turn = None;
+                    progress.permit = None;
                     tracing::warn!(task.id = self.id, command = ?command, error = failure.message, "a step failed; it is repeated");
                     trouble = format!("trying again: {}", failure.message);
                     if let Some(report) = report {
@@ -150,44 +150,44 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         facts.failure = facts.failure.take().or_else(|| lost(&task, &facts));
         if let (Container::Exited(exit), Sandbox::Open | Sandbox::Attached) = (&facts.container, facts.sandbox) {
             // It ended while no daemon was there to see it.
-            Action::of_exit(exit.code, exit.oom_killed).for_each(|action| self.tell(&task, action));
+            Action::of_exit(exit.code, exit.oom_killed).for_each(|action| self.emit(&task, action));
         }
         if facts.container == Container::Running {
             facts.readiness = self.readiness(&task).await;
         }
-        Some(Progress { facts, process, turn: None })
+        Some(Progress { facts, process, permit: None })
     }
 
     /// Takes the turn that the command needs, and gives back one that it does not need.
-    async fn take_turn(
+    async fn acquire_permit(
         &self,
         command: Command,
-        held: &mut Option<Turn<'a>>,
+        entry: &mut Option<Permit<'a>>,
         wanted: &mut Wanted,
         report: Option<&TaskStatus>,
     ) -> Outcome {
-        let Some(kind) = turns::needed(command) else {
+        let Some(kind) = permits::needed(command) else {
             // Connecting to the networks is part of a start, which keeps its turn until the container runs: the first
             // tasks are not kept waiting for the last.
             if command != Command::AwaitNetworks {
-                *held = None;
+                *entry = None;
             }
             return Outcome::Done(Ok(()));
         };
-        if held.as_ref().is_some_and(|turn| turn.kind == kind) {
+        if entry.as_ref().is_some_and(|permit| permit.kind == kind) {
             return Outcome::Done(Ok(()));
         }
-        *held = None;
-        let turns: &'a Turns = self.turns;
-        let reason = format!("{} other containers are being {} on this node", turns.per_kind, kind.word());
-        let turn = self.explained(report, || Some(reason.clone()), timeout(TURN_WITHIN, turns.take(kind)));
+        *entry = None;
+        let permits: &'a Permits = self.permits;
+        let reason = format!("{} other containers are being {} on this node", permits.per_kind, kind.word());
+        let permit = self.explained(report, || Some(reason.clone()), timeout(PERMIT_TIMEOUT, permits.take(kind)));
         tokio::select! {
-            turn = turn => match (turn, kind) {
-                (Ok(turn), _) => *held = turn,
+            permit = permit => match (permit, kind) {
+                (Ok(permit), _) => *entry = permit,
                 // A removal must not wait for ever.
-                (Err(_), Kind::Removal) => {}
-                (Err(_), Kind::Start) => {
-                    let message = format!("not started within {} s: {reason}", TURN_WITHIN.as_secs());
+                (Err(_), PermitKind::Removal) => {}
+                (Err(_), PermitKind::Start) => {
+                    let message = format!("not started within {} s: {reason}", PERMIT_TIMEOUT.as_secs());
                     return Outcome::Done(Err(Failure { message, rejected: false }));
                 }
             },
@@ -214,14 +214,15 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         // Two tasks must not write to one volume, however long the first one takes to end. A large image takes its time, and each
         // part of its transfer has a limit.
         let endless = is_repeated(command) || matches!(command, EnsureImage | Reserve | AwaitRestart(_) | Rest);
-        let Progress { facts, process, turn } = progress;
+        let Progress { facts, process, permit } = progress;
         let work = async {
             let work = self.carry_out(command, task, facts, process);
             if endless {
                 return work.await;
             }
-            timeout(STEP_WITHIN, work).await.unwrap_or_else(|_| {
-                let message = format!("{} took longer than {} s", step(command).unwrap_or("it"), STEP_WITHIN.as_secs());
+            timeout(STEP_TIMEOUT, work).await.unwrap_or_else(|_| {
+                let message =
+                    format!("{} took longer than {} s", step(command).unwrap_or("it"), STEP_TIMEOUT.as_secs());
                 Err(Failure { message, rejected: false })
             })
         };
@@ -238,7 +239,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         loop {
             tokio::select! {
                 outcome = &mut work => return Outcome::Done(outcome),
-                () = sleep(turns::kept_for(command)), if turn.is_some() => *turn = None,
+                () = sleep(permits::kept_for(command)), if permit.is_some() => *permit = None,
                 _ = connected.wait_for(Option::is_some), if matches!(command, AwaitRestart(_)) => return Outcome::Interrupted,
                 changed = wanted.changed(), if waits => return interrupted(changed),
                 // The next daemon goes on with a stop, within the same grace period.
@@ -272,7 +273,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
 
     /// What is there already of the task. What stays unreadable can't be judged: it is never started, only taken down.
     /// `None`: the daemon stops.
-    async fn take_up(&self, wanted: &mut Wanted) -> Option<(Facts, Process)> {
+    async fn take_up(&self, wanted: &mut Wanted) -> Option<(TaskFacts, Process)> {
         let begun = Instant::now();
         let mut pause = RETRY;
         loop {
@@ -281,10 +282,10 @@ impl<'a, S: Steps> Supervisor<'a, S> {
                 Ok(found) => return Some(found),
                 Err(failure) => failure,
             };
-            if wanted.borrow().desired == Desired::Gone || begun.elapsed() >= READABLE_WITHIN {
+            if wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
                 tracing::warn!(task.id = self.id, error = failure.message, "taking down what can't be read");
                 let (container, sandbox) = (Container::Created, Sandbox::Open);
-                let facts = Facts { container, sandbox, failure: Some(failure), ..Facts::default() };
+                let facts = TaskFacts { container, sandbox, failure: Some(failure), ..TaskFacts::default() };
                 return Some((facts, Process::default()));
             }
             tracing::warn!(task.id = self.id, error = failure.message, "trying again");
@@ -296,17 +297,17 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         }
     }
 
-    fn tell(&self, task: &TaskContainer, action: Action) {
+    fn emit(&self, task: &TaskContainer, action: Action) {
         let container = Arc::new(task.container.clone());
         if let Action::Start | Action::Die { .. } = action {
-            tell_volumes(self.observer, &container, action == Action::Start);
+            emit_volume_events(self.observer, &container, action == Action::Start);
         }
         self.observer.event(Event { at_ns: unix_ns(SystemTime::now()), container, action });
     }
 
     /// The process has ended by itself.
-    fn exited(&self, task: &Arc<TaskContainer>, facts: &mut Facts, exit: Exit) {
-        Action::of_exit(exit.code, exit.oom_killed).for_each(|action| self.tell(task, action));
+    fn exited(&self, task: &Arc<TaskContainer>, facts: &mut TaskFacts, exit: Exit) {
+        Action::of_exit(exit.code, exit.oom_killed).for_each(|action| self.emit(task, action));
         facts.exited(exit);
     }
 
@@ -339,7 +340,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
     async fn await_ready(&self, task: &TaskContainer, process: Process) -> Readiness {
         let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(process.started_ns));
         let until = Instant::now() + task.ready_within.unwrap_or_default().saturating_sub(running);
-        let mut pause = LOOK;
+        let mut pause = PROBE_INTERVAL;
         loop {
             let readiness = self.readiness(task).await;
             if readiness != Readiness::Pending {
@@ -352,7 +353,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
                 return Readiness::TimedOut;
             }
             sleep(pause).await;
-            pause = (pause * 2).min(LOOK_MAX);
+            pause = (pause * 2).min(PROBE_INTERVAL_MAX);
         }
     }
 
@@ -360,7 +361,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         &self,
         command: Command,
         task: &Arc<TaskContainer>,
-        facts: &mut Facts,
+        facts: &mut TaskFacts,
         process: &mut Process,
     ) -> Result<(), Failure> {
         let steps = self.steps;
@@ -384,12 +385,12 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             Command::CreateContainer => {
                 steps.create(task).await?;
                 facts.container = Container::Created;
-                self.tell(task, Action::Create);
+                self.emit(task, Action::Create);
             }
             Command::StartContainer => {
                 *process = steps.start(self.id).await?;
                 facts.container = Container::Running;
-                self.tell(task, Action::Start);
+                self.emit(task, Action::Start);
                 facts.readiness = self.readiness(task).await;
             }
             Command::AwaitReady => tokio::select! {
@@ -402,7 +403,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             },
             Command::AwaitDrained => tokio::select! {
                 exit = steps.wait(self.id) => self.exited(task, facts, exit?),
-                () = sleep(DRAINED_WITHIN) => facts.readiness = Readiness::Drained,
+                () = sleep(DRAIN_TIMEOUT) => facts.readiness = Readiness::Drained,
             },
             Command::AwaitRestart(delay) => {
                 sleep(delay).await;
@@ -419,20 +420,25 @@ impl<'a, S: Steps> Supervisor<'a, S> {
     }
 
     /// The commands that stop, renew or remove what is there.
-    async fn take_down(&self, command: Command, task: &Arc<TaskContainer>, facts: &mut Facts) -> Result<(), Failure> {
+    async fn take_down(
+        &self,
+        command: Command,
+        task: &Arc<TaskContainer>,
+        facts: &mut TaskFacts,
+    ) -> Result<(), Failure> {
         let steps = self.steps;
         match command {
             Command::StopContainer => {
                 if !facts.stop_sent
                     && let Some(signal) = steps.stop_signal(self.id).await
                 {
-                    self.tell(task, Action::Kill { signal });
+                    self.emit(task, Action::Kill { signal });
                 }
                 facts.stop_sent = true;
                 let exit = steps.stop(task).await?;
                 Action::of_exit(exit.code, exit.oom_killed)
                     .chain([Action::Stop])
-                    .for_each(|action| self.tell(task, action));
+                    .for_each(|action| self.emit(task, action));
                 facts.exited(exit);
             }
             Command::CloseSandbox => {
@@ -446,7 +452,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             Command::RemoveContainer => {
                 steps.remove(self.id).await?;
                 facts.container = Container::Absent;
-                self.tell(task, Action::Destroy);
+                self.emit(task, Action::Destroy);
             }
             _ => {}
         }
@@ -461,9 +467,9 @@ fn interrupted(changed: Result<(), watch::error::RecvError>) -> Outcome {
 
 /// A task that had begun to run and whose container is gone does not run a second time: it has failed, and the managers
 /// replace it.
-fn lost(task: &TaskContainer, facts: &Facts) -> Option<Failure> {
-    let seen = if facts.container == Container::Absent { Seen::Missing } else { return None };
-    (found(&Owner::Task(task.task_id.clone()), seen, task.was_started) == Found::Lost).then(|| Failure {
+fn lost(task: &TaskContainer, facts: &TaskFacts) -> Option<Failure> {
+    let seen = if facts.container == Container::Absent { ShimState::Missing } else { return None };
+    (found(&Owner::Task(task.task_id.clone()), seen, task.was_started) == RecoveredState::Lost).then(|| Failure {
         message: "the container was lost: the node was restarted, or somebody removed it".to_owned(),
         rejected: false,
     })

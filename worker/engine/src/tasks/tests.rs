@@ -4,11 +4,11 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use skep_lifecycle::{Condition, Container, Delay, HealthStatus, MANAGER_WITHIN, Sandbox};
+use skep_lifecycle::{Condition, Container, Delay, HealthStatus, RECONNECT_GRACE, Sandbox};
 use skep_proto::v1::{ContainerSpec, TaskState};
 use tokio::sync::{Notify, Semaphore};
 
-use super::supervisor::{READABLE_WITHIN, SLOW, STEP_WITHIN};
+use super::supervisor::{RECOVERY_TIMEOUT, SLOW, STEP_TIMEOUT};
 use super::*;
 use crate::events::{Action, Event};
 
@@ -16,7 +16,7 @@ use crate::events::{Action, Event};
 #[derive(Default)]
 struct Fake {
     exits: Notify,
-    found: Facts,
+    found: TaskFacts,
     unreadable: AtomicBool,
     recreates_badly: bool,
     /// What creations wait for, and how many do now and did at most.
@@ -39,7 +39,7 @@ impl Fake {
 }
 
 impl Steps for Fake {
-    async fn find(&self, _: &TaskContainer) -> Result<(Facts, Process), Failure> {
+    async fn find(&self, _: &TaskContainer) -> Result<(TaskFacts, Process), Failure> {
         if self.unreadable.load(Ordering::Relaxed) {
             return Err(Failure { message: "its record is torn".to_owned(), rejected: false });
         }
@@ -189,7 +189,7 @@ impl World {
 
     /// Remembers no events: for several tasks.
     fn quiet(fake: Fake) -> Self {
-        Self::with(fake, Arc::default(), Arc::new(Deaf))
+        Self::with(fake, Arc::default(), Arc::new(NoObserver))
     }
 
     fn with(fake: Fake, memory: Arc<Memory>, told: Arc<dyn Observer>) -> Self {
@@ -284,7 +284,8 @@ async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
 
 #[tokio::test(start_paused = true)]
 async fn what_an_earlier_daemon_left_running_is_stopped_and_goes() {
-    let found = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
+    let found =
+        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     assert!(world.supervisors.adopt_leftovers().await);
     assert!(!world.supervisors.idle());
@@ -314,7 +315,7 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
     world.reach(TaskState::Running).await;
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
-    tokio::time::sleep(MANAGER_WITHIN - Duration::from_millis(1)).await;
+    tokio::time::sleep(RECONNECT_GRACE - Duration::from_millis(1)).await;
     assert_eq!(world.statuses.get("t").map(|s| s.state()), Some(TaskState::Running));
     world.connected.send_replace(Some("manager".to_owned()));
     world.reach(TaskState::Failed).await;
@@ -323,8 +324,12 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
 #[tokio::test]
 async fn an_end_that_no_daemon_saw_is_told_by_the_next_one() {
     let exit = Exit { code: 1, ..Exit::default() };
-    let found =
-        Facts { container: Container::Exited(exit), sandbox: Sandbox::Attached, image: true, ..Facts::default() };
+    let found = TaskFacts {
+        container: Container::Exited(exit),
+        sandbox: Sandbox::Attached,
+        image: true,
+        ..TaskFacts::default()
+    };
     let world = World::new(Fake { found, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Failed).await;
@@ -333,14 +338,16 @@ async fn an_end_that_no_daemon_saw_is_told_by_the_next_one() {
 
 #[tokio::test]
 async fn times_are_those_of_the_process_whichever_daemon_tells_them() {
-    let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
+    let running =
+        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
     let world = World::new(Fake { found: running, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Running).await;
     assert_eq!(world.statuses.get("t").map(|s| s.at_ns), Some(1_000));
     let why = Some("its supervisor was killed".to_owned());
     let exit = Exit { code: 255, error: why, at_ns: 3_000, ..Exit::default() };
-    let found = Facts { container: Container::Exited(exit), sandbox: Sandbox::Closed, image: true, ..Facts::default() };
+    let found =
+        TaskFacts { container: Container::Exited(exit), sandbox: Sandbox::Closed, image: true, ..TaskFacts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Failed).await;
@@ -352,7 +359,8 @@ async fn times_are_those_of_the_process_whichever_daemon_tells_them() {
 async fn what_an_earlier_daemon_asked_to_stop_was_stopped() {
     let exit = Exit { code: 143, ..Exit::default() };
     let container = Container::Exited(exit);
-    let found = Facts { container, sandbox: Sandbox::Attached, image: true, stop_sent: true, ..Facts::default() };
+    let found =
+        TaskFacts { container, sandbox: Sandbox::Attached, image: true, stop_sent: true, ..TaskFacts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     // What that daemon remembered is older than the request to stop it, and no manager is there.
     world.connected.send_replace(None);
@@ -363,10 +371,11 @@ async fn what_an_earlier_daemon_asked_to_stop_was_stopped() {
 
 #[tokio::test(start_paused = true)]
 async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started() {
-    let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
+    let running =
+        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
     let world = World::new(Fake { found: running, unreadable: AtomicBool::new(true), ..Fake::default() });
     world.want(Some(TaskState::Running));
-    tokio::time::sleep(READABLE_WITHIN / 2).await;
+    tokio::time::sleep(RECOVERY_TIMEOUT / 2).await;
     assert!(world.steps.done.lock().unwrap().is_empty());
     world.steps.unreadable.store(false, Ordering::Relaxed);
     world.reach(TaskState::Running).await;
@@ -374,16 +383,16 @@ async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started()
 
     let world = World::new(Fake { unreadable: AtomicBool::new(true), ..Fake::default() });
     world.want(Some(TaskState::Running));
-    tokio::time::sleep(READABLE_WITHIN).await;
+    tokio::time::sleep(RECOVERY_TIMEOUT).await;
     world.reach(TaskState::Failed).await;
     assert_eq!(world.statuses.get("t").map(|s| s.error), Some("its record is torn".to_owned()));
     assert_eq!(*world.steps.done.lock().unwrap(), ["remove", "close"]);
 }
 
 /// Hears nothing.
-struct Deaf;
+struct NoObserver;
 
-impl Observer for Deaf {
+impl Observer for NoObserver {
     fn event(&self, _: Event) {}
 }
 
@@ -402,8 +411,8 @@ fn assigned(tasks: std::ops::Range<usize>, state: TaskState) -> Vec<Arc<TaskCont
     tasks.map(|id| task(&format!("t{id}"), state)).collect()
 }
 
-fn turns() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from) * turns::PER_CORE
+fn permits() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from) * permits::PER_CORE
 }
 
 #[tokio::test]
@@ -419,15 +428,15 @@ async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
         };
         tokio::time::timeout(Duration::from_secs(10), all).await.unwrap_or_else(|_| panic!("not all {state:?}"));
     };
-    world.supervisors.reconcile(&assigned(0..turns(), TaskState::Running));
-    reached(TaskState::Running, turns()).await;
-    world.supervisors.reconcile(&assigned(0..turns(), TaskState::Shutdown));
-    reached(TaskState::Shutdown, turns()).await;
+    world.supervisors.reconcile(&assigned(0..permits(), TaskState::Running));
+    reached(TaskState::Running, permits()).await;
+    world.supervisors.reconcile(&assigned(0..permits(), TaskState::Shutdown));
+    reached(TaskState::Shutdown, permits()).await;
     // The stopped ones stay assigned.
-    world.supervisors.reconcile(&assigned(0..turns() + 1, TaskState::Running));
+    world.supervisors.reconcile(&assigned(0..permits() + 1, TaskState::Running));
     let mut news = world.statuses.news();
     let started = async {
-        while world.steps.done.lock().unwrap().iter().filter(|step| **step == "start").count() <= turns() {
+        while world.steps.done.lock().unwrap().iter().filter(|step| **step == "start").count() <= permits() {
             news.changed().await.unwrap();
         }
     };
@@ -436,11 +445,11 @@ async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
 
 #[tokio::test]
 async fn so_many_are_made_at_a_time_and_the_rest_waits_its_turn() {
-    let limit = turns();
+    let limit = permits();
     let steps = Arc::new(Fake { gate: Some(Semaphore::new(0)), ..Fake::default() });
     let (_connected, session) = watch::channel(Some("manager".to_owned()));
     let agent = Arc::new(Statuses::default());
-    let supervisors = Supervisors::new(Arc::clone(&steps), agent, Arc::new(Deaf), session);
+    let supervisors = Supervisors::new(Arc::clone(&steps), agent, Arc::new(NoObserver), session);
     let until = async |what: &str, holds: &dyn Fn() -> bool| {
         let waited = async {
             while !holds() {
@@ -473,7 +482,7 @@ fn begun(steps: &Fake, step: &str) -> usize {
 #[tokio::test(start_paused = true)]
 async fn a_long_wait_has_a_reason_and_an_end() {
     let world = World::quiet(Fake { gate: Some(Semaphore::new(0)), ..Fake::default() });
-    let all = turns() + 1;
+    let all = permits() + 1;
     let with = |error: &str| {
         let errors = (0..all).filter_map(|id| world.statuses.get(&format!("t{id}"))).map(|status| status.error);
         errors.filter(|found| found == error).count()
@@ -481,23 +490,23 @@ async fn a_long_wait_has_a_reason_and_an_end() {
     world.supervisors.reconcile(&assigned(0..all, TaskState::Running));
     tokio::time::sleep(SLOW * 2).await;
     assert_eq!(with("waiting: creating the container"), all - 1);
-    assert_eq!(with(&format!("waiting: {} other containers are being started on this node", turns())), 1);
+    assert_eq!(with(&format!("waiting: {} other containers are being started on this node", permits())), 1);
     assert_eq!(begun(&world.steps, "create"), all - 1);
-    tokio::time::sleep(STEP_WITHIN).await;
-    assert_eq!(with(&format!("creating the container took longer than {} s", STEP_WITHIN.as_secs())), all - 1);
+    tokio::time::sleep(STEP_TIMEOUT).await;
+    assert_eq!(with(&format!("creating the container took longer than {} s", STEP_TIMEOUT.as_secs())), all - 1);
     assert_eq!(begun(&world.steps, "create"), all, "a creation that hangs blocks the others for a limited time");
 }
 
 #[tokio::test(start_paused = true)]
 async fn processes_that_do_not_stop_hold_up_neither_other_removals_nor_starts() {
     let world = World::quiet(Fake { never_stops: true, ..Fake::default() });
-    let many = turns() * 3;
+    let many = permits() * 3;
     world.supervisors.reconcile(&assigned(0..many, TaskState::Running));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(begun(&world.steps, "start"), many);
     world.supervisors.reconcile(&assigned(0..many, TaskState::Shutdown));
     tokio::time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(begun(&world.steps, "stop"), turns(), "not all at once");
+    assert_eq!(begun(&world.steps, "stop"), permits(), "not all at once");
     world.supervisors.reconcile(&assigned(0..many + 1, TaskState::Running));
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(begun(&world.steps, "start"), many + 1);
@@ -572,7 +581,7 @@ async fn a_successor_starts_after_the_task_that_had_its_volume_has_ended() {
     let why = "waiting: volume data of db.1 is in use until task t0 has ended";
     assert_eq!((status.state(), status.error.as_str()), (TaskState::Preparing, why));
     world.supervisors.reconcile(&[Arc::clone(&old), Arc::clone(&new)]);
-    tokio::time::sleep(STEP_WITHIN * 2).await;
+    tokio::time::sleep(STEP_TIMEOUT * 2).await;
     assert_eq!(begun(&world.steps, "start"), 1, "a long wait is no failure");
     world.supervisors.reconcile(&[with_data("t0", TaskState::Shutdown), new]);
     tokio::time::sleep(Duration::from_secs(1)).await;

@@ -22,7 +22,7 @@ const MAX_NESTING: usize = 4;
 
 /// The images for this machine's platform, without duplicates, in the order of the archive.
 pub(super) fn candidates(bundle: &Bundle, staging: &mut Staging, limits: &Limits) -> Result<Vec<Candidate>> {
-    let mut found = Found { bundle, limits, images: Vec::new() };
+    let mut found = ArchiveImages { bundle, limits, images: Vec::new() };
     let layout = bundle.get(LAYOUT_FILE).is_some() && bundle.get(INDEX_FILE).is_some();
     if layout {
         found.oci()?;
@@ -42,13 +42,13 @@ pub(super) fn candidates(bundle: &Bundle, staging: &mut Staging, limits: &Limits
     Ok(found.images)
 }
 
-struct Found<'a> {
+struct ArchiveImages<'a> {
     bundle: &'a Bundle,
     limits: &'a Limits,
     images: Vec<Candidate>,
 }
 
-impl Found<'_> {
+impl ArchiveImages<'_> {
     fn oci(&mut self) -> Result<()> {
         let file = self.bundle.require(INDEX_FILE)?;
         let index: Index = parse(&file.document(self.limits.json_bytes)?, INDEX_FILE)?;

@@ -16,7 +16,7 @@ pub(super) struct EntryPath {
 
 /// The meaning of a name in a layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum NameKind {
     /// The entry itself.
     Entry,
     /// This file of the layers below is deleted.
@@ -65,17 +65,17 @@ impl EntryPath {
         if self.parent.is_empty() { self.name.clone() } else { [&self.parent[..], &self.name[..]].join(&b'/') }
     }
 
-    pub(super) fn meaning(&self) -> Result<Meaning, PathError> {
+    pub(super) fn meaning(&self) -> Result<NameKind, PathError> {
         if self.name == OPAQUE {
-            return Ok(Meaning::Opaque);
+            return Ok(NameKind::Opaque);
         }
         if self.name.starts_with(RESERVED) {
-            return Ok(Meaning::Ignored);
+            return Ok(NameKind::Ignored);
         }
         match self.name.strip_prefix(WHITEOUT) {
-            None => Ok(Meaning::Entry),
+            None => Ok(NameKind::Entry),
             Some(b"" | b"." | b"..") => Err(PathError::BadWhiteout),
-            Some(hidden) => Ok(Meaning::Whiteout(hidden.to_vec())),
+            Some(hidden) => Ok(NameKind::Whiteout(hidden.to_vec())),
         }
     }
 }
@@ -114,11 +114,11 @@ mod tests {
     #[test]
     fn whiteouts_are_recognised() {
         let meaning = |raw: &str| EntryPath::parse(raw.as_bytes(), &Limits::default()).unwrap().meaning();
-        assert_eq!(meaning("a/.wh.b"), Ok(Meaning::Whiteout(b"b".to_vec())));
-        assert_eq!(meaning("a/.wh..wh..opq"), Ok(Meaning::Opaque));
-        assert_eq!(meaning(".wh..wh.plnk"), Ok(Meaning::Ignored));
-        assert_eq!(meaning("a/.who"), Ok(Meaning::Entry));
-        assert_eq!(meaning("x.wh.y"), Ok(Meaning::Entry));
+        assert_eq!(meaning("a/.wh.b"), Ok(NameKind::Whiteout(b"b".to_vec())));
+        assert_eq!(meaning("a/.wh..wh..opq"), Ok(NameKind::Opaque));
+        assert_eq!(meaning(".wh..wh.plnk"), Ok(NameKind::Ignored));
+        assert_eq!(meaning("a/.who"), Ok(NameKind::Entry));
+        assert_eq!(meaning("x.wh.y"), Ok(NameKind::Entry));
         for bad in [".wh.", ".wh..", ".wh..."] {
             assert_eq!(meaning(bad), Err(PathError::BadWhiteout), "{bad}");
         }

@@ -8,7 +8,7 @@ use std::thread;
 use skep_image::archive::{SingleBinary, single_binary};
 use skep_image::{Digest, Limits, Platform, Reference, Store};
 
-use crate::kit::{Halfway, Layer, Place, docker_save, gzip, oci, zst};
+use crate::kit::{Halfway, Layer, TestStore, docker_save, gzip, oci, zst};
 
 fn layers() -> Vec<Vec<u8>> {
     let base = Layer::new().dir("./", 0o755).dir("bin/", 0o755).file("bin/x", &[b'x'; 100_000]).symlink("sh", "bin/x");
@@ -23,7 +23,7 @@ fn limits() -> Limits {
 #[test]
 fn docker_archives_are_loaded_and_saved() {
     let archive = docker_save(&layers(), &["hive/demo:1", "hive/demo:2"]);
-    let first = Place::new();
+    let first = TestStore::new();
     let loaded = first.store.load(archive.as_slice(), &limits()).unwrap();
     assert_eq!(loaded.len(), 1);
     assert_eq!(loaded[0].references, ["hive/demo:1", "hive/demo:2"]);
@@ -47,7 +47,7 @@ fn docker_archives_are_loaded_and_saved() {
     first.store.save(&["hive/demo"], &mut again).unwrap();
     assert_eq!(saved, again, "saving is deterministic");
     for bytes in [saved.clone(), gzip(&saved), zst(&saved), gzip(&archive)] {
-        let second = Place::new();
+        let second = TestStore::new();
         let reloaded = second.store.load(bytes.as_slice(), &limits()).unwrap();
         assert_eq!(reloaded, loaded);
         assert_eq!(second.store.resolve("hive/demo:2").unwrap(), image);
@@ -56,7 +56,7 @@ fn docker_archives_are_loaded_and_saved() {
     for (name, expected) in [(&image.id[7..20], vec![]), ("hive/demo:2", vec!["hive/demo:2"])] {
         let mut saved = Vec::new();
         first.store.save(&[name], &mut saved).unwrap();
-        let third = Place::new();
+        let third = TestStore::new();
         assert_eq!(third.store.load(saved.as_slice(), &limits()).unwrap()[0].references, expected);
     }
 }
@@ -66,7 +66,7 @@ fn oci_layouts_keep_their_blobs_and_digests() {
     let layers = layers();
     let blobs = vec![gzip(&layers[0]), zst(&layers[1])];
     let layout = oci(&layers, &blobs, "registry.example:5000/demo:3");
-    let tar = Place::new();
+    let tar = TestStore::new();
     let loaded = tar.store.load(layout.tar().as_slice(), &limits()).unwrap();
     assert_eq!(loaded[0].references, ["registry.example:5000/demo:3"]);
     let pinned = format!("registry.example:5000/demo@{}", layout.manifest);
@@ -77,13 +77,13 @@ fn oci_layouts_keep_their_blobs_and_digests() {
     let both = format!("registry.example:5000/demo:9@{}", layout.manifest);
     assert_eq!(tar.store.resolve(&both).unwrap(), image);
 
-    let dir = Place::new();
+    let dir = TestStore::new();
     layout.write_to(&dir.path("layout"));
     assert_eq!(dir.store.load_dir(&dir.path("layout"), &limits()).unwrap(), loaded);
 
     let mut saved = Vec::new();
     tar.store.save(&["registry.example:5000/demo:3"], &mut saved).unwrap();
-    let again = Place::new();
+    let again = TestStore::new();
     assert_eq!(again.store.load(saved.as_slice(), &limits()).unwrap(), loaded);
     assert_eq!(again.store.resolve(&pinned).unwrap().id, image.id, "the manifest kept its digest");
 }
@@ -91,14 +91,14 @@ fn oci_layouts_keep_their_blobs_and_digests() {
 #[test]
 fn one_archive_may_hold_images_that_share_layers() {
     let all = layers();
-    let place = Place::new();
+    let place = TestStore::new();
     place.store.load(docker_save(&all, &["a:1"]).as_slice(), &limits()).unwrap();
     place.store.load(docker_save(&all[..1], &["b:1"]).as_slice(), &limits()).unwrap();
     let (a, b) = (place.store.layers("a:1").unwrap(), place.store.layers("b:1").unwrap());
     assert_eq!(a[0], b[0], "shared by chain id");
     let mut saved = Vec::new();
     place.store.save(&["a:1", "b:1"], &mut saved).unwrap();
-    let second = Place::new();
+    let second = TestStore::new();
     let loaded = second.store.load(saved.as_slice(), &limits()).unwrap();
     assert_eq!(loaded.len(), 2);
     assert_eq!(second.store.list().unwrap().len(), 2);
@@ -116,7 +116,7 @@ fn older_archives_link_equal_layers() {
         .file("a/layer.tar", &layer)
         .symlink("b/layer.tar", "../a/layer.tar")
         .file("manifest.json", manifest);
-    let place = Place::new();
+    let place = TestStore::new();
     let loaded = place.store.load(archive.tar().as_slice(), &limits()).unwrap();
     assert_eq!(loaded[0].references, Vec::<String>::new());
     assert_eq!(place.store.layers(&loaded[0].id).unwrap().len(), 2);
@@ -126,7 +126,7 @@ fn older_archives_link_equal_layers() {
 fn a_root_file_system_is_imported_as_an_image() {
     let rootfs = layers().remove(0);
     for bytes in [rootfs.clone(), gzip(&rootfs), zst(&rootfs)] {
-        let place = Place::new();
+        let place = TestStore::new();
         let changes = ["CMD [\"/bin/x\"]".to_owned(), "ENV P=1".to_owned()];
         let loaded = place
             .store
@@ -139,9 +139,9 @@ fn a_root_file_system_is_imported_as_an_image() {
         assert_eq!(image.history[0].comment, "by hand");
         let mut saved = Vec::new();
         place.store.save(&["flat"], &mut saved).unwrap();
-        assert_eq!(Place::new().store.load(saved.as_slice(), &limits()).unwrap()[0].id, image.id);
+        assert_eq!(TestStore::new().store.load(saved.as_slice(), &limits()).unwrap()[0].id, image.id);
     }
-    let place = Place::new();
+    let place = TestStore::new();
     for bytes in [&b""[..], b"no tar at all", &rootfs[..rootfs.len() - 1024], &rootfs[..5000]] {
         place.store.import(bytes, Some("flat"), (&[], None), &Platform::host(), &limits()).unwrap_err();
         assert_eq!(place.left(), Vec::<String>::new());
@@ -164,7 +164,7 @@ fn the_image_of_one_program_is_reproducible_and_loads() {
     let id = single_binary(&spec, b"\x7fELF program", &mut first).unwrap();
     single_binary(&spec, b"\x7fELF program", &mut second).unwrap();
     assert_eq!(first, second);
-    let place = Place::new();
+    let place = TestStore::new();
     let loaded = place.store.load(first.as_slice(), &limits()).unwrap();
     assert_eq!((&loaded[0].id, &loaded[0].references), (&id, &vec!["skep/whoami:latest".to_owned()]));
     let image = place.store.resolve("skep/whoami").unwrap();
@@ -179,7 +179,7 @@ fn the_image_of_one_program_is_reproducible_and_loads() {
 #[test]
 fn concurrent_loads_and_collections_are_consistent() {
     let archive = docker_save(&layers(), &["busy:1"]);
-    let place = Place::new();
+    let place = TestStore::new();
     let root = place.path("store");
     thread::scope(|scope| {
         for _ in 0..6 {
@@ -199,7 +199,7 @@ fn concurrent_loads_and_collections_are_consistent() {
 
 #[test]
 fn opening_removes_staging_directories_of_ended_processes_only() {
-    let place = Place::new();
+    let place = TestStore::new();
     let root = place.path("store");
     fs::create_dir_all(root.join("tmp/4242-0/1/diff")).unwrap();
     fs::write(root.join("tmp/4242-0/owner"), "").unwrap();

@@ -3,7 +3,7 @@
 use serde_json::json;
 use skep_image::{Digest, Error, Limits};
 
-use crate::kit::{Layer, Place, config, docker_save, docker_save_with, gzip, oci, zst};
+use crate::kit::{Layer, TestStore, config, docker_save, docker_save_with, gzip, oci, zst};
 
 fn layer() -> Vec<u8> {
     // Random data, so that it can't be compressed.
@@ -17,7 +17,7 @@ fn layer() -> Vec<u8> {
     Layer::new().dir("d/", 0o755).file("d/noise", &noise).file("d/small", b"x").tar()
 }
 
-fn refused(place: &Place, archive: &[u8], limits: &Limits) -> Error {
+fn refused(place: &TestStore, archive: &[u8], limits: &Limits) -> Error {
     let error = place.store.load(archive, limits).expect_err("must be refused");
     assert_eq!(place.left(), Vec::<String>::new(), "after: {error}");
     assert!(place.store.list().unwrap().is_empty());
@@ -28,7 +28,7 @@ fn refused(place: &Place, archive: &[u8], limits: &Limits) -> Error {
 fn archives_cut_off_anywhere_are_refused() {
     let layers = [layer()];
     let layout = oci(&layers, &[gzip(&layers[0])], "x:1").tar();
-    let place = Place::new();
+    let place = TestStore::new();
     for (archive, end) in [
         // An archive without the second end block is still complete.
         (docker_save(&layers, &["x:1"]), 1024),
@@ -51,7 +51,7 @@ fn archives_cut_off_anywhere_are_refused() {
 fn one_flipped_bit_in_a_blob_is_found() {
     let layers = [layer()];
     let layout = oci(&layers, &[gzip(&layers[0])], "x:1");
-    let place = Place::new();
+    let place = TestStore::new();
     for (name, bytes) in &layout.files {
         if !name.starts_with("blobs/") {
             continue;
@@ -70,7 +70,7 @@ fn one_flipped_bit_in_a_blob_is_found() {
 fn inconsistent_documents_are_refused() {
     let layers = [layer()];
     let other = Layer::new().file("other", b"").tar();
-    let place = Place::new();
+    let place = TestStore::new();
     let limits = Limits::default();
     let good = config(&layers);
 
@@ -132,13 +132,13 @@ fn images_for_other_platforms_are_refused() {
     descriptor["platform"] = json!({"os": "linux", "architecture": "s390x"});
     let index = json!({"schemaVersion": 2, "manifests": [descriptor]});
     layout.files.insert("index.json".into(), serde_json::to_vec(&index).unwrap());
-    let error = refused(&Place::new(), &layout.tar(), &Limits::default());
+    let error = refused(&TestStore::new(), &layout.tar(), &Limits::default());
     assert!(error.to_string().contains("linux/s390x"), "{error}");
 }
 
 #[test]
 fn decompression_bombs_exceed_the_limits() {
-    let place = Place::new();
+    let place = TestStore::new();
     let zeros = vec![0_u8; 8 << 20];
     let big = Layer::new().file("big", &zeros).tar();
     let mut padded = Layer::new().file("small", b"x").tar();
@@ -180,11 +180,11 @@ fn decompression_bombs_exceed_the_limits() {
 #[test]
 fn damaged_records_stop_no_command() {
     let archive = docker_save(&[layer()], &["x:1"]);
-    let of_store = |place: &Place, dir: &str, name: &str| {
+    let of_store = |place: &TestStore, dir: &str, name: &str| {
         let found = std::fs::read_dir(place.path("store").join(dir)).unwrap().next().unwrap().unwrap().path();
         if name.is_empty() { found } else { found.join(name) }
     };
-    type Find<'a> = &'a dyn Fn(&Place) -> std::path::PathBuf;
+    type Find<'a> = &'a dyn Fn(&TestStore) -> std::path::PathBuf;
     let records: [(&str, Find<'_>); 3] = [
         ("names", &|place| place.path("store/references.json")),
         ("image", &|place| of_store(place, "images", "")),
@@ -192,7 +192,7 @@ fn damaged_records_stop_no_command() {
     ];
     for (kind, find) in records {
         for damage in ["cut short", "empty", "garbage"] {
-            let place = Place::new();
+            let place = TestStore::new();
             place.store.load(archive.as_slice(), &Limits::default()).unwrap();
             let path = find(&place);
             let whole = std::fs::read(&path).unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use skep_image::{Limits, Platform};
 
-use crate::kit::{Layer, Member, Place, canary, docker_save};
+use crate::kit::{Layer, Member, TestStore, canary, docker_save};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Outcome {
@@ -146,7 +146,7 @@ fn unpack_naively(tar: &[u8], root: &Path) {
 fn nothing_outside_of_a_layer_is_ever_touched() {
     let names: Vec<&str> = corpus("/x").iter().map(|attack| attack.name).collect();
     for (at, name) in names.iter().enumerate() {
-        let place = Place::new();
+        let place = TestStore::new();
         let outside = place.outside();
         let attack = corpus(outside.to_str().unwrap()).swap_remove(at);
         let tar = attack.layer.tar();
@@ -179,7 +179,7 @@ fn nothing_outside_of_a_layer_is_ever_touched() {
 
 #[test]
 fn members_of_the_archive_itself_are_only_keys() {
-    let place = Place::new();
+    let place = TestStore::new();
     let before = place.canary();
     let outside = place.outside();
     let outside = outside.to_str().unwrap();
@@ -202,7 +202,7 @@ fn members_of_the_archive_itself_are_only_keys() {
 
 #[test]
 fn links_in_a_layout_directory_are_not_followed() {
-    let place = Place::new();
+    let place = TestStore::new();
     let layer = Layer::new().file("f", b"").tar();
     let layout = crate::kit::oci(std::slice::from_ref(&layer), std::slice::from_ref(&layer), "x:1");
     let dir = place.path("layout");
@@ -217,7 +217,7 @@ fn links_in_a_layout_directory_are_not_followed() {
 /// A link to a directory of a layer below can't be a parent directory. The error must explain it.
 #[test]
 fn a_link_into_a_layer_below_is_no_directory() {
-    let place = Place::new();
+    let place = TestStore::new();
     let below = Layer::new().dir("usr", 0o755).dir("usr/lib", 0o755).tar();
     let above = Layer::new().symlink("lib", "usr/lib").file("lib/x", b"x").tar();
     let archive = docker_save(&[below, above], &["links:1"]);

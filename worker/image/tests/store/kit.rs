@@ -191,12 +191,12 @@ pub fn zst(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// A store in a temporary directory, next to a directory that must not change.
-pub struct Place {
+pub struct TestStore {
     pub dir: tempfile::TempDir,
     pub store: Store,
 }
 
-impl Place {
+impl TestStore {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("outside")).unwrap();

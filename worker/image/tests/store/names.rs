@@ -5,9 +5,9 @@ use std::fs;
 
 use skep_image::{Collected, Error, Limits, Removed};
 
-use crate::kit::{Layer, Place, docker_save};
+use crate::kit::{Layer, TestStore, docker_save};
 
-fn load(place: &Place, content: &str, tags: &[&str]) -> String {
+fn load(place: &TestStore, content: &str, tags: &[&str]) -> String {
     let base = Layer::new().file("base", b"base").tar();
     let top = Layer::new().file("top", content.as_bytes()).tar();
     let loaded = place.store.load(docker_save(&[base, top], tags).as_slice(), &Limits::default()).unwrap();
@@ -26,7 +26,7 @@ fn untagged(removed: &[Removed]) -> Vec<&str> {
 
 #[test]
 fn images_are_found_by_tag_digest_and_beginning_of_the_id() {
-    let place = Place::new();
+    let place = TestStore::new();
     let ids: Vec<String> = (0..20).map(|n| load(&place, &n.to_string(), &[&format!("x:{n}")])).collect();
     assert_eq!(place.store.list().unwrap().len(), 20);
     for (n, id) in ids.iter().enumerate() {
@@ -57,7 +57,7 @@ fn images_are_found_by_tag_digest_and_beginning_of_the_id() {
 
 #[test]
 fn removing_the_last_name_removes_the_image_and_its_own_layers() {
-    let place = Place::new();
+    let place = TestStore::new();
     let none = HashMap::new();
     let a = load(&place, "a", &["a:1", "a:2", "b:1"]);
     let c = load(&place, "c", &["c:1"]);
@@ -79,7 +79,7 @@ fn removing_the_last_name_removes_the_image_and_its_own_layers() {
 
 #[test]
 fn images_that_share_a_layer_report_the_same_id() {
-    let place = Place::new();
+    let place = TestStore::new();
     let (a, b) = (load(&place, "a", &["a:1"]), load(&place, "bb", &["b:1"]));
     let images = place.store.layers_by_image().unwrap();
     assert_eq!(images.len(), 2);
@@ -97,7 +97,7 @@ fn images_that_share_a_layer_report_the_same_id() {
 
 #[test]
 fn used_images_and_layers_are_kept() {
-    let place = Place::new();
+    let place = TestStore::new();
     let id = load(&place, "a", &["a:1"]);
     let used = HashMap::from([(id.clone(), "web".to_owned())]);
     assert!(matches!(place.store.remove("a:1", false, &used), Err(Error::Conflict { .. })));
@@ -112,7 +112,7 @@ fn used_images_and_layers_are_kept() {
 
 #[test]
 fn collection_removes_unused_layers_and_blobs() {
-    let place = Place::new();
+    let place = TestStore::new();
     let id = load(&place, "a", &["a:1"]);
     assert_eq!(place.store.collect(&HashSet::new()).unwrap(), Collected::default());
     let paths = place.store.layers(&id).unwrap();
@@ -130,7 +130,7 @@ fn collection_removes_unused_layers_and_blobs() {
 
 #[test]
 fn a_damaged_image_is_not_listed_and_a_load_repairs_it() {
-    let place = Place::new();
+    let place = TestStore::new();
     let (a, b) = (load(&place, "a", &["a:1"]), load(&place, "b", &["b:1"]));
     fs::write(place.path("store/blobs/sha256").join(&a[7..]), "{}").unwrap();
     assert!(matches!(place.store.resolve("a:1"), Err(Error::Damaged { .. })));
@@ -143,7 +143,7 @@ fn a_damaged_image_is_not_listed_and_a_load_repairs_it() {
 
 #[test]
 fn layers_are_kept_while_a_record_is_damaged() {
-    let place = Place::new();
+    let place = TestStore::new();
     let (a, b) = (load(&place, "a", &["a:1"]), load(&place, "b", &["b:1"]));
     let shared = place.store.layers(&b).unwrap().remove(0);
     fs::write(place.path("store/images").join(format!("{}.json", &a[7..])), "{").unwrap();

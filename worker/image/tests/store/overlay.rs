@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use skep_image::Limits;
 
-use crate::kit::{Layer, Member, Place, docker_save};
+use crate::kit::{Layer, Member, TestStore, docker_save};
 
 struct Mounted(PathBuf);
 
 impl Mounted {
     /// `None` if the machine can't mount overlays.
-    fn new(place: &Place, image: &str) -> Option<Self> {
+    fn new(place: &TestStore, image: &str) -> Option<Self> {
         let target = place.path("merged");
         for dir in ["merged", "upper", "work"] {
             fs::create_dir(place.path(dir)).unwrap();
@@ -93,7 +93,7 @@ fn whiteouts_links_and_attributes_are_correct_in_the_mount() {
         .file("tmp/f", b"f")
         .file(".wh..wh.plnk", b"")
         .hardlink("y2", "d/y");
-    let place = Place::new();
+    let place = TestStore::new();
     place.store.load(docker_save(&[base.tar(), top.tar()], &["o:1"]).as_slice(), &Limits::default()).unwrap();
     let Some(merged) = Mounted::new(&place, "o:1") else {
         return;
@@ -129,7 +129,7 @@ fn whiteouts_links_and_attributes_are_correct_in_the_mount() {
 fn an_opaque_root_hides_the_layers_below() {
     let base = Layer::new().file("a", b"1").dir("d", 0o755).file("d/old", b"1").file("b", b"1").tar();
     let top = Layer::new().file("d/new", b"2").file(".wh..wh..opq", b"").file("b", b"2").tar();
-    let place = Place::new();
+    let place = TestStore::new();
     place.store.load(docker_save(&[base, top], &["o:1"]).as_slice(), &Limits::default()).unwrap();
     let Some(merged) = Mounted::new(&place, "o:1") else {
         return;

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::{Condition, Delay, Exclusive, conflict};
 
-fn facts(image: bool, sandbox: Sandbox, container: Container) -> Facts {
-    Facts { image, reserved: image, sandbox, container, ..Facts::default() }
+fn facts(image: bool, sandbox: Sandbox, container: Container) -> TaskFacts {
+    TaskFacts { image, reserved: image, sandbox, container, ..TaskFacts::default() }
 }
 
 #[test]
@@ -25,7 +25,7 @@ fn the_straight_path() {
         ),
         (
             Desired::Running,
-            Facts { reserved: false, ..facts(true, Sandbox::Absent, Container::Absent) },
+            TaskFacts { reserved: false, ..facts(true, Sandbox::Absent, Container::Absent) },
             TaskState::Preparing,
             Command::Reserve,
         ),
@@ -47,7 +47,7 @@ fn the_straight_path() {
         (Desired::Running, facts(true, Sandbox::Attached, Container::Running), TaskState::Running, Command::AwaitReady),
         (
             Desired::Running,
-            Facts { readiness: Readiness::Ready, ..facts(true, Sandbox::Attached, Container::Running) },
+            TaskFacts { readiness: Readiness::Ready, ..facts(true, Sandbox::Attached, Container::Running) },
             TaskState::Running,
             Command::AwaitExit,
         ),
@@ -68,18 +68,19 @@ fn the_straight_path() {
 fn how_a_task_ends_says_why() {
     let ended = |desired, code, stop_sent| {
         let container = Container::Exited(Exit { code, ..Exit::default() });
-        next(desired, &Facts { stop_sent, ..facts(true, Sandbox::Closed, container) }).state
+        next(desired, &TaskFacts { stop_sent, ..facts(true, Sandbox::Closed, container) }).state
     };
     assert_eq!(ended(Desired::Running, 0, false), TaskState::Complete);
     assert_eq!(ended(Desired::Running, 1, false), TaskState::Failed);
     assert_eq!(ended(Desired::Stopped, 143, true), TaskState::Shutdown);
     assert_eq!(ended(Desired::Stopped, 1, false), TaskState::Failed, "it failed before it was asked to stop");
     let container = Container::Exited(Exit { code: 143, ..Exit::default() });
-    let unhealthy = Facts { stop_sent: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
+    let unhealthy =
+        TaskFacts { stop_sent: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
     assert_eq!(next(Desired::Running, &unhealthy).state, TaskState::Failed, "its node stopped it, nobody else");
     let refused = |rejected| {
         let failure = Some(Failure { message: "no such image".into(), rejected });
-        next(Desired::Running, &Facts { failure, ..Facts::default() }).state
+        next(Desired::Running, &TaskFacts { failure, ..TaskFacts::default() }).state
     };
     assert_eq!(refused(true), TaskState::Rejected);
     assert_eq!(refused(false), TaskState::Failed);
@@ -92,7 +93,7 @@ fn without_managers_the_node_follows_the_restart_policy_itself() {
         let policy = Policy { condition: restart, attempts: Some(3), delay: Delay::Fixed(Duration::ZERO) };
         next(
             Desired::Running,
-            &Facts {
+            &TaskFacts {
                 without_manager,
                 policy,
                 restarts,
@@ -104,10 +105,10 @@ fn without_managers_the_node_follows_the_restart_policy_itself() {
     let table = [
         // The managers are there: they replace the task.
         ((Condition::Always, 1, false, 0, false), Command::CloseSandbox),
-        ((Condition::Always, 1, true, 0, false), Command::AwaitRestart(MANAGER_WITHIN)),
+        ((Condition::Always, 1, true, 0, false), Command::AwaitRestart(RECONNECT_GRACE)),
         ((Condition::Always, 0, true, 0, true), Command::RenewContainer),
         ((Condition::OnFailure, 0, true, 0, false), Command::CloseSandbox),
-        ((Condition::OnFailure, 1, true, 2, false), Command::AwaitRestart(MANAGER_WITHIN)),
+        ((Condition::OnFailure, 1, true, 2, false), Command::AwaitRestart(RECONNECT_GRACE)),
         ((Condition::OnFailure, 1, true, 3, false), Command::CloseSandbox),
         ((Condition::Never, 1, true, 0, false), Command::CloseSandbox),
         // They came back during the pause.
@@ -158,7 +159,7 @@ fn a_task_waits_for_what_another_one_uses_alone() {
 }
 
 /// A world that carries out commands, now and then failing one or ending the process.
-fn carry_out(command: Command, facts: &mut Facts, fails: bool) {
+fn carry_out(command: Command, facts: &mut TaskFacts, fails: bool) {
     if fails
         && matches!(
             command,
@@ -206,7 +207,7 @@ proptest! {
     ) {
         let policy = Policy { condition: restart, attempts: Some(2), delay: Delay::Doubling };
         let all = [Desired::Ready, Desired::Running, Desired::Stopped, Desired::Gone];
-        let (mut facts, mut desired, mut reported) = (Facts { policy, ..Facts::default() }, Desired::Ready, TaskState::New);
+        let (mut facts, mut desired, mut reported) = (TaskFacts { policy, ..TaskFacts::default() }, Desired::Ready, TaskState::New);
         for (wish, fails, without_manager, steps) in wishes {
             facts.without_manager = without_manager;
             // Wishes move forward only: the managers never take a stop back.

@@ -20,7 +20,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::zygote::{Zygote, readable};
 use super::{Config, Error, KILL_TIMEOUT, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
 use crate::cgroup::Cgroups;
-use crate::shim::protocol::{Answer, CreateRequest};
+use crate::shim::protocol::{CreateRequest, ShimResponse};
 use crate::shim::security::SecurityContext;
 use crate::spec::{self, ContainerSpec, Namespace, Seccomp, valid_id};
 use crate::state::{Dirs, EXIT, Exit, ProcessId, Record, read, write_atomic};
@@ -156,7 +156,7 @@ impl Inner {
     pub(super) fn renew(&self, spec: ContainerSpec, layer: Layer) -> Result<()> {
         let id = spec.id.clone();
         let dirs = self.dirs(&id);
-        let exit = match self.look(&id, &dirs)? {
+        let exit = match self.read_liveness(&id, &dirs)? {
             Liveness::Missing => return Err(Error::NotFound(id)),
             Liveness::Alive => return Err(Error::Exists(id)),
             Liveness::Exited(exit) => exit,
@@ -281,11 +281,11 @@ impl Inner {
             .map_err(io_error("start a shim process from", &self.config.shim_exe))?;
         drop(writer);
         let reason = match forked {
-            Answer::Failed { reason } => reason,
+            ShimResponse::Failed { reason } => reason,
             _ => match first_line(File::from(answers), started + START_TIMEOUT) {
                 Ok(bytes) => match serde_json::from_slice(&bytes) {
-                    Ok(Answer::Created) => return Ok(()),
-                    Ok(Answer::Failed { reason }) => reason,
+                    Ok(ShimResponse::Created) => return Ok(()),
+                    Ok(ShimResponse::Failed { reason }) => reason,
                     _ => format!("its shim process exited while creating it: {}", shim_stderr(&stderr_path)),
                 },
                 Err(error) => format!("its shim process didn't answer: {error}: {}", shim_stderr(&stderr_path)),
@@ -309,7 +309,7 @@ impl Inner {
 
     /// The state of a container. Kills a container whose shim died, so the caller must hold the container's
     /// reservation.
-    pub(super) fn look(&self, id: &str, dirs: &Dirs) -> Result<Liveness> {
+    pub(super) fn read_liveness(&self, id: &str, dirs: &Dirs) -> Result<Liveness> {
         match found(dirs)? {
             Some(look) => Ok(look),
             // The daemon was killed while it created or removed the container.

@@ -7,7 +7,7 @@ use rustix::fs::{Mode, OFlags, open};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::shim::protocol::{Answer, Attach, MAX_LINE, Request, line};
+use crate::shim::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use crate::state::Dirs;
 
 /// Connects through a descriptor of the directory, because the path may be longer than a socket address allows.
@@ -17,7 +17,7 @@ pub(super) async fn connect(dirs: &Dirs) -> io::Result<UnixStream> {
 }
 
 /// Sends one request and reads one answer.
-pub(super) async fn ask(dirs: &Dirs, request: Request) -> io::Result<Answer> {
+pub(super) async fn ask(dirs: &Dirs, request: Request) -> io::Result<ShimResponse> {
     let mut stream = connect(dirs).await?;
     stream.write_all(&line(&request)).await?;
     let mut out = Vec::new();
@@ -44,8 +44,8 @@ pub(super) async fn attach(dirs: &Dirs, wanted: Attach) -> io::Result<UnixStream
         answer.push(stream.read_u8().await?);
     }
     match serde_json::from_slice(&answer)? {
-        Answer::Done => Ok(stream),
-        Answer::Failed { reason } => Err(io::Error::other(reason)),
+        ShimResponse::Done => Ok(stream),
+        ShimResponse::Failed { reason } => Err(io::Error::other(reason)),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }

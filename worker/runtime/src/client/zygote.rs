@@ -19,7 +19,7 @@ use rustix::net::{
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::Config;
-use crate::shim::protocol::{Answer, MAX_LINE};
+use crate::shim::protocol::{MAX_LINE, ShimResponse};
 use crate::shim::zygote::{MAX_PATH, STREAMS};
 
 /// The longest that the zygote may take to exit after its socket is closed, and again after SIGKILL.
@@ -60,7 +60,7 @@ impl Zygote {
 
     /// Lets the zygote fork a shim for the run directory, with `streams` as its standard streams. Returns the zygote's
     /// answer; the shim writes its own answer to the second stream.
-    pub(super) fn fork(&self, run: &Path, streams: [BorrowedFd<'_>; STREAMS]) -> io::Result<Answer> {
+    pub(super) fn fork(&self, run: &Path, streams: [BorrowedFd<'_>; STREAMS]) -> io::Result<ShimResponse> {
         let path = run.as_os_str().as_bytes();
         if path.is_empty() || path.len() > MAX_PATH {
             return Err(io::ErrorKind::InvalidFilename.into());
@@ -83,7 +83,7 @@ impl Zygote {
         }
     }
 
-    fn answer(&self) -> io::Result<Answer> {
+    fn answer(&self) -> io::Result<ShimResponse> {
         let mut answer = vec![0; MAX_LINE];
         let (count, _) = recv(&self.socket, &mut answer[..], RecvFlags::DONTWAIT)?;
         if count == 0 {

@@ -3,7 +3,7 @@
 use std::fs;
 
 /// Stack space that later calls may need, in bytes.
-const KEPT: usize = 16 << 10;
+const STACK_RESERVE: usize = 16 << 10;
 /// Size of a page, in bytes.
 const PAGE: usize = 4096;
 
@@ -12,7 +12,7 @@ pub(super) fn release_memory() {
     // SAFETY: no argument is a pointer, and there is no other thread.
     unsafe { libc::malloc_trim(0) };
     let here = 0u8;
-    let end = ((&raw const here as usize) & !(PAGE - 1)).saturating_sub(KEPT);
+    let end = ((&raw const here as usize) & !(PAGE - 1)).saturating_sub(STACK_RESERVE);
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let Some(start) = stack_start(&maps).filter(|start| *start < end) else { return };
     // SAFETY: from the start of this thread's stack to well below the frame in use: memory that holds nothing that is

@@ -34,7 +34,7 @@ use rustix::fs::{Mode, OFlags, StatVfsMountFlags, fstatvfs, open};
 
 use crate::cgroup::Cgroups;
 use crate::state::Dirs;
-use protocol::{Answer, CreateRequest, line};
+use protocol::{CreateRequest, ShimResponse, line};
 
 /// Why a shim could not create its container.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +93,7 @@ fn run_shim(cgroups: Cgroups) -> Result<(), Error> {
         .and_then(|made| serve::Shim::new(dirs, cgroup.clone(), cgroups.clone(), stdin_once, made));
     match shim {
         Ok(shim) => {
-            answer(&Answer::Created);
+            answer(&ShimResponse::Created);
             redirect(&[1, 2]).map_err(failed("open /dev/null"))?;
             memory::release_memory();
             shim.run();
@@ -146,7 +146,7 @@ fn redirect_to(file: &OwnedFd, fds: &[i32]) -> io::Result<()> {
 }
 
 /// Writes the shim's answer to its standard output.
-fn answer(answer: &Answer) {
+fn answer(answer: &ShimResponse) {
     // SAFETY: descriptor 1 is open for the whole life of the process.
     let stdout = unsafe { BorrowedFd::borrow_raw(1) };
     if let Ok(fd) = rustix::io::fcntl_dupfd_cloexec(stdout, 3) {

@@ -128,7 +128,7 @@ pub struct Attach {
 /// An answer to a [`Request`] or [`CreateRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum ShimResponse {
     /// The container is created, but not started.
     Created,
     /// The program runs.
@@ -186,9 +186,9 @@ mod tests {
 
     #[test]
     fn an_answer_of_an_older_shim_is_parsed() {
-        let answer = |text: &str| serde_json::from_str::<Answer>(text).unwrap();
-        assert_eq!(answer(r#"{"running":{"pid":7}}"#), Answer::Running { pid: 7, started_at: None });
-        let now = Answer::Running { pid: 7, started_at: Some(Timestamp::now()) };
+        let answer = |text: &str| serde_json::from_str::<ShimResponse>(text).unwrap();
+        assert_eq!(answer(r#"{"running":{"pid":7}}"#), ShimResponse::Running { pid: 7, started_at: None });
+        let now = ShimResponse::Running { pid: 7, started_at: Some(Timestamp::now()) };
         assert_eq!(answer(&String::from_utf8(line(&now)).unwrap()), now);
     }
 

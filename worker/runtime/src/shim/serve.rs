@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::attached::{Attached, Input};
 use super::create::{CreatedContainer, bind};
 use super::logs::{Lines, LogWriter};
-use super::protocol::{Answer, Attach, MAX_LINE, Request, line};
+use super::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use super::{Error, failed, reap, terminal};
 use crate::cgroup::Cgroups;
 use crate::state::Dirs;
@@ -272,11 +272,11 @@ impl Shim {
         let answer = if self.program.reason.is_empty() {
             self.program.started_at = Some(Timestamp::now());
             self.program.phase = Phase::Running;
-            Answer::Running { pid: self.program.pid, started_at: self.program.started_at }
+            ShimResponse::Running { pid: self.program.pid, started_at: self.program.started_at }
         } else {
             let reason = String::from_utf8_lossy(&self.program.reason).into_owned();
             self.program.phase = Phase::Failed(reason.clone());
-            Answer::Failed { reason }
+            ShimResponse::Failed { reason }
         };
         let bytes = line(&answer);
         self.clients
@@ -331,14 +331,14 @@ impl Shim {
         if client.input.len() > MAX_LINE { Err(io::ErrorKind::InvalidData.into()) } else { Ok(()) }
     }
 
-    fn handle(&mut self, request: Request, client: &mut Client) -> Option<Answer> {
-        let failed = |reason: String| Some(Answer::Failed { reason });
+    fn handle(&mut self, request: Request, client: &mut Client) -> Option<ShimResponse> {
+        let failed = |reason: String| Some(ShimResponse::Failed { reason });
         match request {
             Request::Wait => None,
             Request::State => Some(match &self.program.phase {
-                Phase::Created | Phase::Starting => Answer::Created,
-                Phase::Running => Answer::Running { pid: self.program.pid, started_at: self.program.started_at },
-                Phase::Failed(reason) => Answer::Failed { reason: reason.clone() },
+                Phase::Created | Phase::Starting => ShimResponse::Created,
+                Phase::Running => ShimResponse::Running { pid: self.program.pid, started_at: self.program.started_at },
+                Phase::Failed(reason) => ShimResponse::Failed { reason: reason.clone() },
             }),
             Request::Start => match &self.program.phase {
                 Phase::Created => match self.program.start.take().map(|start| rustix::io::write(start, b"!")) {
@@ -353,21 +353,23 @@ impl Shim {
                     client.starts = true;
                     None
                 }
-                Phase::Running => Some(Answer::Running { pid: self.program.pid, started_at: self.program.started_at }),
+                Phase::Running => {
+                    Some(ShimResponse::Running { pid: self.program.pid, started_at: self.program.started_at })
+                }
                 Phase::Failed(reason) => failed(reason.clone()),
             },
             Request::Signal(signal) => match self.signal(signal) {
-                Ok(()) => Some(Answer::Done),
+                Ok(()) => Some(ShimResponse::Done),
                 Err(error) => failed(format!("signal {signal}: {error}")),
             },
             Request::Attach(wants) if self.attached.len() < MAX_CLIENTS => {
                 client.attaches = Some(wants);
-                Some(Answer::Done)
+                Some(ShimResponse::Done)
             }
             Request::Attach(_) => failed(format!("{MAX_CLIENTS} clients are attached already")),
             Request::Resize(rows, columns) => match &self.outputs[0].fd {
                 Some(terminal) if self.tty => match terminal::resize(terminal, (rows, columns)) {
-                    Ok(()) => Some(Answer::Done),
+                    Ok(()) => Some(ShimResponse::Done),
                     Err(error) => failed(format!("the terminal can't be resized: {error}")),
                 },
                 _ => failed("the container has no terminal".to_owned()),

@@ -49,7 +49,7 @@ pub(super) enum Error {
 /// Checks the kernel's file systems, and all paths that must be masked or read-only.
 pub(super) fn file_systems(read_only: &[PathBuf], masked: &[PathBuf]) -> Result<(), Error> {
     for (path, kind) in KINDS {
-        let file_state = look(Path::new(path))?;
+        let file_state = read_state(Path::new(path))?;
         let proper = file_state.as_ref().is_some_and(|file_state| {
             file_state.kind == *kind && (*kind != libc::PROC_SUPER_MAGIC || file_state.inode == PROC_ROOT)
         });
@@ -58,7 +58,7 @@ pub(super) fn file_systems(read_only: &[PathBuf], masked: &[PathBuf]) -> Result<
         }
     }
     for path in read_only.iter().cloned() {
-        let Some(file_state) = look(&path)? else { continue };
+        let Some(file_state) = read_state(&path)? else { continue };
         if path.starts_with("/proc") && file_state.kind != libc::PROC_SUPER_MAGIC {
             return Err(Error::Covered { path });
         }
@@ -67,7 +67,7 @@ pub(super) fn file_systems(read_only: &[PathBuf], masked: &[PathBuf]) -> Result<
         }
     }
     for path in masked.iter().cloned() {
-        if look(&path)?.is_some_and(|file_state| !file_state.is_mask()) {
+        if read_state(&path)?.is_some_and(|file_state| !file_state.is_mask()) {
             return Err(Error::Bare { path });
         }
     }
@@ -95,7 +95,7 @@ impl FileState {
 }
 
 /// Returns `None` if the path doesn't exist.
-fn look(path: &Path) -> Result<Option<FileState>, Error> {
+fn read_state(path: &Path) -> Result<Option<FileState>, Error> {
     let failed = |errno: Errno| Error::Io { path: path.to_owned(), source: errno.into() };
     let fd = match open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(fd) => fd,

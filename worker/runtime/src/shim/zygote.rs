@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendFlags, recvmsg, send};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::protocol::{Answer, line};
+use super::protocol::{ShimResponse, line};
 use super::{Error, answer, check_binary, close_inherited, failed, redirect_to, run_shim};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, ProcessId, write_atomic};
@@ -41,7 +41,7 @@ pub(super) fn main(cgroup_parent: &OsStr) -> i32 {
     let cgroups = match prepare(cgroup_parent) {
         Ok(cgroups) => cgroups,
         Err(error) => {
-            let failed = Answer::Failed { reason: error.to_string() };
+            let failed = ShimResponse::Failed { reason: error.to_string() };
             // On standard output for a user who started this process, on the socket for the daemon.
             answer(&failed);
             reply(socket, &failed);
@@ -56,20 +56,22 @@ pub(super) fn main(cgroup_parent: &OsStr) -> i32 {
                 return 0;
             }
             Err(error) => {
-                reply(socket, &Answer::Failed { reason: format!("a request for a shim: {error}") });
+                reply(socket, &ShimResponse::Failed { reason: format!("a request for a shim: {error}") });
                 return 1;
             }
         };
         let (go_reader, go_writer) = match pipe_with(PipeFlags::CLOEXEC).map_err(failed("make a pipe")) {
             Ok(ends) => ends,
             Err(error) => {
-                reply(socket, &Answer::Failed { reason: error.to_string() });
+                reply(socket, &ShimResponse::Failed { reason: error.to_string() });
                 continue;
             }
         };
         // SAFETY: this process has one thread, so the child's memory is consistent.
         match unsafe { libc::fork() } {
-            -1 => reply(socket, &Answer::Failed { reason: failed("fork")(io::Error::last_os_error()).to_string() }),
+            -1 => {
+                reply(socket, &ShimResponse::Failed { reason: failed("fork")(io::Error::last_os_error()).to_string() })
+            }
             0 => {
                 drop(go_writer);
                 // The child waits until its process id is stored, and exits if the zygote died before: nobody would
@@ -83,10 +85,10 @@ pub(super) fn main(cgroup_parent: &OsStr) -> i32 {
                 reply(
                     socket,
                     &match stored {
-                        Ok(_) => Answer::Done,
-                        Err(error) => {
-                            Answer::Failed { reason: format!("store the process id of the container's shim: {error}") }
-                        }
+                        Ok(_) => ShimResponse::Done,
+                        Err(error) => ShimResponse::Failed {
+                            reason: format!("store the process id of the container's shim: {error}"),
+                        },
                     },
                 );
             }
@@ -163,7 +165,7 @@ fn run_child(request: ForkRequest, cgroups: Cgroups) -> i32 {
     match run_shim(cgroups) {
         Ok(()) => 0,
         Err(error) => {
-            answer(&Answer::Failed { reason: error.to_string() });
+            answer(&ShimResponse::Failed { reason: error.to_string() });
             1
         }
     }
@@ -191,7 +193,7 @@ fn arguments_range(stat: &str) -> Option<(u64, u64)> {
     (start != 0 && start < end).then_some((start, end))
 }
 
-fn reply(socket: BorrowedFd<'_>, answer: &Answer) {
+fn reply(socket: BorrowedFd<'_>, answer: &ShimResponse) {
     // If the daemon has closed the socket, the next receive reports it.
     let _ = send(socket, &line(answer), SendFlags::NOSIGNAL);
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use skep_runtime::{Config, Runtime, State};
 
-use crate::fixture::{BINARY, Fixture, PATIENCE, alive, init_pid, shim_pid, until, zygotes};
+use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, init_pid, shim_pid, until, zygotes};
 
 fn kill(pid: i32) {
     // SAFETY: a signal to a process (or group) that this test started.
@@ -52,8 +52,8 @@ async fn containers_survive_a_killed_daemon() -> Result<()> {
         let runtime = runtime.clone();
         async move { runtime.wait("survivor").await }
     });
-    assert_eq!(runtime.stop("survivor", PATIENCE).await?.code, 6);
-    assert_eq!(tokio::time::timeout(PATIENCE, waiting).await???.code, 6);
+    assert_eq!(runtime.stop("survivor", TIMEOUT).await?.code, 6);
+    assert_eq!(tokio::time::timeout(TIMEOUT, waiting).await???.code, 6);
     // A third daemon, started after the container has ended.
     let third = Runtime::new(fixture.config.clone())?;
     let exit = third.wait("survivor").await?;
@@ -80,7 +80,7 @@ async fn killing_a_shim_ends_its_container() -> Result<()> {
         kill(shim);
         // The kernel does this; no daemon is involved.
         until("process 1 has exited", || !alive(init)).await?;
-        let exit = tokio::time::timeout(PATIENCE, waiting).await???;
+        let exit = tokio::time::timeout(TIMEOUT, waiting).await???;
         assert!(exit.code == 255 && exit.error.as_ref().is_some_and(|error| error.contains("shim")), "{exit:?}");
         assert_eq!(fixture.runtime.state(id).await?, State::Exited(exit));
         fixture.runtime.remove(id).await?;
@@ -132,7 +132,7 @@ async fn a_zygote_that_hangs_is_replaced() -> Result<()> {
     unsafe { libc::kill(zygote, libc::SIGSTOP) };
     let (first, second) = (fixture.spec("first", &["sleep", "1000"]), fixture.spec("second", &["sleep", "1000"]));
     let both = async { tokio::join!(fixture.runtime.create(&first), fixture.runtime.create(&second)) };
-    let made = tokio::time::timeout(PATIENCE, both).await?;
+    let made = tokio::time::timeout(TIMEOUT, both).await?;
     assert!(made.0.is_ok() != made.1.is_ok(), "one creation must fail, and the other must use a new zygote: {made:?}");
     assert!(!alive(zygote) && zygotes(&fixture.config.cgroup_parent).len() == 1);
     assert_eq!(fixture.runtime.list().await?.len(), 2);

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use skep_runtime::{Error, Exec, ExecSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::fixture::{Fixture, PATIENCE, alive, unified, until};
+use crate::fixture::{Fixture, TIMEOUT, alive, unified, until};
 
 /// Returns the exit code, and the output of both streams.
 pub(crate) async fn finish(mut exec: Exec) -> Result<(i32, String)> {
@@ -17,7 +17,7 @@ pub(crate) async fn finish(mut exec: Exec) -> Result<(i32, String)> {
         exec.stderr.take().context("stderr")?.read_to_string(&mut text).await?;
         anyhow::Ok(exec.wait().await?)
     };
-    let code = tokio::time::timeout(PATIENCE, reading).await??;
+    let code = tokio::time::timeout(TIMEOUT, reading).await??;
     Ok((code, text))
 }
 
@@ -116,7 +116,7 @@ async fn exec_reads_input_and_ends_with_the_container() -> Result<()> {
     // The programs end with the container.
     let mut exec = fixture.runtime.exec("host", &words(&["sleep", "1000"])).await?;
     fixture.runtime.signal("host", 9).await?;
-    assert!([137, 125].contains(&tokio::time::timeout(PATIENCE, exec.wait()).await??));
+    assert!([137, 125].contains(&tokio::time::timeout(TIMEOUT, exec.wait()).await??));
     until("process 1 is gone", || !alive(pid)).await?;
     fixture.runtime.wait("host").await?;
     assert!(matches!(fixture.runtime.exec("host", &words(&["true"])).await, Err(Error::NotRunning(_))));

@@ -12,7 +12,7 @@ use skep_runtime::{Config, ContainerSpec, Exit, Runtime};
 static NEXT: AtomicU32 = AtomicU32::new(0);
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_skep-shim-test");
 /// A long deadline, because processors may be busy.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Fixture {
     pub(crate) runtime: Runtime,
@@ -85,7 +85,7 @@ impl Fixture {
     pub(crate) async fn run(&self, spec: &ContainerSpec) -> Result<(Exit, Vec<String>)> {
         self.runtime.create(spec).await?;
         let started = self.runtime.start(&spec.id).await;
-        let exit = tokio::time::timeout(PATIENCE, self.runtime.wait(&spec.id)).await.context("wait")??;
+        let exit = tokio::time::timeout(TIMEOUT, self.runtime.wait(&spec.id)).await.context("wait")??;
         let lines = self.lines(&spec.id).await?;
         self.runtime.remove(&spec.id).await?;
         started?;
@@ -112,7 +112,7 @@ impl Fixture {
             }
             bail!("the container ended without printing {wanted:?}")
         };
-        tokio::time::timeout(PATIENCE, search).await.context("waiting for output")?
+        tokio::time::timeout(TIMEOUT, search).await.context("waiting for output")?
     }
 
     /// Everything that is left on the host of this fixture's containers.
@@ -185,7 +185,7 @@ impl Drop for End {
         };
         let start = Instant::now();
         while !std::thread::panicking() && left() != (vec![], vec![]) {
-            assert!(start.elapsed() < PATIENCE, "left behind by the runtime: {:?}", left());
+            assert!(start.elapsed() < TIMEOUT, "left behind by the runtime: {:?}", left());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -247,7 +247,7 @@ fn busybox(layer: &Path) -> Result<()> {
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
     let start = Instant::now();
     while !holds() {
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             bail!("waited in vain: {what}");
         }
         tokio::time::sleep(Duration::from_millis(5)).await;

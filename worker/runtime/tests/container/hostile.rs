@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::Result;
 use skep_runtime::Mount;
 
-use crate::fixture::{Fixture, PATIENCE};
+use crate::fixture::{Fixture, TIMEOUT};
 
 /// CVE-2019-19921, CVE-2023-27561, CVE-2023-28642, CVE-2026-41579.
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn endless_user_files_are_refused() -> Result<()> {
         let begun = Instant::now();
         let error = fixture.runtime.create(&fixture.shell("big", "true")).await.expect_err("too large").to_string();
         assert!(error.contains(&format!("etc/{name}")), "{error}");
-        assert!(begun.elapsed() < PATIENCE / 4, "it was read to the end");
+        assert!(begun.elapsed() < TIMEOUT / 4, "it was read to the end");
         fs::remove_file(&path)?;
         let made = std::process::Command::new("mkfifo").arg(&path).status()?;
         assert!(made.success());

@@ -9,7 +9,7 @@ use anyhow::Result;
 use skep_runtime::ExecSpec;
 
 use crate::exec::{finish, words};
-use crate::fixture::{BINARY, Fixture, PATIENCE, until};
+use crate::fixture::{BINARY, Fixture, TIMEOUT, until};
 
 /// CVE-2019-5736: a process of an exec is a copy of the shim's binary until it executes the program, or longer if the
 /// program is `/proc/self/exe`. Root in the container opens that file, waits until no process runs it, and writes to
@@ -43,8 +43,8 @@ async fn exec_protects_its_binary() -> Result<()> {
     let mut exec = fixture.runtime.exec("trap", &words(&["/proc/self/exe", "shim", "exec"])).await?;
     fixture.printed("trap", "caught").await?;
     drop(exec.stdin.take());
-    tokio::time::timeout(PATIENCE, exec.wait()).await??;
-    tokio::time::timeout(PATIENCE, fixture.runtime.wait("trap")).await??;
+    tokio::time::timeout(TIMEOUT, exec.wait()).await??;
+    tokio::time::timeout(TIMEOUT, fixture.runtime.wait("trap")).await??;
     let lines = fixture.lines("trap").await?;
     assert_eq!(lines.last().map(String::as_str), Some("over"), "{lines:?}");
     assert_eq!(lines.iter().filter(|line| line.contains("can't create")).count(), 2, "{lines:?}");
@@ -71,7 +71,7 @@ async fn exec_never_has_more_privileges_than_the_container() -> Result<()> {
     fixture.printed("watched", "set").await?;
     for _ in 0..50 {
         let mut exec = fixture.runtime.exec("watched", &words(&["true"])).await?;
-        assert_eq!(tokio::time::timeout(PATIENCE, exec.wait()).await??, 0);
+        assert_eq!(tokio::time::timeout(TIMEOUT, exec.wait()).await??, 0);
     }
     assert_eq!(fixture.lines("watched").await?, ["set"]);
     Ok(())
@@ -135,7 +135,7 @@ async fn exec_reads_changed_user_files_safely() -> Result<()> {
         let begun = Instant::now();
         let (code, text) = run(app()).await?;
         assert!(code == 125 && text.contains(complaint), "{how}: {code} {text}");
-        assert!(begun.elapsed() < PATIENCE / 4, "{how} was waited for");
+        assert!(begun.elapsed() < TIMEOUT / 4, "{how} was waited for");
     }
     // A user whose name is a number.
     fs::remove_file(&passwd)?;

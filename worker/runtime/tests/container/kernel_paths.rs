@@ -47,7 +47,7 @@ fn fake(directory: &Path, victim: &Path) -> Result<()> {
 }
 
 /// Checks that must succeed in every container.
-const SOUND: &str = "
+const COMMON_CHECKS: &str = "
     stat -f -c %T /proc /sys /dev; stat -c %t:%T /dev/null
     for f in /proc/kcore /proc/keys; do test -e $f && head -c 1 $f | wc -c; done
     (echo x > /proc/sys/kernel/core_pattern) 2>/dev/null && echo WROTE
@@ -73,7 +73,7 @@ async fn links_of_an_image_do_not_redirect_mounts() -> Result<()> {
         let before = snapshot(volume.path())?;
         symlink(place, fixture.layer.join("app"))?;
         for target in ["/app", "/app/deeper"] {
-            let mut spec = fixture.shell("led", SOUND);
+            let mut spec = fixture.shell("led", COMMON_CHECKS);
             spec.filesystem.mounts = vec![bind(volume.path(), target)];
             if place == "/" && target != "/app" {
                 // The link leads to /deeper, which is harmless.
@@ -107,7 +107,7 @@ async fn links_of_a_volume_do_not_redirect_mounts() -> Result<()> {
         fake(volume.path(), &victim)?;
         let before = snapshot(volume.path())?;
         symlink(place, shared.path().join("link"))?;
-        let mut spec = fixture.shell("nested", SOUND);
+        let mut spec = fixture.shell("nested", COMMON_CHECKS);
         spec.filesystem.mounts = vec![bind(shared.path(), "/vol"), bind(volume.path(), "/vol/link")];
         assert!(fixture.run(&spec).await.is_err(), "{place} was replaced");
         assert_eq!(fs::read_to_string(&victim)?, "untouched");
@@ -133,7 +133,7 @@ async fn links_of_an_image_do_not_replace_devices() -> Result<()> {
     }
     let pattern = fs::read_to_string("/proc/sys/kernel/core_pattern")?;
     for tty in [false, true] {
-        let mut spec = fixture.shell("dev", &format!("{SOUND}; test -c /dev/pts/ptmx || echo no terminals"));
+        let mut spec = fixture.shell("dev", &format!("{COMMON_CHECKS}; test -c /dev/pts/ptmx || echo no terminals"));
         spec.streams.tty = tty;
         let (exit, lines) = fixture.run(&spec).await?;
         assert_eq!(exit.code, 0);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use skep_runtime::{Error, InjectedFile, LogOptions, Mount, Namespace, State, Stream};
 
-use crate::fixture::{Fixture, PATIENCE, alive, init_pid, shim_pid, until};
+use crate::fixture::{Fixture, TIMEOUT, alive, init_pid, shim_pid, until};
 
 #[tokio::test]
 async fn a_container_is_created_started_and_removed() -> Result<()> {
@@ -22,7 +22,7 @@ async fn a_container_is_created_started_and_removed() -> Result<()> {
     assert!(matches!(runtime.create(&spec).await, Err(Error::Exists(_))));
     let pid = runtime.start("one").await?.pid;
     assert!(pid > 1);
-    let exit = tokio::time::timeout(PATIENCE, runtime.wait("one")).await??;
+    let exit = tokio::time::timeout(TIMEOUT, runtime.wait("one")).await??;
     assert_eq!((exit.code, exit.signal, exit.oom_killed, exit.error), (3, None, false, None));
     assert!(exit.started_at.is_some_and(|started| started <= exit.finished_at));
     assert!(matches!(runtime.state("one").await?, State::Exited(exit) if exit.code == 3));
@@ -66,7 +66,7 @@ async fn containers_being_removed_are_busy() -> Result<()> {
             .collect();
         while let Err(Error::Busy(_)) = fixture.runtime.remove("watched").await {}
         for watcher in watchers {
-            tokio::time::timeout(PATIENCE, watcher).await???;
+            tokio::time::timeout(TIMEOUT, watcher).await???;
         }
     }
     Ok(())
@@ -83,7 +83,7 @@ async fn an_ended_container_is_created_again_and_keeps_its_log() -> Result<()> {
     let created = runtime.inspect("again").await?.created_at;
     for restarts in 1..=2 {
         runtime.start("again").await?;
-        assert_eq!(tokio::time::timeout(PATIENCE, runtime.wait("again")).await??.code, 5);
+        assert_eq!(tokio::time::timeout(TIMEOUT, runtime.wait("again")).await??.code, 5);
         runtime.renew(&spec).await?;
         assert_eq!(runtime.state("again").await?, State::Created);
         let record = runtime.inspect("again").await?;
@@ -91,7 +91,7 @@ async fn an_ended_container_is_created_again_and_keeps_its_log() -> Result<()> {
     }
     assert_eq!(fixture.lines("again").await?, ["run", "run"], "every run's lines, and a fresh layer each");
     runtime.start("again").await?;
-    tokio::time::timeout(PATIENCE, runtime.wait("again")).await??;
+    tokio::time::timeout(TIMEOUT, runtime.wait("again")).await??;
     // If the creation fails, the container has ended and its log remains.
     let mut broken = spec.clone();
     broken.filesystem.layers = vec!["/nonexistent".into()];
@@ -144,7 +144,7 @@ async fn stop_signals_and_grace_periods() -> Result<()> {
         .await?;
     runtime.start("polite").await?;
     fixture.printed("polite", "ready").await?;
-    assert_eq!(runtime.stop("polite", PATIENCE).await?.code, 7);
+    assert_eq!(runtime.stop("polite", TIMEOUT).await?.code, 7);
     assert_eq!(fixture.lines("polite").await?, ["ready", "bye"]);
     // This one has no handler, so process 1 ignores the signal and is killed.
     runtime.create(&fixture.spec("stubborn", &["sleep", "1000"])).await?;
@@ -157,10 +157,10 @@ async fn stop_signals_and_grace_periods() -> Result<()> {
     runtime.create(&spec).await?;
     runtime.start("quit").await?;
     fixture.printed("quit", "ready").await?;
-    assert_eq!(runtime.stop("quit", PATIENCE).await?.code, 9);
+    assert_eq!(runtime.stop("quit", TIMEOUT).await?.code, 9);
     // This container is never started.
     runtime.create(&fixture.spec("waiting", &["true"])).await?;
-    let exit = runtime.stop("waiting", PATIENCE).await?;
+    let exit = runtime.stop("waiting", TIMEOUT).await?;
     assert_eq!((exit.signal, exit.started_at), (Some(9), None));
     Ok(())
 }
@@ -173,7 +173,7 @@ async fn an_init_reaps_and_forwards() -> Result<()> {
     fixture.runtime.create(&spec).await?;
     fixture.runtime.start("init").await?;
     // The program is not process 1, so the default action of SIGTERM applies.
-    let exit = fixture.runtime.stop("init", PATIENCE).await?;
+    let exit = fixture.runtime.stop("init", TIMEOUT).await?;
     assert_eq!((exit.code, exit.signal), (143, None));
     let mut spec =
         fixture.shell("orphans", "(sleep 0.01 &) ; sleep 0.3; cat /proc/[0-9]*/stat | grep -c ') Z '; exit 5");
@@ -340,7 +340,7 @@ async fn logs_are_followed_and_limited() -> Result<()> {
         count
     });
     fixture.runtime.stop("flood", Duration::from_millis(10)).await?;
-    assert!(tokio::time::timeout(PATIENCE, follower).await?? >= 1);
+    assert!(tokio::time::timeout(TIMEOUT, follower).await?? >= 1);
     Ok(())
 }
 
@@ -391,7 +391,7 @@ async fn a_running_container_is_removed() -> Result<()> {
     fixture.runtime.remove("busy").await?;
     until("its processes are gone", || !pids.iter().any(|pid| alive(*pid))).await?;
     // The waiting call returns "not found", or the exit status if that was stored before.
-    assert!(!matches!(tokio::time::timeout(PATIENCE, waiting).await??, Ok(exit) if exit.code == 0));
+    assert!(!matches!(tokio::time::timeout(TIMEOUT, waiting).await??, Ok(exit) if exit.code == 0));
     assert_eq!(fixture.traces(), Vec::<String>::new());
     Ok(())
 }
@@ -412,13 +412,13 @@ async fn a_repeated_stop_sends_one_signal() -> Result<()> {
     };
     let begun = Instant::now();
     while lines().await != ["ready"] {
-        assert!(begun.elapsed() < PATIENCE, "the shell is not ready");
+        assert!(begun.elapsed() < TIMEOUT, "the shell is not ready");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let begun = Instant::now();
     let grace = Duration::from_secs(3);
     assert!(tokio::time::timeout(Duration::from_secs(1), runtime.stop("slow", grace)).await.is_err());
-    let exit = tokio::time::timeout(PATIENCE, runtime.stop("slow", Duration::from_secs(60))).await??;
+    let exit = tokio::time::timeout(TIMEOUT, runtime.stop("slow", Duration::from_secs(60))).await??;
     let took = begun.elapsed();
     assert_eq!(exit.signal, Some(9));
     assert!(took >= grace && took < grace * 2, "{took:?}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use skep_runtime::State;
 
-use crate::fixture::{Fixture, PATIENCE, limits, unified};
+use crate::fixture::{Fixture, TIMEOUT, limits, unified};
 
 #[tokio::test]
 async fn out_of_memory_sets_a_flag() -> Result<()> {
@@ -29,7 +29,7 @@ async fn out_of_memory_sets_a_flag() -> Result<()> {
     fixture.runtime.create(&fixture.spec("killed", &["sleep", "1000"])).await?;
     fixture.runtime.start("killed").await?;
     fixture.runtime.signal("killed", 9).await?;
-    let exit = tokio::time::timeout(PATIENCE, fixture.runtime.wait("killed")).await??;
+    let exit = tokio::time::timeout(TIMEOUT, fixture.runtime.wait("killed")).await??;
     assert_eq!((exit.code, exit.oom_killed), (137, false));
     Ok(())
 }

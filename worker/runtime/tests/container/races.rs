@@ -12,9 +12,9 @@ use anyhow::{Context, Result};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use skep_runtime::Mount;
 
-use crate::fixture::{Fixture, PATIENCE};
+use crate::fixture::{Fixture, TIMEOUT};
 
-/// The most rounds. A busy host stops after `PATIENCE / 2`.
+/// The most rounds. A busy host stops after `TIMEOUT / 2`.
 const ROUNDS: u32 = 150;
 
 /// Repeatedly exchanges two names until dropped, as another container with the same volume could.
@@ -67,7 +67,7 @@ async fn mount_targets_that_change_do_not_lead_to_the_host() -> Result<()> {
     // Proves that a program that simply opens the path would be affected.
     let begun = Instant::now();
     while fs::read_dir(canary.path())?.count() == 0 {
-        anyhow::ensure!(begun.elapsed() < PATIENCE, "a careless program was never hit");
+        anyhow::ensure!(begun.elapsed() < TIMEOUT, "a careless program was never hit");
         let _ = fs::create_dir_all(here.join("careless"));
     }
     fs::remove_dir(canary.path().join("careless"))?;
@@ -76,7 +76,7 @@ async fn mount_targets_that_change_do_not_lead_to_the_host() -> Result<()> {
     let bind = |source: &Path, target: &str| Mount::bind(source, target, false);
     let begun = Instant::now();
     for round in 0..ROUNDS {
-        if begun.elapsed() > PATIENCE / 2 {
+        if begun.elapsed() > TIMEOUT / 2 {
             break;
         }
         let mut spec = fixture.spec(&format!("r{round}"), &["true"]);
@@ -123,7 +123,7 @@ async fn mount_targets_that_change_do_not_replace_kernel_file_systems() -> Resul
         let begun = Instant::now();
         let (mut landed, mut astray) = (0, 0);
         for round in 0..ROUNDS / 3 {
-            if begun.elapsed() > PATIENCE / 2 {
+            if begun.elapsed() > TIMEOUT / 2 {
                 break;
             }
             let mut spec = fixture.shell(&format!("r{round}"), script);

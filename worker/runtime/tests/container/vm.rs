@@ -79,13 +79,13 @@ const PROOF: &[&str] = &[
 ];
 
 /// Tests that depend on cgroups or kernel file systems, and are fast enough for an emulated processor.
-const SOME: &str = "limits:: exec::exec_has exec::a_paused isolation::kernel isolation::containers_have isolation::programs \
+const TEST_FILTERS: &str = "limits:: exec::exec_has exec::a_paused isolation::kernel isolation::containers_have isolation::programs \
     isolation::the_ crash::killing crash::orphaned crash::containers_ lifecycle::a_container_is lifecycle::a_running \
     lifecycle::stop_signals kernel_paths::side --skip vm::";
 
 #[test]
 fn tests_pass_with_cgroup_v2() -> Result<()> {
-    run("cgroup v2", UNIFIED, "cgroup_no_v1=all apparmor=0", SOME, PROOF)
+    run("cgroup v2", UNIFIED, "cgroup_no_v1=all apparmor=0", TEST_FILTERS, PROOF)
 }
 
 #[test]

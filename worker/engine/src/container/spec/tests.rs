@@ -53,7 +53,7 @@ fn mapped(container: v1::LocalContainer) -> Result<skep_runtime::ContainerSpec> 
     let namespaces = Namespaces { net: Some("/run/netns/task-id".into()), ..Namespaces::default() };
     let gateway = "172.17.0.1".to_owned();
     let named = &container;
-    let given = Given {
+    let given = SpecInputs {
         image: &image(),
         layers,
         dns: &dns,

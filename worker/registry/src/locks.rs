@@ -8,15 +8,15 @@ use tokio::sync::OwnedMutexGuard;
 
 /// Locks by key. Unused locks are removed.
 #[derive(Debug)]
-pub struct Turns<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
+pub struct KeyedLocks<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
-impl<K> Default for Turns<K> {
+impl<K> Default for KeyedLocks<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Clone + Eq + Hash> Turns<K> {
+impl<K: Clone + Eq + Hash> KeyedLocks<K> {
     /// Waits until no other caller holds the lock of the key.
     pub async fn wait(&self, key: &K) -> OwnedMutexGuard<()> {
         let lock = {

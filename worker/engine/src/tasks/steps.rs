@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_common::error_chain;
 use skep_image::Image;
-use skep_lifecycle::{Container, Exclusive, Exit, Facts, Failure, Health, Phase, Sandbox};
+use skep_lifecycle::{Container, Exclusive, Exit, Failure, Health, Phase, Sandbox, TaskFacts};
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::{ContainerSpec, LocalContainer, LocalNetworkMode, MountType, PortConfig, Protocol, PublishMode};
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::{Agent, Process, Steps, TaskContainer, task_container_id};
 use crate::container::health::HEALTH_LABEL;
 use crate::container::run::HOST_NETWORK;
-use crate::container::state::Life;
+use crate::container::state::RunState;
 use crate::container::{spec, streams};
 use crate::engine::Engine;
 use crate::error::Error;
@@ -28,9 +28,9 @@ use crate::volumes::{self, VOLUMES_LABEL};
 
 /// How long a container may take to answer on one of its own addresses. Usually it takes microseconds; a firewall in the
 /// container may leave it without an answer.
-const ANSWER_WITHIN: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long one step of a container may take: more than the runtime allows itself.
-const STEP_WITHIN: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Label under which the record of a task's container keeps what the task uses alone, one item a line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
@@ -72,8 +72,8 @@ impl NodeSteps {
         self.engine.0.volumes.ended(id);
         match exit {
             Ok(exit) => {
-                if let Ok(held) = self.engine.find(id) {
-                    held.exited(exit.clone());
+                if let Ok(entry) = self.engine.find(id) {
+                    entry.exited(exit.clone());
                 }
             }
             Err(skep_runtime::Error::NotFound(_)) => self.engine.forget(id, true).await,
@@ -82,7 +82,14 @@ impl NodeSteps {
     }
 
     /// Enters a container that the runtime has in the engine's register. `labels`: those of the runtime's record.
-    async fn enter(&self, task: &TaskContainer, labels: Labels, created_ns: i64, restarts: u64, life: Life) {
+    async fn register_task(
+        &self,
+        task: &TaskContainer,
+        labels: Labels,
+        created_ns: i64,
+        restarts: u64,
+        life: RunState,
+    ) {
         let image = labels.iter().find(|(name, _)| name == spec::IMAGE_LABEL).map(|(_, image)| image.clone());
         let mut container =
             LocalContainer { image_id: image.unwrap_or_default(), created_ns, restarts, ..task.container.clone() };
@@ -93,7 +100,7 @@ impl NodeSteps {
         wanted.mounts = volumes::all_mounts(&container.id, wanted, &image.volumes);
         let shown = labels.into_iter().filter(|(name, _)| !OWN_LABELS.contains(&name.as_str()));
         wanted.labels = shown.collect();
-        self.engine.enter(&task.task_id, container, life);
+        self.engine.register_task(&task.task_id, container, life);
     }
 
     fn images(&self) -> MutexGuard<'_, HashMap<String, Image>> {
@@ -175,11 +182,11 @@ impl NodeSteps {
 }
 
 impl Steps for NodeSteps {
-    async fn find(&self, task: &TaskContainer) -> Result<(Facts, Process), Failure> {
+    async fn find(&self, task: &TaskContainer) -> Result<(TaskFacts, Process), Failure> {
         let task_id = task.task_id.as_str();
         let id = task_container_id(task_id);
         let runtime = self.engine.runtime();
-        let mut facts = Facts::default();
+        let mut facts = TaskFacts::default();
         let mut process = Process::default();
         let state = runtime.state(&id).await;
         let state = state.map_err(|e| failed(format!("the container can't be read: {}", error_chain(&e))))?;
@@ -206,13 +213,19 @@ impl Steps for NodeSteps {
         if let Ok(record) = runtime.inspect(&id).await {
             // Of one that no manager assigns any more, not even the name is known.
             if !task.container.name.is_empty() {
-                self.enter(task, record.labels.clone(), timestamp_ns(record.created_at), record.restarts, life(state))
-                    .await;
+                self.register_task(
+                    task,
+                    record.labels.clone(),
+                    timestamp_ns(record.created_at),
+                    record.restarts,
+                    life(state),
+                )
+                .await;
             }
             facts.restarts = record.restarts;
             let label = |wanted: &str| record.labels.iter().find(|(name, _)| name == wanted).map(|(_, value)| value);
             if let Some(volumes) = label(VOLUMES_LABEL) {
-                self.engine.0.volumes.note(&id, volumes.split(',').map(str::to_owned));
+                self.engine.0.volumes.register_use(&id, volumes.split(',').map(str::to_owned));
             }
             if facts.container == Container::Running && self.engine.0.checks.health(&id).is_none() {
                 let container = LocalContainer { id: id.clone(), ..LocalContainer::default() };
@@ -281,7 +294,7 @@ impl Steps for NodeSteps {
         let created = timed("creating the container", self.engine.runtime().create(&spec)).await;
         self.images().remove(&task.task_id);
         created?;
-        self.enter(task, spec.labels, unix_ns(SystemTime::now()), 0, Life::default()).await;
+        self.register_task(task, spec.labels, unix_ns(SystemTime::now()), 0, RunState::default()).await;
         Ok(())
     }
 
@@ -294,22 +307,22 @@ impl Steps for NodeSteps {
         let image = image.ok_or_else(|| failed("the container's record does not name its image".to_owned()))?;
         let spec = self.spec(task, &self.image(&image).await?).await?;
         timed("creating the container again", runtime.renew(&spec)).await?;
-        if let Ok(held) = self.engine.find(&task.container.id) {
-            self.engine.change(&held, |record| record.restarts += 1).map_err(failure)?;
+        if let Ok(entry) = self.engine.find(&task.container.id) {
+            self.engine.change(&entry, |record| record.restarts += 1).map_err(failure)?;
         }
         Ok(())
     }
 
     async fn start(&self, task_id: &str) -> Result<Process, Failure> {
         let id = task_container_id(task_id);
-        let held = self.engine.find(&id).ok();
-        if let Some(held) = &held {
-            streams::connect(self.engine.runtime(), &id, held.take_waiting()).await;
+        let entry = self.engine.find(&id).ok();
+        if let Some(entry) = &entry {
+            streams::connect(self.engine.runtime(), &id, entry.take_waiting()).await;
         }
         let started = timed("starting the container", self.engine.runtime().start(&id)).await?;
         let process = Process { pid: started.pid, started_ns: started.started_at.map_or(0, timestamp_ns) };
-        if let Some(held) = &held {
-            held.started(process.pid, process.started_ns);
+        if let Some(entry) = &entry {
+            entry.started(process.pid, process.started_ns);
         }
         if let Some((container, labels)) = self.unchecked().remove(&id) {
             self.engine.check_health(&container, &labels);
@@ -325,7 +338,7 @@ impl Steps for NodeSteps {
         let look = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
-                if !namespace.accepts_tcp(address, ANSWER_WITHIN)? {
+                if !namespace.accepts_tcp(address, PROBE_TIMEOUT)? {
                     return Ok(false);
                 }
             }
@@ -422,7 +435,7 @@ impl Steps for NodeSteps {
 }
 
 /// Where a container is, from what the runtime says.
-fn life(state: State) -> Life {
+fn life(state: State) -> RunState {
     let (phase, exit) = match state {
         State::Running { pid, started_at } => {
             (Phase::Running { pid, started_ns: started_at.map_or(0, timestamp_ns) }, None)
@@ -430,7 +443,7 @@ fn life(state: State) -> Life {
         State::Exited(exit) => (Phase::Exited, Some(exit)),
         State::Created | State::Missing => (Phase::Created, None),
     };
-    Life { phase, exit, ..Life::default() }
+    RunState { phase, exit, ..RunState::default() }
 }
 
 /// A port that an image exposes, such as `80/tcp`.
@@ -485,10 +498,10 @@ fn explained(what: &str, error: &skep_runtime::Error) -> String {
 }
 
 async fn timed<T>(what: &str, step: impl Future<Output = Result<T, skep_runtime::Error>>) -> Result<T, Failure> {
-    match tokio::time::timeout(STEP_WITHIN, step).await {
+    match tokio::time::timeout(STEP_TIMEOUT, step).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(failed(explained(what, &error))),
-        Err(_) => Err(failed(format!("{what} took longer than {} s", STEP_WITHIN.as_secs()))),
+        Err(_) => Err(failed(format!("{what} took longer than {} s", STEP_TIMEOUT.as_secs()))),
     }
 }
 

@@ -19,9 +19,9 @@ impl Engine {
     /// # Errors
     /// `Conflict`: no address accepts connections on the port, or the container does not run.
     pub async fn connect_to_port(&self, reference: &str, addresses: Vec<IpAddr>, port: u16) -> Result<TcpStream> {
-        let held = self.find_running(reference)?;
-        let name = held.record().name.clone();
-        let Phase::Running { pid, .. } = held.phase() else {
+        let entry = self.find_running(reference)?;
+        let name = entry.record().name.clone();
+        let Phase::Running { pid, .. } = entry.phase() else {
             return Err(Error::Conflict(format!("container {name} is not running")));
         };
         let connect = move || {

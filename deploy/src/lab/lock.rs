@@ -14,21 +14,21 @@ use anyhow::{Context, Result, bail};
 use super::layout::Layout;
 
 /// How long a command waits for the one before it: longer than a large lab takes to come up on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How often it looks.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The right to change a lab, until dropped.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct LabLock {
     path: PathBuf,
     _file: File,
 }
 
-impl Turn {
+impl LabLock {
     /// Waits for the turn; `say` hears that another command has it.
     pub(super) fn wait(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<Self> {
-        Self::within(PATIENCE, layout.lock_file(), layout.name(), say)
+        Self::within(LOCK_TIMEOUT, layout.lock_file(), layout.name(), say)
     }
 
     fn within(patience: Duration, path: PathBuf, lab: &str, say: &mut dyn FnMut(&str)) -> Result<Self> {
@@ -49,7 +49,7 @@ impl Turn {
                     patience.as_secs()
                 );
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -81,7 +81,7 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).truncate(false).write(true).mode(0o600).open(path)
 }
 
-impl Drop for Turn {
+impl Drop for LabLock {
     fn drop(&mut self) {
         // Before the lock is given back: afterwards the file is the next one's.
         let _ = fs::remove_file(&self.path);
@@ -110,7 +110,7 @@ mod tests {
         std::thread::scope(|scope| {
             let one = || -> Result<()> {
                 for _ in 0..50 {
-                    let _turn = Turn::within(Duration::from_secs(60), dir.join("lock"), "x", &mut |_| {})?;
+                    let _lock = LabLock::within(Duration::from_secs(60), dir.join("lock"), "x", &mut |_| {})?;
                     anyhow::ensure!(inside.fetch_add(1, Ordering::SeqCst) == 0, "two at a time");
                     std::thread::yield_now();
                     inside.fetch_sub(1, Ordering::SeqCst);
@@ -129,13 +129,13 @@ mod tests {
     #[test]
     fn who_waits_too_long_is_told_whom_for() -> Result<()> {
         let (dir, mut said) = (directory("late"), Vec::new());
-        let turn = Turn::within(Duration::ZERO, dir.join("lock"), "x", &mut |_| {})?;
-        let late = Turn::within(Duration::ZERO, dir.join("lock"), "x", &mut |line| said.push(line.to_owned()));
+        let lock = LabLock::within(Duration::ZERO, dir.join("lock"), "x", &mut |_| {})?;
+        let late = LabLock::within(Duration::ZERO, dir.join("lock"), "x", &mut |line| said.push(line.to_owned()));
         let why = late.map_or_else(|error| error.to_string(), |_| String::new());
         assert!(why.contains("at work on lab x"), "{why}");
         assert_eq!(said.len(), 1, "{said:?}");
-        drop(turn);
-        drop(Turn::within(Duration::ZERO, dir.join("lock"), "x", &mut |_| {})?);
+        drop(lock);
+        drop(LabLock::within(Duration::ZERO, dir.join("lock"), "x", &mut |_| {})?);
         assert!(!dir.exists());
         Ok(())
     }

@@ -18,24 +18,24 @@ const STOP: Duration = Duration::from_millis(100);
 
 /// What a turn is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum PermitKind {
     Start,
     Removal,
 }
 
-impl Kind {
+impl PermitKind {
     /// As in "are being started".
     pub(super) fn word(self) -> &'static str {
         match self {
-            Kind::Start => "started",
-            Kind::Removal => "removed",
+            PermitKind::Start => "started",
+            PermitKind::Removal => "removed",
         }
     }
 }
 
 /// The limits of one node.
 #[derive(Debug)]
-pub(super) struct Turns {
+pub(super) struct Permits {
     pub(super) per_kind: usize,
     starts: Semaphore,
     removals: Semaphore,
@@ -43,33 +43,33 @@ pub(super) struct Turns {
 
 /// One of the tasks that are being started or removed now.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
-    pub(super) kind: Kind,
+pub(super) struct Permit<'a> {
+    pub(super) kind: PermitKind,
     _permit: SemaphorePermit<'a>,
 }
 
-impl Turns {
+impl Permits {
     pub(super) fn new(cores: usize) -> Self {
         let per_kind = cores * PER_CORE;
         Self { per_kind, starts: Semaphore::new(per_kind), removals: Semaphore::new(per_kind) }
     }
 
     /// Waits for a turn, in the order of the calls. `None` once the node stops.
-    pub(super) async fn take(&self, kind: Kind) -> Option<Turn<'_>> {
+    pub(super) async fn take(&self, kind: PermitKind) -> Option<Permit<'_>> {
         let semaphore = match kind {
-            Kind::Start => &self.starts,
-            Kind::Removal => &self.removals,
+            PermitKind::Start => &self.starts,
+            PermitKind::Removal => &self.removals,
         };
-        semaphore.acquire().await.ok().map(|permit| Turn { kind, _permit: permit })
+        semaphore.acquire().await.ok().map(|permit| Permit { kind, _permit: permit })
     }
 }
 
 /// The turn that a task needs for a command.
-pub(super) fn needed(command: Command) -> Option<Kind> {
+pub(super) fn needed(command: Command) -> Option<PermitKind> {
     use Command::{CloseSandbox, CreateContainer, OpenSandbox, RemoveContainer, RenewContainer, StartContainer};
     match command {
-        OpenSandbox | CreateContainer | StartContainer | RenewContainer => Some(Kind::Start),
-        Command::StopContainer | CloseSandbox | RemoveContainer => Some(Kind::Removal),
+        OpenSandbox | CreateContainer | StartContainer | RenewContainer => Some(PermitKind::Start),
+        Command::StopContainer | CloseSandbox | RemoveContainer => Some(PermitKind::Removal),
         _ => None,
     }
 }
