@@ -173,7 +173,7 @@ fn create(name: &str, description: &str, docker: &str) -> Result<()> {
         "invalid name {name:?}: use letters, digits, and after the first one also _ . + -"
     );
     let [meta, tls] = directories(name)?;
-    ensure!(!meta.exists(), "context {name:?} already exists; remove it first");
+    ensure!(!meta.exists(), "context {name:?} already exists\nHint: remove it first");
     let (mut host, mut files) = ("", [None; 3]);
     for option in docker.split(',') {
         match option.split_once('=') {

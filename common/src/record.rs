@@ -50,7 +50,7 @@ pub fn decode(stored: &[u8]) -> Result<&[u8], String> {
     };
     let parts = rest.split_at_checked(SUM).and_then(|(sum, rest)| Some((sum, rest.strip_prefix(b"\n")?)));
     let (sum, content) = parts.ok_or("it is cut short")?;
-    if sum == checksum(content).as_bytes() { Ok(content) } else { Err("its checksum does not fit".to_owned()) }
+    if sum == checksum(content).as_bytes() { Ok(content) } else { Err("its checksum is wrong".to_owned()) }
 }
 
 /// Replaces a record. After a power failure, the file may have the old content or be damaged.

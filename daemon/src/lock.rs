@@ -20,7 +20,7 @@ pub(crate) struct Lock {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// Another daemon holds the lock.
-    #[error("another skep daemon uses {0}; stop it first, or give this one a --data-dir of its own")]
+    #[error("another skep daemon uses {0}\nHint: stop it first, or give this one a --data-dir of its own")]
     Taken(PathBuf),
     /// The directory can't be used.
     #[error("{path} can't be used")]

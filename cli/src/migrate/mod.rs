@@ -105,7 +105,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     if let Some(engine) = &engine
         && engine.is_running()?
     {
-        bail!("Docker is running with {}; stop it first: systemctl stop docker.socket docker", engine.root().display());
+        bail!(
+            "Docker is running with {}\nHint: stop it first: systemctl stop docker.socket docker",
+            engine.root().display()
+        );
     }
     let in_swarm = info.text("Swarm.LocalNodeState") != "inactive";
     let swarm = swarm.filter(|_| args.join.is_none() && !in_swarm);

@@ -72,7 +72,7 @@ async fn wait_until_unused(client: &Client, volume: &str) -> Result<()> {
             return Ok(());
         }
         if Instant::now() > until {
-            bail!("{users} containers still have the volume {volume}; remove them, and repeat the command");
+            bail!("{users} containers still have the volume {volume}\nHint: remove them, and repeat the command");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

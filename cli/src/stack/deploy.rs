@@ -127,7 +127,7 @@ async fn put(client: &Client, kind: &str, word: &str, object: &Object, existing:
         let query: &[(&str, &str)] = if kind == "networks" { &[("scope", "swarm")] } else { &[] };
         return match client.get(&path, query).await {
             Err(error) if is_not_found(&error) => {
-                bail!("{word} {name} is external and does not exist; create it first")
+                bail!("{word} {name} is external and does not exist\nHint: create it first")
             }
             found => found.map(drop),
         };

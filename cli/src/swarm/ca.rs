@@ -46,7 +46,9 @@ pub(crate) struct Ca {
 /// Runs the command.
 pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
     if args.external_ca.is_some() {
-        bail!("--external-ca is not supported: managers sign the certificates of nodes; use --ca-cert and --ca-key");
+        bail!(
+            "--external-ca is not supported: managers sign the certificates of nodes\nHint: use --ca-cert and --ca-key"
+        );
     }
     let swarm = client.get("/swarm", &[]).await?;
     if !args.rotate {

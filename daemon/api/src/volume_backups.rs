@@ -168,7 +168,7 @@ fn respond<T: Send + 'static>(work: Work<T>, result: fn(T) -> Value) -> Response
             done = &mut work.result => (match done {
                 Ok(Ok(done)) => result(done),
                 Ok(Err(error)) => json!({ "error": error.to_string() }),
-                Err(error) => json!({ "error": format!("the work was given up: {error}") }),
+                Err(error) => json!({ "error": format!("a background task panicked or was cancelled: {error}") }),
             }, None),
             () = tokio::time::sleep(PROGRESS_PERIOD) => {
                 let Summary { files, size, added } = *work.progress.borrow();

@@ -40,7 +40,7 @@ impl Lab {
     /// Has a node's daemon run another `skep` program than the lab, from its next start on.
     pub fn set_program(&mut self, node: &str, program: &Path) -> Result<()> {
         self.known_node(node)?;
-        let program = program.canonicalize().with_context(|| format!("{} is not there", program.display()))?;
+        let program = program.canonicalize().with_context(|| format!("{} does not exist", program.display()))?;
         self.record.programs.insert(node.to_owned(), program);
         self.remember()
     }

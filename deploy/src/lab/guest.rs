@@ -288,7 +288,7 @@ fn run(args: &[String]) -> Result<u8> {
 fn daemon(run: bool) -> Result<()> {
     let mut answer = String::new();
     connect(&AgentRequest::Daemon { run })?.read_to_string(&mut answer)?;
-    ensure!(answer == "done\n", "the virtual machine did not do it: see its log");
+    ensure!(answer == "done\n", "the request to the virtual machine failed: see its log");
     Ok(())
 }
 

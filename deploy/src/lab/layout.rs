@@ -42,7 +42,7 @@ pub enum Error {
     #[error("there is no machine {0:?} in this lab; it has n1 to n{1}, and outside")]
     Machine(String, usize),
     /// A machine on two sides at once.
-    #[error("machine {0} stands on two sides of the partition")]
+    #[error("machine {0} is on two sides of the partition")]
     Twice(String),
     /// Nothing to part from.
     #[error("a partition needs at least one group of machines, such as: partition n1,n2 n3")]

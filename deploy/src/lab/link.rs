@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_to_one_node_are_sorted_out() {
+    fn packets_to_one_node_get_their_own_class() {
         let wanted = Impairment { delay: Duration::from_millis(20), loss: 0.5 };
         let said: Vec<String> = commands("10.0.0.9", 9, Some(wanted)).into_iter().map(|(words, _)| words).collect();
         assert_eq!(said[1], "qdisc replace dev eth0 parent 1:a netem delay 20000us loss 0.5%");

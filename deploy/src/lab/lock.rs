@@ -31,8 +31,8 @@ impl LabLock {
         Self::within(LOCK_TIMEOUT, layout.lock_file(), layout.name(), say)
     }
 
-    fn within(patience: Duration, path: PathBuf, lab: &str, say: &mut dyn FnMut(&str)) -> Result<Self> {
-        let until = Instant::now() + patience;
+    fn within(time_limit: Duration, path: PathBuf, lab: &str, say: &mut dyn FnMut(&str)) -> Result<Self> {
+        let until = Instant::now() + time_limit;
         let mut said = false;
         loop {
             if let Some(file) = take(&path).with_context(|| format!("{} can't be locked", path.display()))? {
@@ -44,9 +44,9 @@ impl LabLock {
             }
             if Instant::now() > until {
                 bail!(
-                    "another skep lab command has been at work on lab {lab} for {} s; let it come to its end or end \
+                    "another skep lab command has been at work on lab {lab} for {} s; wait for it or stop \
                      it, then try again",
-                    patience.as_secs()
+                    time_limit.as_secs()
                 );
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn one_at_a_time_and_nothing_is_left() -> Result<()> {
+    fn the_lock_is_exclusive_and_leaves_no_file() -> Result<()> {
         let dir = directory("many");
         let (inside, turns) = (AtomicUsize::new(0), AtomicUsize::new(0));
         std::thread::scope(|scope| {
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_too_long_is_told_whom_for() -> Result<()> {
+    fn a_lock_timeout_names_the_other_command() -> Result<()> {
         let (dir, mut said) = (directory("late"), Vec::new());
         let lock = LabLock::within(Duration::ZERO, dir.join("lock"), "x", &mut |_| {})?;
         let late = LabLock::within(Duration::ZERO, dir.join("lock"), "x", &mut |line| said.push(line.to_owned()));

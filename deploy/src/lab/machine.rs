@@ -218,7 +218,7 @@ fn first_process(hostname: &str, file: &Path) -> Result<()> {
 pub fn enter_main(args: &[String]) -> Result<u8> {
     let args = match args {
         [first, rest @ ..] if first == OWN_SESSION => {
-            rustix::process::setsid().context("there is no session of its own for the program")?;
+            rustix::process::setsid().context("a new session can't be created for the program")?;
             rest
         }
         args => args,

@@ -128,7 +128,7 @@ impl Lab {
             bail!("a data disk of {size} bytes is too small; give it at least {}m", disk::MIN_SIZE >> 20);
         }
         let layout = Layout::new(&plan.name)?;
-        let exe = exe.canonicalize().with_context(|| format!("{} is not there", exe.display()))?;
+        let exe = exe.canonicalize().with_context(|| format!("{} does not exist", exe.display()))?;
         let _lock = LabLock::wait(&layout, say)?;
         match Self::open(&plan.name) {
             Ok(lab) => return lab.finish(plan, exe, say),

@@ -231,7 +231,7 @@ impl Lab {
         match state.as_str() {
             "active" => Ok(true),
             "inactive" => Ok(false),
-            other => bail!("{node} says that its place in the swarm is {other:?}; see {}", self.log(node).display()),
+            other => bail!("{node} reports the swarm state {other:?}; see {}", self.log(node).display()),
         }
     }
 }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lacking_is_found_wherever_a_lab_stopped() {
+    fn missing_parts_are_found_after_any_interruption() {
         let said = |switch, machines: &[ObservedMachine], swarm| {
             lacking(switch, machines, swarm).iter().map(MissingPart::to_string).collect::<Vec<_>>().join("; ")
         };

@@ -50,7 +50,7 @@ pub(super) fn remove(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<()> {
         Ok(())
     } else {
         bail!(
-            "lab {name} is not wholly down: {}; run it again: skep lab down --name {name}",
+            "lab {name} is not completely removed: {}; run it again: skep lab down --name {name}",
             errors.join("; "),
             name = layout.name()
         )

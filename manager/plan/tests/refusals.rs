@@ -199,7 +199,7 @@ fn wrong_specs_are_refused_at_creation_and_at_update() {
 }
 
 #[test]
-fn what_is_close_to_it_is_accepted() {
+fn similar_valid_specs_are_accepted() {
     let fine: &[Change] = &[
         |s| {
             container(s).mounts = vec![
@@ -243,7 +243,7 @@ fn what_is_close_to_it_is_accepted() {
 }
 
 #[test]
-fn networks_that_would_not_be_what_was_asked_for() {
+fn unsupported_network_specs_are_refused() {
     let w = world();
     type Change = fn(&mut NetworkSpec);
     let network = |change: Change| {

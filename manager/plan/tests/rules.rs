@@ -199,7 +199,7 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
 }
 
 #[test]
-fn the_pools_run_dry() {
+fn address_pools_can_be_exhausted() {
     let mut w = World::new(1);
     let mut cluster = w.state.cluster().unwrap().as_ref().clone();
     cluster.default_address_pools = vec!["10.0.0.0/23".into(), "10.50.0.0/24".into()];
@@ -516,7 +516,7 @@ fn no_manager_listens_on_a_port_of_the_mesh() {
 }
 
 #[test]
-fn freed_addresses_rest() {
+fn released_addresses_are_not_reused_at_once() {
     let mut w = World::new(1);
     w.create_network("net-id", "net", "");
     let mut user = spec("web", 2);

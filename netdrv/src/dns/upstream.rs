@@ -38,11 +38,11 @@ impl Upstream {
         let until = Instant::now() + DEADLINE;
         let mut second_best = None;
         for (i, server) in servers.iter().enumerate() {
-            let patience = if i + 1 == servers.len() { DEADLINE } else { SERVER_TIMEOUT };
+            let time_limit = if i + 1 == servers.len() { DEADLINE } else { SERVER_TIMEOUT };
             let asked = async {
                 if udp { self.by_datagram(question, *server).await } else { self.by_stream(question, *server).await }
             };
-            let Ok(Ok(Some((answer, code)))) = timeout_at(until, timeout(patience, asked)).await else { continue };
+            let Ok(Ok(Some((answer, code)))) = timeout_at(until, timeout(time_limit, asked)).await else { continue };
             if matches!(code, ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp) {
                 second_best = Some(answer);
             } else {

@@ -383,13 +383,13 @@ pub async fn ask_by(
     protocol: Protocol,
     count: usize,
 ) -> Result<Vec<String>> {
-    let (to, patience) = (to.into(), skep_net_testkit::ANSWER_TIMEOUT);
+    let (to, time_limit) = (to.into(), skep_net_testkit::ANSWER_TIMEOUT);
     let mut answers = std::collections::BTreeSet::new();
     for _ in 0..count {
         let answer: Answer = match protocol {
-            Protocol::Udp => skep_net_testkit::udp_ask(from, to, patience).await?,
-            Protocol::Tcp => skep_net_testkit::http_get(from, to, patience).await?,
-            Protocol::Sctp => skep_net_testkit::sctp_get(from, to, patience).await?,
+            Protocol::Udp => skep_net_testkit::udp_ask(from, to, time_limit).await?,
+            Protocol::Tcp => skep_net_testkit::http_get(from, to, time_limit).await?,
+            Protocol::Sctp => skep_net_testkit::sctp_get(from, to, time_limit).await?,
         };
         answers.insert(answer.to_string());
     }

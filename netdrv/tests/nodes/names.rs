@@ -21,10 +21,10 @@ pub async fn lookup(from: &Namespace, name: &str, kind: RecordType, tcp: bool) -
     let (from, bytes) = (from.clone(), question.to_vec()?);
     let to: SocketAddr = RESOLVER.parse()?;
     let answer = tokio::task::spawn_blocking(move || -> Result<Vec<u8>> {
-        let patience = Some(Duration::from_secs(5));
+        let time_limit = Some(Duration::from_secs(5));
         if tcp {
             let mut stream = from.tcp_connect(to, Duration::from_secs(2))?;
-            stream.set_read_timeout(patience)?;
+            stream.set_read_timeout(time_limit)?;
             stream.write_all(&[&u16::try_from(bytes.len())?.to_be_bytes()[..], &bytes].concat())?;
             let mut length = [0; 2];
             stream.read_exact(&mut length)?;
@@ -34,7 +34,7 @@ pub async fn lookup(from: &Namespace, name: &str, kind: RecordType, tcp: bool) -
         }
         let socket = from.udp_socket("0.0.0.0:0".parse()?)?;
         socket.set_nonblocking(false)?;
-        socket.set_read_timeout(patience)?;
+        socket.set_read_timeout(time_limit)?;
         socket.connect(to)?;
         socket.send(&bytes)?;
         let mut buffer = vec![0; 4096];

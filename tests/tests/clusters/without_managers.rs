@@ -129,7 +129,7 @@ fn outdated_stored_assignments_stop_no_running_task() -> Result<()> {
     create("--name first")?;
     let first = cluster.wait_for_tasks("n1", "first", 1)?;
     let file = cluster.lab.socket("n2").with_file_name("r").join("assignments");
-    let remembered = eventually("the first task to be written down", || {
+    let remembered = eventually("the first task to be stored", || {
         let bytes = std::fs::read(&file)?;
         let id = first.keys().next().map(String::as_bytes).unwrap_or_default();
         ensure!(bytes.windows(id.len()).any(|window| window == id), "the task is not stored yet");

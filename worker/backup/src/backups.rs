@@ -335,7 +335,7 @@ impl Backups {
         let content = self.0.engine.volume_content(volume).await?;
         if is_within(Path::new(&location.target), content.path()) {
             return Err(Error::Invalid(format!(
-                "the repository {} is in volume {volume} itself; use another directory",
+                "the repository {} is in volume {volume} itself\nHint: use another directory",
                 location.target
             )));
         }
@@ -394,7 +394,7 @@ fn is_within(target: &Path, directory: &Path) -> bool {
 /// Runs blocking code. The outer error is that of the code.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<Result<T>> {
     let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|error| Error::Failed(format!("the work was given up: {error}")))?;
+    let done = done.map_err(|error| Error::Failed(format!("a background task panicked or was cancelled: {error}")))?;
     Ok(done.map_err(|error| failed(&error)))
 }
 

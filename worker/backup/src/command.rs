@@ -36,7 +36,7 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &Plan) -> Result<Op
             let names: Vec<&str> = several.iter().map(|container| container.record.name.as_str()).collect();
             let names = names.join(", ");
             Err(Error::Conflict(format!(
-                "several containers use volume {volume} ({names}); choose one with --container"
+                "several containers use volume {volume} ({names})\nHint: choose one with --container"
             )))
         }
     }

@@ -174,5 +174,7 @@ impl Engine {
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| Error::failed("the work was given up", &e))
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|e| Error::failed("a background task panicked or was cancelled", &e))
 }

@@ -46,7 +46,7 @@ impl<T: Message + Default> Records<T> {
             // A message that was cut short may be a valid one.
             let parse = |content: &[u8]| match T::decode(content) {
                 Ok(record) if id(&record) == name => Ok(record),
-                Ok(_) => Err("it belongs to something else".to_owned()),
+                Ok(_) => Err("it has the id of another object".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             match record::read_either(&path, &copies.join(&name), parse) {

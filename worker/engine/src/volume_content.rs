@@ -74,13 +74,15 @@ impl VolumeContent {
             |error: io::Error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error);
         let is_empty = fs::read_dir(&self.path).map_err(failed)?.next().is_none();
         if !is_empty && !force {
-            return Err(Error::Conflict(format!("volume {name} is not empty; --force replaces its content")));
+            return Err(Error::Conflict(format!("volume {name} is not empty\nHint: --force replaces its content")));
         }
         if self.path != self.engine.0.volumes.mountpoint(name) || !self.engine.volume(name)?.options.is_empty() {
             // Its directory belongs to somebody else, or to a file system, so it can't be replaced by another one.
             if !is_empty {
                 let path = self.path.display();
-                return Err(Error::Conflict(format!("volume {name} is the directory {path}; remove its files first")));
+                return Err(Error::Conflict(format!(
+                    "volume {name} is the directory {path}\nHint: remove its files first"
+                )));
             }
             return fill(&self.path).inspect_err(|_| clear(&self.path));
         }
@@ -108,7 +110,7 @@ impl VolumeContent {
         }
         let names: Vec<&str> = users.iter().map(|user| user.record.name.as_str()).collect();
         Err(Error::Conflict(format!(
-            "volume {} is in use by {}; stop these containers first, or scale their service to 0",
+            "volume {} is in use by {}\nHint: stop these containers first, or scale their service to 0",
             self.volume,
             names.join(", ")
         )))

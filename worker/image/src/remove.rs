@@ -63,7 +63,10 @@ impl Store {
                 }
                 let tags: Vec<String> = all.iter().filter(|name| !name.contains('@')).map(|n| familiar(n)).collect();
                 if tags.len() > 1 && !force {
-                    return conflict(format!("it has several names ({}); use force to take them all", tags.join(", ")));
+                    return conflict(format!(
+                        "it has several names ({}); use force to remove them all",
+                        tags.join(", ")
+                    ));
                 }
                 (all, true)
             }

@@ -167,8 +167,8 @@ impl LogReader {
     async fn pause(&mut self) {
         let Some(watch) = &self.watch else { return tokio::time::sleep(POLL).await };
         let left = self.until.and_then(|until| Duration::try_from(until.duration_since(Timestamp::now())).ok());
-        let patience = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
-        if let Ok(Ok(mut guard)) = tokio::time::timeout(patience, watch.readable()).await {
+        let time_limit = left.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL));
+        if let Ok(Ok(mut guard)) = tokio::time::timeout(time_limit, watch.readable()).await {
             let mut space = [MaybeUninit::uninit(); 4096];
             let _ = rustix::io::read(watch.get_ref(), &mut space);
             guard.clear_ready();

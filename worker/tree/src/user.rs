@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_survived() {
+    fn arbitrary_bytes_cause_no_panic() {
         let mut seed = 1u64;
         for _ in 0..200 {
             let junk: Vec<u8> = (0..300)

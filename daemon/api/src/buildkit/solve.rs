@@ -72,7 +72,7 @@ impl Build {
             Ok(result) => result.clone(),
             Err(_) => None,
         };
-        result.unwrap_or_else(|| Err(Status::cancelled("the build was given up")))
+        result.unwrap_or_else(|| Err(Status::cancelled("the build was cancelled")))
     }
 
     /// Builds the image.

@@ -31,7 +31,7 @@ fn a_global_service_has_one_task_on_every_node_that_fits() {
 }
 
 #[test]
-fn what_can_not_be_placed_says_why_once() {
+fn an_unschedulable_task_reports_its_reason_once() {
     let mut w = world(3);
     w.node("node0", |s| s.availability = Availability::Pause.into());
     let mut wanted = spec("big", 2);
@@ -148,7 +148,7 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
 
 /// A node has an address of its own on the network of its tasks: tasks must not take the last ones before it does.
 #[test]
-fn of_more_tasks_than_a_network_has_room_for_as_many_run_as_fit() {
+fn a_full_network_runs_as_many_tasks_as_it_has_addresses() {
     // Usable addresses but the gateway's and the service's, and one for each node that tasks are on.
     for (nodes, subnet, running) in [(1, "10.99.0.0/29", 3), (2, "10.99.0.0/28", 10), (9, "10.99.0.0/29", 2)] {
         let mut w = World::new(nodes);

@@ -85,7 +85,7 @@ fn a_task_that_ends_stays_or_is_replaced_as_the_restart_condition_says() {
 }
 
 #[test]
-fn a_program_that_ends_at_once_is_not_restarted_as_fast_as_the_plan_turns() {
+fn a_crash_loop_is_restarted_with_back_off() {
     let mut w = world(2);
     let mut wanted = spec("job", 1);
     wanted.task.as_mut().unwrap().restart = Some(RestartPolicy { delay_ns: Some(0), ..RestartPolicy::default() });

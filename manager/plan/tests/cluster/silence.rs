@@ -29,7 +29,7 @@ fn gets_requests(w: &World, task: &str) -> bool {
 }
 
 #[test]
-fn what_becomes_of_tasks_depends_on_what_the_machine_answers() {
+fn the_probe_of_a_silent_node_decides_about_its_tasks() {
     use NodeState::{Disconnected, Down, Ready};
     // Seconds of silence, what the machine answers, the node's state; whether tasks that can run elsewhere do, whether the
     // database gets requests.

@@ -26,7 +26,7 @@ fn new_ones(w: &World) -> usize {
 }
 
 #[test]
-fn one_at_a_time_and_never_fewer_than_all_but_one() {
+fn a_rolling_update_stops_one_task_at_a_time() {
     let mut w = updated(4, UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
     for _ in 0..60 {
         w.turn(100, 2);
@@ -43,7 +43,7 @@ fn one_at_a_time_and_never_fewer_than_all_but_one() {
 }
 
 #[test]
-fn start_first_never_has_fewer_than_all() {
+fn start_first_keeps_all_replicas_running() {
     let order = UpdateOrder::StartFirst.into();
     let mut w = updated(3, UpdateConfig { parallelism: 2, order, ..UpdateConfig::default() });
     for _ in 0..60 {
@@ -174,7 +174,7 @@ fn start_first_with_room_for_one_task_only_stops_the_old_one() {
 }
 
 #[test]
-fn a_failing_update_goes_back_by_itself() {
+fn a_failing_update_is_rolled_back() {
     let failure_action = FailureAction::Rollback.into();
     let mut w = world(3);
     let mut wanted = web(3);

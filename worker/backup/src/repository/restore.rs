@@ -51,7 +51,7 @@ impl Repository {
             return match (all.pop(), all.is_empty()) {
                 (Some(found), true) => Ok(found),
                 (None, _) => Err(invalid(format!("the repository has no snapshot {id}"))),
-                (Some(_), false) => Err(invalid(format!("several snapshots begin with {id}; give more digits"))),
+                (Some(_), false) => Err(invalid(format!("several snapshots begin with {id}\nHint: give more digits"))),
             };
         }
         let volumes: BTreeSet<&str> =
@@ -63,11 +63,11 @@ impl Repository {
             // Each has its own volume of this name, or the volume has moved. Only the user knows.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             return Err(invalid(format!(
-                "several nodes have backed up volume {name} ({nodes}); choose one with --snapshot"
+                "several nodes have backed up volume {name} ({nodes})\nHint: choose one with --snapshot"
             )));
         }
         let missing =
-            || invalid(format!("the repository has no backup of volume {name}; choose with --from: {volumes}"));
+            || invalid(format!("the repository has no backup of volume {name}\nHint: choose with --from: {volumes}"));
         all.pop().ok_or_else(missing)
     }
 

@@ -202,7 +202,7 @@ impl Engine {
                 Err(_) => false,
             };
             if is_lost && let Err(error) = remove(self, id).await {
-                tracing::warn!(container.id = id, %error, "what a build step left can't be removed");
+                tracing::warn!(container.id = id, %error, "the leftover container of a build step can't be removed");
             }
         }
     }

@@ -36,7 +36,7 @@ impl Engine {
                     container.name = record.name,
                     "the container's record was damaged: it was stopped; save its files, and create it again"
                 ),
-                Err(error) => tracing::error!(container.id = id, %error, "the container can't be taken up"),
+                Err(error) => tracing::error!(container.id = id, %error, "the container can't be recovered"),
             }
         }
     }

@@ -191,7 +191,9 @@ impl Engine {
                 )));
             }
             if containers.values().filter(|entry| entry.owner == Owner::User).count() >= MAX_CONTAINERS {
-                return Err(Error::Conflict(format!("this node has {MAX_CONTAINERS} containers; remove some first")));
+                return Err(Error::Conflict(format!(
+                    "this node has {MAX_CONTAINERS} containers\nHint: remove some first"
+                )));
             }
             self.0.records.save(&record.id, &record)?;
             let created = Arc::new(ContainerEntry::new(Owner::User, record, RunState::default()));

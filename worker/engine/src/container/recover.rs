@@ -159,7 +159,7 @@ impl Engine {
         if exit.started_at.is_none()
             && let Err(error) = self.change(entry, |record| record.lost_ns = timestamp_ns(exit.finished_at))
         {
-            tracing::warn!(container.id = entry.record().id, %error, "the time of its end can't be saved");
+            tracing::warn!(container.id = entry.record().id, %error, "the container's exit time can't be saved");
         }
         let record = entry.record();
         self.detach(&record.id).await;

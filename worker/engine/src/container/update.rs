@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_given_stays() {
+    fn omitted_limits_are_unchanged() {
         let limits = |nano_cpus, memory_bytes| Some(Resources { nano_cpus, memory_bytes });
         let mut resources = ResourceRequirements { limits: limits(5, 7), pids_limit: 9, ..Default::default() };
         let mut fine = FineLimits { cpu_shares: 3, cpuset_cpus: "0".into(), ..Default::default() };

@@ -67,7 +67,7 @@ fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
     };
     match record.ports.iter().find(leads_nowhere) {
         Some(port) => Err(Error::Invalid(format!(
-            "port {} of {} can't be published: the container has no IPv6 address; use a network that was created with --ipv6",
+            "port {} of {} can't be published: the container has no IPv6 address\nHint: use a network that was created with --ipv6",
             port.published_port, port.host_address
         ))),
         None => Ok(()),

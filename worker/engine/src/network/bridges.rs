@@ -152,7 +152,9 @@ impl Networks {
             return Err(Error::Conflict(format!("network with name {} already exists", new.name)));
         }
         if table.networks.len() >= MAX_NETWORKS {
-            return Err(Error::Conflict(format!("this node already has {MAX_NETWORKS} networks; remove one first")));
+            return Err(Error::Conflict(format!(
+                "this node already has {MAX_NETWORKS} networks\nHint: remove one first"
+            )));
         }
         let network = Arc::new(self.record(&table, new, links, None)?);
         if let Network::Direct(direct) = shown(&network)? {
@@ -375,7 +377,7 @@ fn gateway(wanted: Option<Ipv4Net>, address: Option<Ipv4Addr>, taken: &[Ipv4Net]
     }
     if let Some(other) = taken.iter().find(|other| subnet.overlaps(other)) {
         return Err(Error::Conflict(format!(
-            "subnet {subnet} overlaps {}, which this node uses already; choose another one",
+            "subnet {subnet} overlaps {}, which this node uses already\nHint: choose another one",
             other.trunc()
         )));
     }
@@ -398,7 +400,7 @@ fn ipv6<'a>(
         other.prefix.parse::<Ipv6Net>().is_ok_and(|other| other.contains(&prefix) || prefix.contains(&other))
     };
     if let Some((name, other)) = others.find(|(_, other)| overlaps(other)) {
-        let text = format!("subnet {prefix} overlaps {} of network {name}; choose another one", other.prefix);
+        let text = format!("subnet {prefix} overlaps {} of network {name}\nHint: choose another one", other.prefix);
         return Err(Error::Conflict(text));
     }
     Ok(Ipv6 { prefix: prefix.to_string(), ..wanted })

@@ -208,7 +208,7 @@ mod tests {
        0        0 2   7   31   3870      0  1236 0.0.0.0 ";
 
     #[test]
-    fn what_is_listened_on() {
+    fn socket_lists_are_parsed() {
         for (protocol, text, found) in [
             (Protocol::Tcp, TCP, vec![(8080, 111), (80, 222)]),
             (Protocol::Tcp, TCP6, vec![(22, 555), (8082, 777)]),

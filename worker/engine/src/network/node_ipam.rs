@@ -27,7 +27,10 @@ impl TaskAttachments {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let (records, stored) = Records::<LocalContainer>::open(dir.join("task-networks"), |record| &record.id)?;
         for task_id in stored.lost {
-            tracing::error!(task.id = task_id, "its addresses on networks of this node may be given to other tasks");
+            tracing::error!(
+                task.id = task_id,
+                "the task's record is damaged; its addresses may be given to other tasks"
+            );
             records.remove(&task_id)?;
         }
         let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
@@ -73,7 +76,7 @@ impl Engine {
             crate::network::attach::forget_unused(local);
         });
         if let Err(error) = tasks.records.remove(task_id) {
-            tracing::warn!(task.id = task_id, %error, "its addresses stay noted until the daemon starts again");
+            tracing::warn!(task.id = task_id, %error, "the record of the task's addresses stays until the daemon starts again");
         }
     }
 

@@ -206,7 +206,7 @@ impl<S: Steps> Supervisors<S> {
             Err(error) => {
                 tracing::warn!(
                     error = error.message,
-                    "what an earlier daemon left could not be listed; tried again with the next word of a manager"
+                    "the tasks of an earlier daemon can't be listed; retrying with the next assignment"
                 );
                 return false;
             }

@@ -347,7 +347,7 @@ impl Steps for NodeSteps {
         match tokio::task::spawn_blocking(look).await {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
-                tracing::debug!(task.id = task.task_id, error = error_chain(&error), "its ports can't be looked at");
+                tracing::debug!(task.id = task.task_id, error = error_chain(&error), "the readiness probe failed");
                 false
             }
             Err(_) => false,

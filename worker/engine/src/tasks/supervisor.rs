@@ -283,7 +283,11 @@ impl<'a, S: Steps> Supervisor<'a, S> {
                 Err(failure) => failure,
             };
             if wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
-                tracing::warn!(task.id = self.id, error = failure.message, "taking down what can't be read");
+                tracing::warn!(
+                    task.id = self.id,
+                    error = failure.message,
+                    "the task's state is unreadable; removing the task"
+                );
                 let (container, sandbox) = (Container::Created, Sandbox::Open);
                 let facts = TaskFacts { container, sandbox, failure: Some(failure), ..TaskFacts::default() };
                 return Some((facts, Process::default()));
@@ -408,7 +412,11 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             Command::AwaitRestart(delay) => {
                 sleep(delay).await;
                 facts.restart_delay_passed = true;
-                tracing::info!(task.id = self.id, restarts = facts.restarts, "no manager is there: starting it again");
+                tracing::info!(
+                    task.id = self.id,
+                    restarts = facts.restarts,
+                    "no manager is reachable; restarting the container"
+                );
             }
             Command::Rest => std::future::pending().await,
             Command::Forget => {}

@@ -249,7 +249,7 @@ async fn stopping_a_container_emits_events_in_order() {
 }
 
 #[tokio::test]
-async fn a_process_that_the_kernel_killed_is_told_with_the_reason() {
+async fn an_oom_kill_is_reported() {
     let world = World::new(Fake::default());
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Running).await;
@@ -283,7 +283,7 @@ async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_an_earlier_daemon_left_running_is_stopped_and_goes() {
+async fn leftover_tasks_are_stopped_and_removed() {
     let found =
         TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
@@ -322,7 +322,7 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
 }
 
 #[tokio::test]
-async fn an_end_that_no_daemon_saw_is_told_by_the_next_one() {
+async fn an_exit_without_a_daemon_is_reported_by_the_next_daemon() {
     let exit = Exit { code: 1, ..Exit::default() };
     let found = TaskFacts {
         container: Container::Exited(exit),
@@ -337,7 +337,7 @@ async fn an_end_that_no_daemon_saw_is_told_by_the_next_one() {
 }
 
 #[tokio::test]
-async fn times_are_those_of_the_process_whichever_daemon_tells_them() {
+async fn reported_times_survive_a_restart_of_the_daemon() {
     let running =
         TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
     let world = World::new(Fake { found: running, ..Fake::default() });
@@ -356,7 +356,7 @@ async fn times_are_those_of_the_process_whichever_daemon_tells_them() {
 }
 
 #[tokio::test]
-async fn what_an_earlier_daemon_asked_to_stop_was_stopped() {
+async fn a_stop_request_survives_a_restart_of_the_daemon() {
     let exit = Exit { code: 143, ..Exit::default() };
     let container = Container::Exited(exit);
     let found =
@@ -444,7 +444,7 @@ async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
 }
 
 #[tokio::test]
-async fn so_many_are_made_at_a_time_and_the_rest_waits_its_turn() {
+async fn concurrent_starts_are_limited() {
     let limit = permits();
     let steps = Arc::new(Fake { gate: Some(Semaphore::new(0)), ..Fake::default() });
     let (_connected, session) = watch::channel(Some("manager".to_owned()));

@@ -248,7 +248,7 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result
     let start = Instant::now();
     while !holds() {
         if start.elapsed() > TIMEOUT {
-            bail!("waited in vain: {what}");
+            bail!("timed out: {what}");
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
