@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
+use crate::device_filter;
 use crate::limits::{self, Setting};
 
 /// The cgroup of all shims, below the parent cgroup. It separates them from the daemon and from their containers.
@@ -66,6 +67,16 @@ pub enum Error {
         /// The reason.
         source: io::Error,
     },
+    /// The kernel refused the eBPF program that limits access to devices.
+    #[error(
+        "can't limit access to devices in cgroup {path}: {source}; check that Skep may attach eBPF programs to cgroups"
+    )]
+    DeviceFilter {
+        /// Directory of the cgroup.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
     /// Processes are left after SIGKILL.
     #[error(
         "cgroup {0} still has processes 10 s after SIGKILL; if they stay in state D, only a restart of this machine ends them"
@@ -108,6 +119,11 @@ impl Cgroups {
     /// Whether all hierarchies are version 2.
     pub(crate) fn is_unified(&self) -> bool {
         self.hierarchies.iter().all(|hierarchy| hierarchy.unified)
+    }
+
+    /// Whether a cgroup can limit access to devices. Version 2 needs eBPF for that.
+    pub(crate) fn filters_devices(&self) -> bool {
+        self.controller("devices").is_some_and(|hierarchy| !hierarchy.unified || device_filter::is_supported())
     }
 
     /// Whether the kernel can divide the I/O of block devices by weights.
@@ -176,10 +192,13 @@ impl Cgroups {
             }
         }
         self.limit(path, limits)?;
-        let Some((devices, filter)) = devices.zip(self.controller("devices").filter(|found| !found.unified)) else {
-            return Ok(());
-        };
-        let group = within(&filter.mount, path);
+        let Some(devices) = devices else { return Ok(()) };
+        let hierarchy = self.controller("devices").ok_or(Error::Missing("devices"))?;
+        let group = within(&hierarchy.mount, path);
+        if hierarchy.unified {
+            return device_filter::attach(&group, devices)
+                .map_err(|source| Error::DeviceFilter { path: group, source });
+        }
         write(&group.join("devices.deny"), "a")?;
         devices.iter().try_for_each(|device| write(&group.join("devices.allow"), device))
     }
@@ -521,6 +540,7 @@ mod tests {
         let v1 = Cgroups::parse(V1);
         assert!(!v1.is_unified());
         assert_eq!(v1.hierarchies.len(), 3);
+        assert!(!v1.filters_devices(), "the devices controller is not mounted");
         assert_eq!(v1.controller("cpuacct").map(|h| h.mount.as_path()), Some(Path::new("/sys/fs/cgroup/cpu,cpuacct")));
         let hybrid = Cgroups::parse(&format!("{V1}{HYBRID}"));
         assert!(!hybrid.is_unified());

@@ -144,6 +144,7 @@ impl Runtime {
         let inner = Arc::new(Inner {
             config,
             cgroup_parent,
+            filters_devices: cgroups.filters_devices(),
             cgroups,
             exe,
             zygote: Mutex::default(),

@@ -13,6 +13,7 @@ mod caps;
 mod cdi;
 mod cgroup;
 mod client;
+mod device_filter;
 mod exec;
 mod isolation;
 mod limits;

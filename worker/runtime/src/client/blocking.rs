@@ -40,6 +40,8 @@ pub(super) struct Inner {
     pub(super) config: Config,
     pub(super) cgroup_parent: PathBuf,
     pub(super) cgroups: Cgroups,
+    /// Whether cgroups can limit access to devices.
+    pub(super) filters_devices: bool,
     /// The shim's binary on a detached read-only mount.
     pub(super) exe: OwnedFd,
     /// The process that forks the shims; `None` before the first shim, or after the zygote exited.
@@ -213,7 +215,7 @@ impl Inner {
         let all = ["ALL".to_owned()];
         let add = if spec.security.privileged { &all[..] } else { &spec.security.cap_add };
         let requested = caps::resolve(add, &spec.security.cap_drop).map_err(spec::Error::from)?;
-        let caps = caps::effective(requested, self.bounding, spec.security.privileged || !self.cgroups.is_unified());
+        let caps = caps::effective(requested, self.bounding, spec.security.privileged || self.filters_devices);
         let filter = match &spec.security.seccomp {
             _ if spec.security.privileged => None,
             Seccomp::Unconfined => None,
@@ -266,7 +268,8 @@ impl Inner {
             done.map_err(io_error("give SELinux labels to the image's files for", &dirs.state))?;
         }
         let parent = self.parent_of(&spec);
-        let request = CreateRequest::new(dirs.run.clone(), dirs.state.clone(), parent, spec, security);
+        let request =
+            CreateRequest::new(dirs.run.clone(), dirs.state.clone(), parent, spec, security, self.filters_devices);
         let request = request.to_memfd().map_err(io_error("write the request for", &dirs.run))?;
         let stderr_path = dirs.run.join("stderr");
         let stderr = fs::OpenOptions::new()

@@ -79,7 +79,8 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     let rules: Vec<String> = allowed().chain(devices.iter().map(DeviceNode::rule)).collect();
     let rules: Vec<String> = rules.into_iter().chain(spec.security.device_rules.iter().cloned()).collect();
     let limits = limits::settings(&spec.resources, cgroups.is_unified(), cgroups.counts_swap());
-    cgroups.create(&request.cgroup(), &limits, (!spec.security.privileged).then_some(&rules))?;
+    let is_filtered = request.filters_devices && !spec.security.privileged;
+    cgroups.create(&request.cgroup(), &limits, is_filtered.then_some(&rules))?;
     for name in ["rootfs", "files"] {
         fs::create_dir(request.run.join(name)).map_err(failed("make a directory"))?;
     }

@@ -122,8 +122,8 @@ impl InitProcess<'_> {
             &upper,
             &work,
             &rootfs,
-            // Without a filter for devices, which only version 1 cgroups have, a node would give access to the host's device.
-            !self.cgroups.is_unified() || spec.security.privileged,
+            // Without a filter for devices, a device node in the image would give access to the host's device.
+            self.request.filters_devices || spec.security.privileged,
             self.user_namespace(),
             self.request.security.label(),
         )?;
@@ -280,8 +280,7 @@ impl InitProcess<'_> {
                 root.make_plain_file(target)?;
             }
         }
-        let devices_filtered = !self.cgroups.is_unified();
-        for place in isolation::mounts(spec, &files, devices_filtered) {
+        for place in isolation::mounts(spec, &files, self.request.filters_devices) {
             let shown = &place.target;
             let io_error = |errno: Errno| Error::Container(format!("mount on {}: {errno}", shown.display()));
             let (tree, propagation, below) = match &place.what {

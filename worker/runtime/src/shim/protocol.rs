@@ -34,6 +34,8 @@ pub(crate) struct CreateRequest {
     pub(crate) spec: ContainerSpec,
     /// Security settings of its program.
     pub(crate) security: SecurityContext,
+    /// Whether cgroups can limit access to devices. If not, only the device nodes that the shim creates are usable.
+    pub(crate) filters_devices: bool,
     /// Lengths of the files' contents, which follow the JSON.
     files: Vec<u64>,
 }
@@ -45,9 +47,10 @@ impl CreateRequest {
         cgroup_parent: PathBuf,
         spec: ContainerSpec,
         security: SecurityContext,
+        filters_devices: bool,
     ) -> Self {
         let files = spec.filesystem.files.iter().map(|file| file.bytes.len() as u64).collect();
-        CreateRequest { run, state, cgroup_parent, spec, security, files }
+        CreateRequest { run, state, cgroup_parent, spec, security, filters_devices, files }
     }
 
     /// The container's own cgroup. Its name is the full id, because all processes in it will be killed.
@@ -179,6 +182,7 @@ mod tests {
                 no_new_privileges: true,
                 ..SecurityContext::default()
             },
+            true,
         );
         let file = File::from(request.to_memfd().unwrap());
         assert_eq!(CreateRequest::read(file).unwrap(), request);

@@ -6,6 +6,7 @@ use skep_common::container::{self as rules, MAX_FILES, normalize};
 
 use super::{ContainerSpec, FileSystem, MAX_FILES_BYTES, MAX_LAYERS, Mount, ProcessSpec};
 use crate::caps;
+use crate::device_filter;
 
 /// Why a specification is invalid.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -153,7 +154,7 @@ impl ContainerSpec {
                 return Err(field("device access", &device.access, "use r, w and m"));
             }
         }
-        if let Some(rule) = self.security.device_rules.iter().find(|rule| !is_device_rule(rule)) {
+        if let Some(rule) = self.security.device_rules.iter().find(|rule| device_filter::Rule::parse(rule).is_none()) {
             return Err(field("device rule", rule, "write it as \"c 189:* rwm\""));
         }
         if self.filesystem.files.len() > MAX_FILES
@@ -205,15 +206,6 @@ impl ContainerSpec {
         }
         Ok(())
     }
-}
-
-/// Whether a device rule has the form `c 189:* rwm`.
-fn is_device_rule(rule: &str) -> bool {
-    let words: Vec<&str> = rule.split(' ').collect();
-    let [kind, number, access] = words[..] else { return false };
-    let part = |text: &str| text == "*" || text.parse::<u32>().is_ok();
-    let number = number.split_once(':').is_some_and(|(major, minor)| part(major) && part(minor));
-    ["a", "b", "c"].contains(&kind) && number && !access.is_empty() && access.chars().all(|c| "rwm".contains(c))
 }
 
 fn field(field: &'static str, value: &str, reason: &'static str) -> Error {

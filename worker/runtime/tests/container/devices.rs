@@ -1,4 +1,4 @@
-//! Devices of the Container Device Interface (CDI).
+//! Access to devices, and devices of the Container Device Interface (CDI).
 
 use std::fs;
 
@@ -26,6 +26,33 @@ devices:
   containerEdits:
     hooks: [{hookName: createContainer, path: /bin/sh, args: [sh, -c, 'echo no driver >&2; exit 3']}]
 "#;
+
+#[tokio::test]
+async fn rules_limit_the_access_to_devices() -> Result<()> {
+    let fixture = Fixture::new()?;
+    // No driver has the major numbers 60 to 63, so an allowed access fails with another error than a denied access.
+    let (allowed, denied) = ("No such device", "not permitted");
+    let rows = [
+        ("c 60 1", "<", allowed),
+        ("c 60 1", ">", denied),
+        ("c 60 1", "<>", denied),
+        ("b 60 1", "<", denied),
+        ("c 60 2", "<", denied),
+        ("c 60 3", "<>", allowed),
+        ("c 61 70000", ">", allowed),
+        ("c 62 1", "<", denied),
+        ("b 63 1", "<>", allowed),
+    ];
+    let open = |(n, (device, redirection, _))| format!("mknod /{n} {device} || exit; true 2>&1 3{redirection}/{n}");
+    let mut spec = fixture.shell("rules", &rows.into_iter().enumerate().map(open).collect::<Vec<_>>().join("\n"));
+    spec.security.device_rules = ["c 60:1 r", "c 60:3 r", "c 60:3 w", "c 61:* w", "b 63:1 rw"].map(Into::into).into();
+    let (_, lines) = fixture.run(&spec).await?;
+    assert_eq!(lines.len(), rows.len(), "{lines:#?}");
+    for ((device, redirection, expected), line) in rows.into_iter().zip(lines) {
+        assert!(line.contains(expected), "{redirection} {device}: {line}");
+    }
+    Ok(())
+}
 
 #[tokio::test]
 async fn cdi_devices_are_added() -> Result<()> {

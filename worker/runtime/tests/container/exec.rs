@@ -55,7 +55,7 @@ async fn exec_has_the_restrictions_of_the_container() -> Result<()> {
         assert_eq!(text.trim(), std::fs::read_link(path)?.to_string_lossy(), "{kind}");
     }
     assert_eq!(run(words(&["ls", "/proc/self/fd"])).await?, (0, "0\n1\n2\n3\n".into()));
-    let caps = if unified() { "CapEff:\t00000000a00425fb" } else { "CapEff:\t00000000a80425fb" };
+    let caps = "CapEff:\t00000000a80425fb";
     let (code, text) = run(words(&["/probe", "probe"])).await?;
     assert_eq!(code, 0, "{text}");
     for line in [

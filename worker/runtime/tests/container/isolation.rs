@@ -18,8 +18,7 @@ async fn the_default_filter_and_capabilities() -> Result<()> {
     let (exit, lines) = fixture.run(&fixture.probe("probe", "/probe")).await?;
     assert_eq!(exit.code, 0, "{lines:?}");
     let seen = table(&lines);
-    // Without the devices controller of version 1, containers can't create device nodes.
-    let caps = if unified() { "00000000a00425fb" } else { "00000000a80425fb" };
+    let caps = "00000000a80425fb";
     for (name, expected) in [
         ("keyctl", "1"),
         ("add_key", "1"),

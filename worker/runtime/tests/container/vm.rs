@@ -69,6 +69,7 @@ const PROOF: &[&str] = &[
     "limits::the_number_of_processes_is_limited",
     "limits::processor_time_is_limited_and_measured",
     "limits::written_values_match_the_request",
+    "devices::rules_limit_the_access_to_devices",
     "exec::exec_has_the_restrictions_of_the_container",
     "exec::a_paused_container_does_not_block_other_calls",
     "isolation::kernel_file_systems",
@@ -81,7 +82,7 @@ const PROOF: &[&str] = &[
 /// Tests that depend on cgroups or kernel file systems, and are fast enough for an emulated processor.
 const TEST_FILTERS: &str = "limits:: exec::exec_has exec::a_paused isolation::kernel isolation::containers_have isolation::programs \
     isolation::the_ crash::killing crash::orphaned crash::containers_ lifecycle::a_container_is lifecycle::a_running \
-    lifecycle::stop_signals kernel_paths::side --skip vm::";
+    lifecycle::stop_signals kernel_paths::side devices::rules --skip vm::";
 
 #[test]
 fn tests_pass_with_cgroup_v2() -> Result<()> {
