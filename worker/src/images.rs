@@ -15,7 +15,7 @@ use skep_proto::v1::{
     AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, GetImageRequest,
     GetImageResponse, ImageHolder, LocateImageRequest, ReportImageRequest,
 };
-use skep_registry::{Credentials, Error, KeyedLocks, Origin, Pieces, Progress, Registries, RemoteImage};
+use skep_registry::{Chunks, Credentials, Error, KeyedLocks, Origin, Progress, Registries, RemoteImage};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -343,7 +343,7 @@ impl Origin for Holder {
         &self.address
     }
 
-    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Pieces), Error>> {
+    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks), Error>> {
         Box::pin(async move {
             let request = GetBlobRequest { image_digest: self.image.clone(), digest: digest.to_string(), offset: from };
             let node = self.address.clone();
