@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn aliases_resolve_like_their_service() {
-        use skep_net_plan::{Answer, NameTable};
+        use skep_net_plan::{LookupResult, NameTable};
         let on = |address: &str| v1::TaskNetwork {
             network_id: "n".into(),
             address: address.into(),
@@ -419,7 +419,11 @@ mod tests {
             let names = NameTable::new(&builder().desired(&assignments, &["here".to_owned()]).0);
             for name in ["web", "shop_web"] {
                 let answer = names.lookup([&"n".to_owned()], name);
-                assert_eq!(answer, Answer::Addresses(vec![expected.parse().unwrap()]), "{name} {virtual_address:?}");
+                assert_eq!(
+                    answer,
+                    LookupResult::Addresses(vec![expected.parse().unwrap()]),
+                    "{name} {virtual_address:?}"
+                );
             }
         }
     }
