@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use skep_migrate::engine::{Container, Engine, Image};
 use skep_migrate::takeover::{self, Journal, MovedVolume};
 
-use crate::client::{Client, container_path, escape};
+use crate::client::{Client, container_path, escape, is_not_found};
 use crate::output::{self, error_text, line};
 use crate::value::At;
 
@@ -87,27 +87,25 @@ pub(super) async fn volumes(
         if journal.volumes.iter().any(|moved| moved.name == volume.name) {
             continue;
         }
+        let path = format!("/volumes/{}", escape(&volume.name));
+        let is_new = client.get(&path, &[]).await.is_err_and(|error| is_not_found(&error));
         let created = client.post("/volumes/create", &[], Some(&volume.request())).await?;
         count += 1;
         let Some(original) = volume.content.filter(|_| volume.options.is_empty()) else { continue };
         let current = created.text("Mountpoint").into();
-        journal.volumes.push(MovedVolume { name: volume.name, original, current, copied: false });
+        let moved = MovedVolume { name: volume.name, original, current, pending: false };
+        journal.volumes.push(MovedVolume { pending: true, ..moved.clone() });
         journal.write(data_dir)?;
-        if let Some(moved) = journal.volumes.last_mut() {
-            let result = takeover::move_volume(&moved.original, &moved.current, copy);
-            match result {
-                Ok(copied) => moved.copied = copied,
-                Err(error) => {
-                    let failed = journal.volumes.pop();
-                    journal.write(data_dir)?;
-                    // Otherwise `--undo` would leave an empty volume. The first error says more than one of the removal.
-                    if let Some(volume) = failed {
-                        let _ = client.delete(&format!("/volumes/{}", escape(&volume.name)), &[]).await;
-                    }
-                    return Err(error.into());
-                }
+        if let Err(error) = takeover::move_volume(&moved.original, &moved.current, copy) {
+            // Otherwise `--undo` would leave an empty volume. The first error says more than one of the removal.
+            if is_new {
+                let _ = client.delete(&path, &[]).await;
             }
+            return Err(error).with_context(|| format!("the volume {} can't be taken over", moved.name));
         }
+        journal.volumes.pop();
+        journal.volumes.push(moved);
+        journal.write(data_dir)?;
     }
     journal.write(data_dir)?;
     line(format!("Took over {count} volumes."))
@@ -178,7 +176,14 @@ pub(super) async fn networks_and_containers(
 
 /// Creates a container with the same settings, and starts it if it ran. Removes it if that fails. Returns its id.
 async fn create(client: &Client, container: &Container) -> Result<String> {
-    let created = client.post("/containers/create", &[("name", &container.name)], Some(&container.request)).await?;
+    let mut request = container.request.clone();
+    // The name may belong to a newer image by now, such as the next major version of a database.
+    let id_of = async |image: &str| Some(client.get(&format!("/images/{image}/json"), &[]).await.ok()?["Id"].take());
+    let own = id_of(&container.image).await;
+    if own.is_some() && own != id_of(request.text("Image")).await {
+        request.set("Image", json!(container.image));
+    }
+    let created = client.post("/containers/create", &[("name", &container.name)], Some(&request)).await?;
     let id = created.text("Id").to_owned();
     let complete = async {
         for (network, settings) in &container.networks {

@@ -23,6 +23,8 @@ use crate::value::At;
 
 /// The port of managers.
 const PORT: u16 = 2377;
+/// An error, so that a script does not continue as if the command had done its work.
+const DECLINED: &str = "nothing was changed; in a script, confirm with --yes";
 
 /// Flags of `skep migrate`.
 #[derive(Debug, clap::Args)]
@@ -89,7 +91,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         Err(_) if args.store.is_some() => None,
         Err(error) => return Err(error.into()),
     };
-    let swarm = read_swarm(&args, engine.as_ref())?;
+    // Images need no unlock key.
+    let swarm = if args.images { None } else { read_swarm(&args, engine.as_ref())? };
     if args.check {
         return report::print(engine.as_ref(), swarm.as_ref());
     }
@@ -111,6 +114,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         );
     }
     let in_swarm = info.text("Swarm.LocalNodeState") != "inactive";
+    let manager = args.join.as_deref().filter(|_| !in_swarm);
+    let join = manager.map(|manager| join_request(&args, swarm.as_ref(), manager)).transpose()?;
     let swarm = swarm.filter(|_| args.join.is_none() && !in_swarm);
     if let Some(swarm) = &swarm {
         let refused = skep_daemon::review_import(swarm.request.body.clone())?;
@@ -124,7 +129,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         }
     }
     if !args.yes && !confirmed(&plan(&args, engine.as_ref(), swarm.as_ref())?)? {
-        return Ok(());
+        bail!(DECLINED);
     }
     let mut journal = Journal::read(&data_dir)?.unwrap_or_default();
     if let Some(engine) = &engine {
@@ -139,15 +144,16 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         journal.swarm = true;
         journal.write(&data_dir)?;
         create_swarm(client, &args, swarm).await?;
-    } else if let Some(manager) = args.join.as_ref().filter(|_| !in_swarm) {
+    } else if let Some(request) = &join {
         journal.swarm = true;
         journal.write(&data_dir)?;
-        join(client, &args, engine.as_ref(), manager).await?;
+        client.post("/swarm/join", &[], Some(request)).await?;
+        line("Joined the swarm.")?;
     }
     if let Some(engine) = &engine {
         failed = engine::networks_and_containers(client, engine, &mut journal, &data_dir).await?;
     }
-    if args.join.is_none()
+    if !journal.swarm
         && engine.as_ref().is_some_and(|engine| engine.is_in_swarm() && engine.manager().is_none())
         && !in_swarm
     {
@@ -239,17 +245,16 @@ async fn create_swarm(client: &Client, args: &Args, swarm: Swarm) -> Result<()> 
     Ok(())
 }
 
-async fn join(client: &Client, args: &Args, engine: Option<&Engine>, manager: &str) -> Result<()> {
-    let own = match (&args.token, engine.and_then(Engine::manager)) {
-        (Some(token), _) => token.clone(),
-        (None, Some(directory)) => Store::read(&directory, args.unlock_key.as_deref())?.manager_token(),
-        (None, None) => {
-            bail!("a worker needs a join token: `skep swarm join-token worker` on a manager shows it; use --token")
-        }
+/// The body of the request that joins the swarm. A former manager has the token in its own store.
+fn join_request(args: &Args, swarm: Option<&Swarm>, manager: &str) -> Result<Value> {
+    let own = swarm.filter(|_| args.store.is_none()).map(|swarm| swarm.store.manager_token());
+    let Some(token) = args.token.clone().or(own) else {
+        bail!("a worker needs a join token: `skep swarm join-token worker` on a manager shows it; use --token")
     };
-    let has_port = manager.parse::<std::net::IpAddr>().is_err() && manager.contains(':');
-    let address = if has_port { manager.to_owned() } else { format!("{manager}:{PORT}") };
-    let body: Value = json!({ "RemoteAddrs": [address], "JoinToken": own, "AdvertiseAddr": args.advertise_addr });
-    client.post("/swarm/join", &[], Some(&body)).await?;
-    line(format!("Joined the swarm at {address}."))
+    let address = match manager.parse() {
+        Ok(address) => std::net::SocketAddr::new(address, PORT).to_string(),
+        Err(_) if manager.contains(':') => manager.to_owned(),
+        Err(_) => format!("{manager}:{PORT}"),
+    };
+    Ok(json!({ "RemoteAddrs": [address], "JoinToken": token, "AdvertiseAddr": args.advertise_addr }))
 }

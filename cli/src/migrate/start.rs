@@ -26,7 +26,8 @@ pub(super) async fn run(client: &Client, names: &[String]) -> Result<()> {
         if !names.is_empty() && !names.iter().any(|name| is_of(service, name)) {
             continue;
         }
-        let Some(spec) = started(&service["Spec"]) else { continue };
+        let is_named = names.iter().any(|name| name == service.text("Spec.Name"));
+        let Some(spec) = started(&service["Spec"], is_named) else { continue };
         let version = service.number("Version.Index").to_string();
         let path = format!("/services/{}/update", escape(service.text("ID")));
         client.post(&path, &[("version", version.as_str()), ("registryAuthFrom", "spec")], Some(&spec)).await?;

@@ -25,7 +25,7 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
     let warning =
         "This node will leave its swarm of Skep, its containers will be stopped, and the volumes return to Docker.";
     if !yes && !confirmed(warning)? {
-        return Ok(());
+        bail!(super::DECLINED);
     }
     if journal.swarm && info.text("Swarm.LocalNodeState") != "inactive" {
         client.post("/swarm/leave", &[("force", "1")], None).await?;
@@ -45,8 +45,8 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
     let count = journal.volumes.len();
     while let Some(volume) = journal.volumes.last() {
         wait_until_unused(client, &volume.name).await?;
-        if !volume.copied {
-            move_back(&volume.current, &volume.original)?;
+        if let Some(kept) = move_back(&volume.current, &volume.original)? {
+            line(format!("Copied the volume {} back. Its old content is in {}.", volume.name, kept.display()))?;
         }
         match client.delete(&format!("/volumes/{}", escape(&volume.name)), &[]).await {
             Err(error) if !is_not_found(&error) => return Err(error),

@@ -135,10 +135,15 @@ fn keep_volumes(config: &mut Map<String, Value>, host: &mut Map<String, Value>, 
             bind.as_str().and_then(|bind| bind.split(':').nth(1)).is_some_and(|target| target == mount.destination)
         };
         let is_mount = |other: &Value| other["Target"].as_str() == Some(mount.destination.as_str());
-        let has = |list: &str, fits: &dyn Fn(&Value) -> bool| {
-            host.get(list).and_then(Value::as_array).is_some_and(|items| items.iter().any(fits))
-        };
-        if has("Binds", &is_bind) || has("Mounts", &is_mount) {
+        let mut others = host.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten();
+        if let Some(other) = others.find(|other| is_mount(other)) {
+            // With `--mount` and with Compose, a volume without a name has no source.
+            if other["Type"] == "volume" {
+                other["Source"] = json!(mount.name);
+            }
+            continue;
+        }
+        if host.get("Binds").and_then(Value::as_array).is_some_and(|binds| binds.iter().any(is_bind)) {
             continue;
         }
         if let Some(volumes) = config.get_mut("Volumes").and_then(Value::as_object_mut) {
@@ -228,6 +233,9 @@ mod tests {
         let request = created("1", "/db", host, mounts).request;
         let added = json!([{ "Type": "volume", "Source": "0a1b", "Target": "/data", "ReadOnly": false }]);
         assert_eq!((&request["HostConfig"]["Mounts"], &request["Volumes"]), (&added, &json!({})));
+        let host = json!({ "Mounts": [{ "Type": "volume", "Target": "/data", "ReadOnly": false }] });
+        let request = created("1", "/db", host, json!({ "/data": mount("0a1b", "/data") })).request;
+        assert_eq!(request["HostConfig"]["Mounts"], added);
     }
 
     #[test]

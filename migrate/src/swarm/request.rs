@@ -15,6 +15,8 @@ use crate::docker::{Annotations, Cluster, ContainerSpec, Ipam, Network, Node, Se
 
 /// Label of services that were stopped by [`Hold::All`]: their former number of replicas.
 const REPLICAS_LABEL: &str = "skep.migrate.replicas";
+/// Label of jobs that Docker has completed. They start only if the user names them.
+const COMPLETED_LABEL: &str = "skep.migrate.completed";
 /// Constraint that keeps global services from running until it is removed.
 const START_CONSTRAINT: &str = "node.labels.skep.start==yes";
 /// Label of networks that exist on each node, such as `host`.
@@ -285,7 +287,8 @@ fn service_in(
         }
     }
     if is_completed {
-        let text = "Docker has completed this job, so it does not run again; `skep migrate --start` runs it";
+        annotations.labels.insert(COMPLETED_LABEL.to_owned(), "true".to_owned());
+        let text = "Docker has completed this job, so it does not run again; `skep migrate --start NAME` runs it";
         notes.differs(&object, text);
     }
     let container = match &task.runtime {
@@ -338,10 +341,15 @@ fn is_completed(store: &Store, service: &Service) -> bool {
 }
 
 /// Starts a service that was created with [`Hold::All`] or after its job was completed: removes the label and the constraint from
-/// its specification, in the format of the Engine API. `None`: the service was not held.
+/// its specification, in the format of the Engine API. `None`: the service was not held, or it is a completed job that the user
+/// has not named.
 #[must_use]
-pub fn started(spec: &Value) -> Option<Value> {
+pub fn started(spec: &Value, is_named: bool) -> Option<Value> {
     let mut started = spec.clone();
+    let labels = started.get_mut("Labels").and_then(Value::as_object_mut);
+    if labels.and_then(|labels| labels.remove(COMPLETED_LABEL)).is_some() && !is_named {
+        return None;
+    }
     let replicas =
         started.get_mut("Labels").and_then(Value::as_object_mut).and_then(|labels| labels.remove(REPLICAS_LABEL));
     let replicas: Option<u64> = replicas.as_ref().and_then(Value::as_str).and_then(|text| text.parse().ok());

@@ -58,7 +58,7 @@ fn services_are_those_that_docker_shows() {
         let name = docker["Spec"]["Name"].as_str().unwrap();
         let mut spec = ours["Spec"].clone();
         // Completed jobs are held.
-        if let Some(started) = started(&spec) {
+        if let Some(started) = started(&spec, true) {
             assert!(["once", "every"].contains(&name), "{name}");
             spec = started;
         }
@@ -96,9 +96,11 @@ fn held_services_start_with_their_former_replicas() {
     let body = |hold| request(&store, Some("vm"), hold).body["Services"].as_array().unwrap().clone();
     for (held, running) in body(Hold::All).iter().zip(body(Hold::CompletedJobs)) {
         let name = held["Spec"]["Name"].as_str().unwrap();
-        let spec = started(&held["Spec"]).unwrap();
-        assert_eq!(started(&spec), None, "{name}");
-        let expected = started(&running["Spec"]).unwrap_or_else(|| running["Spec"].clone());
+        let spec = started(&held["Spec"], true).unwrap();
+        assert_eq!(started(&spec, true), None, "{name}");
+        let is_job = spec["Mode"].to_string().contains("Job");
+        assert_eq!(started(&held["Spec"], false).is_none(), is_job, "{name}: only completed jobs need their names");
+        let expected = started(&running["Spec"], true).unwrap_or_else(|| running["Spec"].clone());
         assert_eq!(spec["Mode"], expected["Mode"], "{name}");
         assert_ne!(held["Spec"], expected, "{name}");
     }

@@ -114,9 +114,9 @@ fn is_docker_rule(rule: &str, chains: &[&str], bridges: &[String], subnets: &[ip
                     .parse()
                     .is_ok_and(|source: ipnet::IpNet| subnets.iter().any(|subnet| subnet.contains(&source)))
         });
-    // Encrypted networks.
-    let is_encryption =
-        rule.contains(ENCRYPTED) || rule.contains("-m policy --dir in") && rule.contains("-m u32 --u32 \"0x0>>0x16");
+    // Encrypted networks. Newer engines read the VNI with a BPF program.
+    let reads_vni = rule.contains("-m u32 --u32 \"0x0>>0x16") || after("-p") == Some("udp") && rule.contains("-m bpf");
+    let is_encryption = rule.contains(ENCRYPTED) || rule.contains("-m policy --dir in") && reads_vni;
     after("-j").is_some_and(|target| chains.contains(&target)) || names_bridge || is_loop || is_encryption
 }
 
@@ -143,6 +143,7 @@ mod tests {
         let rules = SAVED.lines().filter(|line| line.starts_with("-A")).count();
         assert_eq!((result.removed, result.kept.len(), result.drops_forwarded), (rules, 0, false));
         assert!(script.contains("-P FORWARD ACCEPT") && script.contains("-X DOCKER-USER"), "{script}");
+        assert_eq!(removal(&SAVED.replace("-m u32 --u32", "-m bpf --bytecode"), &bridges()).1.removed, rules);
 
         let own = "-A FORWARD -i eth1 -j DROP\n-A DOCKER-USER -s 192.0.2.0/24 -j DROP\n";
         let saved = SAVED.replacen("-A FORWARD -j DOCKER-USER\n", &format!("-A FORWARD -j DOCKER-USER\n{own}"), 1);

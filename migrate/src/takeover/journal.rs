@@ -35,8 +35,9 @@ pub struct MovedVolume {
     pub original: PathBuf,
     /// The directory in which Skep stores the content.
     pub current: PathBuf,
-    /// Whether the content was copied. Then Docker still has the original.
-    pub copied: bool,
+    /// The move has begun, and may have been interrupted.
+    #[serde(default)]
+    pub pending: bool,
 }
 
 impl Journal {
@@ -47,7 +48,12 @@ impl Journal {
     pub fn read(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(FILE);
         let parse = |text: &[u8]| serde_json::from_slice(text).map_err(|error| error.to_string());
-        record::read(&path, parse).map_err(Error::io("read", &path))
+        let mut journal: Option<Self> = record::read(&path, parse).map_err(Error::io("read", &path))?;
+        if let Some(journal) = &mut journal {
+            // An interrupted move counts only if Docker has lost the content.
+            journal.volumes.retain_mut(|volume| !std::mem::take(&mut volume.pending) || !volume.original.exists());
+        }
+        Ok(journal)
     }
 
     /// Writes the journal to the disk.
@@ -69,6 +75,23 @@ impl Journal {
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", &path)(error)),
             _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn an_interrupted_move_counts_only_if_it_took_place() {
+        let dir = tempfile::tempdir().unwrap();
+        for (pending, original, counts) in [(true, ".", false), (true, "moved", true), (false, ".", true)] {
+            let volume = MovedVolume { original: dir.path().join(original), pending, ..MovedVolume::default() };
+            Journal { volumes: vec![volume], ..Journal::default() }.write(dir.path()).unwrap();
+            let found = Journal::read(dir.path()).unwrap().unwrap().volumes;
+            assert_eq!(!found.is_empty(), counts, "{pending}, {original}");
         }
     }
 }
