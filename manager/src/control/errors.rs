@@ -46,6 +46,7 @@ pub(crate) fn raft(error: raft::Error) -> Status {
         raft::Error::OutcomeUnknown { .. } => Code::DeadlineExceeded,
         raft::Error::WouldLoseQuorum { .. }
         | raft::Error::LastMember { .. }
+        | raft::Error::NoSuccessor { .. }
         | raft::Error::AddressTaken { .. }
         | raft::Error::NotReached { .. }
         | raft::Error::LeaderNotReached { .. } => Code::FailedPrecondition,

@@ -134,6 +134,7 @@ async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result
             );
             Err(Status::failed_precondition(Hinted::new(text, hint)))
         }
+        Err(error @ raft::Error::NoSuccessor { .. }) => Err(errors::raft(error)),
         // Other errors may be temporary. The leader repeats the removal from the Raft group.
         _ => Ok(()),
     }

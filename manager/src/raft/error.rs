@@ -147,6 +147,17 @@ pub enum Error {
         /// Time until the error.
         waited: Duration,
     },
+    /// The next leader needs this leader's vote, and can't request it.
+    #[error(
+        "the leader must stay a manager: its successor at {successor} did not confirm that it reaches {address}, so it could not \
+         be elected. Make this address reachable from all managers, and try again"
+    )]
+    NoSuccessor {
+        /// The next leader's address.
+        successor: String,
+        /// This leader's address.
+        address: String,
+    },
     /// No other manager became leader.
     #[error("leadership was not transferred: {reason}")]
     Transfer {

@@ -24,6 +24,8 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a new manager tries to reach the leader before it gets its vote. Long, because both machines may be busy.
 const LEADER_DEADLINE: Duration = Duration::from_secs(20);
+/// How long a successor may take to confirm that it reaches the leader. Shorter than the deadline of a forwarded call.
+const SUCCESSOR_DEADLINE: Duration = Duration::from_secs(10);
 /// What a new manager answers that can't reach the leader. No other answer to a probe has this code.
 const LEADER_UNREACHABLE: tonic::Code = tonic::Code::Aborted;
 /// Deadline for removing a new member that did not get the log in time.
@@ -230,7 +232,21 @@ impl Inner {
         if reachable < needed {
             return Err(Error::WouldLoseQuorum { id, reachable, needed });
         }
+        // A leader transfers leadership before its removal. Without a majority of other voters, its successor needs its vote.
+        let is_up = |voter: &u64| *voter != id && self.is_reachable(&metrics, *voter);
+        let voters = || metrics.membership_config.voter_ids();
+        if id == self.config.node && voters().filter(is_up).count() <= voters().count() / 2 {
+            self.check_successor().await?;
+        }
         Ok(())
+    }
+
+    /// Checks that the next leader can reach this one. Otherwise a transfer would leave the group without a leader.
+    async fn check_successor(&self) -> Result<()> {
+        let id = self.successor(&self.metrics(), None)?;
+        let successor = self.members().into_iter().find(|member| member.id == id).ok_or(Error::UnknownMember { id })?;
+        let confirmed = self.probe(id, &successor.address, true, &Deadline::after(SUCCESSOR_DEADLINE)).await;
+        confirmed.map_err(|_| Error::NoSuccessor { successor: successor.address, address: self.config.address.clone() })
     }
 
     pub(crate) fn members(&self) -> Vec<Member> {

@@ -500,7 +500,7 @@ impl Raft {
     /// leader, which knows the reachable managers.
     ///
     /// # Errors
-    /// `WouldLoseQuorum`, `LastMember`.
+    /// `WouldLoseQuorum`, `LastMember`, `NoSuccessor`.
     pub async fn check_quorum_without(&self, id: u64, others: &BTreeSet<u64>) -> Result<()> {
         self.inner.check_quorum_without(id, others).await
     }

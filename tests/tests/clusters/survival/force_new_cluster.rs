@@ -143,6 +143,16 @@ fn a_manager_that_others_cannot_reach_stays_alone_until_it_has_another_address()
 
     cluster.skep("n1", &["swarm", "init", "--force-new-cluster", "--advertise-addr", &own])?;
     join(&own)?;
+    // The address stops working after the join. n2 could not request the vote of n1, so n1 must stay the leader.
+    let nft = |rules: &str| -> Result<()> {
+        let output = cluster.lab.exec("n1", "nft")?.arg(rules).output()?;
+        if output.status.success() { Ok(()) } else { bail!("{output:?}") }
+    };
+    nft("table inet test { chain input { type filter hook input priority 0; iifname eth0 tcp dport 2377 drop; }; }")?;
+    let refused = cluster.skep("n1", &["node", "demote", "n1"]).expect_err("n2 can't be elected");
+    assert!(format!("{refused:#}").contains("the leader must stay a manager"), "{refused:#}");
+    assert_eq!(cluster.leader("n1")?, "n1");
+    nft("delete table inet test")?;
     eventually("n1 is demoted", || cluster.skep("n2", &["node", "demote", "n1"]))?;
     eventually("n2 leads", || if cluster.leader("n2")? == "n2" { Ok(()) } else { bail!("another node leads") })?;
     cluster.down()
