@@ -1,19 +1,31 @@
 //! Gives managers access to this node's Engine API: to its containers, images and volumes.
+//!
+//! This is root access, so a manager's certificate is not enough: it stays valid after a demotion, and this node may have missed a
+//! removal. The caller proves that it has the cluster's state, or this node's manager confirms that the caller is a manager.
 
 use std::io;
 use std::pin::Pin;
 
 use futures::{Stream, StreamExt};
+use skep_manager::ca;
 use skep_manager::peer::require_manager;
 use skep_proto::v1::ApiData;
 use skep_proto::v1::node_api_client::NodeApiClient;
 use skep_proto::v1::node_api_server::NodeApi;
+use skep_worker::Worker;
 use tokio::io::{AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio_util::io::{ReaderStream, StreamReader};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::identity::Holder;
+
+/// Metadata key of a proof: the caller's Raft id (8 bytes, big-endian), then the signature.
+const PROOF_KEY: &str = "skep-proof-bin";
+/// The most proofs that are checked. A cluster has two root CAs during a rotation.
+const MAX_PROOFS: usize = 2;
 /// The most bytes of a connection that wait in one direction.
 const BUFFER: usize = 64 << 10;
 /// The most connections that wait until the API accepts them.
@@ -49,6 +61,42 @@ impl axum::serve::Listener for Connections {
     }
 }
 
+/// The gRPC service, which accepts connections of current managers.
+pub(crate) struct EngineService {
+    pub(crate) engine: EngineServer,
+    pub(crate) holder: Holder,
+    pub(crate) worker: Worker,
+}
+
+impl EngineService {
+    fn is_proven<T>(&self, node_id: &str, request: &Request<T>) -> bool {
+        let identity = self.holder.current();
+        request.metadata().get_all_bin(PROOF_KEY).iter().take(MAX_PROOFS).any(|value| {
+            let value = value.to_bytes().unwrap_or_default();
+            value.split_first_chunk().is_some_and(|(raft_id, proof)| {
+                ca::has_state(identity.authorities(), node_id, u64::from_be_bytes(*raft_id), proof)
+            })
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl NodeApi for EngineService {
+    type OpenConnectionStream = <EngineServer as NodeApi>::OpenConnectionStream;
+
+    async fn open_connection(
+        &self,
+        request: Request<Streaming<ApiData>>,
+    ) -> Result<Response<Self::OpenConnectionStream>, Status> {
+        let caller = require_manager(&request)?.node_id;
+        if !self.is_proven(&caller, &request) {
+            // Managers of earlier versions send no proof.
+            self.worker.confirm_manager(&caller).await?;
+        }
+        self.engine.open_connection(request).await
+    }
+}
+
 #[tonic::async_trait]
 impl NodeApi for EngineServer {
     type OpenConnectionStream = Pin<Box<dyn Stream<Item = Result<ApiData, Status>> + Send>>;
@@ -67,14 +115,20 @@ impl NodeApi for EngineServer {
     }
 }
 
-/// Opens a connection to the Engine API of the node at the other end of `channel`.
+/// Opens a connection to the Engine API of the node at the other end of `channel`. `proofs`: see
+/// [`skep_manager::Manager::proofs`].
 ///
 /// # Errors
 /// The node can't be reached, or refuses the call.
-pub(crate) async fn connect(channel: Channel) -> Result<DuplexStream, Status> {
+pub(crate) async fn connect(channel: Channel, proofs: Vec<(u64, Vec<u8>)>) -> Result<DuplexStream, Status> {
     let (connection, peer) = tokio::io::duplex(BUFFER);
     let (output, input) = tokio::io::split(peer);
-    let incoming = NodeApiClient::new(channel).open_connection(send(output)).await?.into_inner();
+    let mut request = Request::new(send(output));
+    for (raft_id, proof) in proofs {
+        let value = [&raft_id.to_be_bytes()[..], &proof].concat();
+        request.metadata_mut().append_bin(PROOF_KEY, MetadataValue::from_bytes(&value));
+    }
+    let incoming = NodeApiClient::new(channel).open_connection(request).await?.into_inner();
     tokio::spawn(receive(incoming, input));
     Ok(connection)
 }
@@ -91,4 +145,26 @@ async fn receive(incoming: Streaming<ApiData>, mut input: WriteHalf<DuplexStream
     // Ignored: both ends notice that the connection has closed.
     let _ = tokio::io::copy(&mut StreamReader::new(bytes), &mut input).await;
     let _ = input.shutdown().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_manager::peer::Peer;
+    use skep_proto::v1::Role;
+    use skep_proto::v1::node_api_server::NodeApiServer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_managers_get_a_connection() {
+        for (role, expected) in [(None, false), (Some(Role::Worker), false), (Some(Role::Manager), true)] {
+            let (server, mut connections) = queue();
+            let mut request = Request::new(futures::stream::empty::<ApiData>());
+            if let Some(role) = role {
+                request.extensions_mut().insert(Peer { node_id: "n".into(), role, cluster_id: "c".into() });
+            }
+            let answer = NodeApiClient::new(NodeApiServer::new(server)).open_connection(request).await;
+            assert_eq!((answer.is_ok(), connections.0.try_recv().is_ok()), (expected, expected), "{role:?}");
+        }
+    }
 }

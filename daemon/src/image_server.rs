@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use crate::engine_server::EngineServer;
+use crate::engine_server::{EngineServer, EngineService};
 use crate::identity::{self, Holder, PeerCheck, Serving};
 use crate::member::announcement::{Announced, AnnouncementServer};
 use crate::port_server::PortServer;
@@ -71,6 +71,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     });
     let announcements = AnnouncementServer { worker: worker.clone(), holder: holder.clone(), announced };
     let announcements = ManagerAddressServer::new(announcements);
+    let engine = EngineService { engine, holder: holder.clone(), worker: worker.clone() };
     let images = ImagesServer::new(ImageServer { store, worker, authorized: Mutex::default() });
     let routes =
         Routes::new(images).add_service(ports).add_service(NodeApiServer::new(engine)).add_service(announcements);

@@ -38,7 +38,7 @@ pub(crate) async fn announce_leader(control: &Control, node: &Node, port: u16) {
 
 /// One request for each root CA in the state. During a rotation, and after the restore of a backup that was made during one, a node may
 /// know only one of them.
-fn requests(control: &Control) -> Result<Vec<AnnounceLeaderRequest>, String> {
+pub(crate) fn requests(control: &Control) -> Result<Vec<AnnounceLeaderRequest>, String> {
     let (state, raft_id) = (control.store.view().state, control.raft.id());
     let cluster = state.cluster().ok_or("there is no cluster")?;
     let next = cluster.root_rotation.as_ref().and_then(|rotation| rotation.root_ca.as_ref());

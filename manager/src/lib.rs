@@ -414,6 +414,12 @@ impl Manager {
         is_replaced
     }
 
+    /// Proofs that this manager has the cluster's state, each with its Raft id; see [`ca::has_state`]. Empty until it has joined.
+    pub fn proofs(&self) -> Vec<(u64, Vec<u8>)> {
+        let requests = announcement::requests(&self.control).unwrap_or_default();
+        requests.into_iter().map(|request| (request.raft_id, request.proof.to_vec())).collect()
+    }
+
     /// This manager's member of the Raft group.
     pub fn raft(&self) -> &Arc<Raft> {
         &self.raft

@@ -310,6 +310,21 @@ impl Worker {
         self.0.images.authorize(node_id, digest).await
     }
 
+    /// Asks a manager whether another node is a manager now.
+    ///
+    /// # Errors
+    /// The node is none, or no manager answers.
+    pub async fn confirm_manager(&self, node_id: &str) -> Result<(), Status> {
+        // Only a manager may get an image that no task uses. Managers of all versions answer this question.
+        let unused = skep_image::Digest::of(skep_proto::id::new().as_bytes()).to_string();
+        self.authorize_image(node_id, &unused).await.map_err(|status| match status.code() {
+            tonic::Code::PermissionDenied => {
+                Status::permission_denied(format!("node {node_id} is no longer a manager"))
+            }
+            _ => status,
+        })
+    }
+
     /// The programs and containers that use one of these ports of this node.
     pub async fn port_owners(&self, ports: Vec<PortConfig>) -> Vec<PortOwner> {
         ports::here(&self.0.engine, ports).await

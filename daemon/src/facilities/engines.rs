@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use skep_api::backend::{EngineNode, Failure, TaskContainer};
-use skep_proto::v1::{Task, TaskState};
+use skep_proto::v1::{NodeState, Task, TaskState};
 use skep_worker::images::PORT;
 use tokio::io::DuplexStream;
 
@@ -12,8 +12,9 @@ use crate::engine_server;
 use crate::identity::{self, Dialer};
 use crate::node::Node;
 
-/// How long the kernel of another node may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't be reached, and
+/// a second attempt still succeeds with a round trip of 600 ms.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 /// The shortest part of an id that identifies a task or container: lists show that many characters.
 const SHORT_ID: usize = 12;
 
@@ -21,7 +22,10 @@ const SHORT_ID: usize = 12;
 pub(crate) fn nodes(node: &Node) -> Vec<EngineNode> {
     let (Some(member), Some(manager)) = (node.member(), node.manager()) else { return Vec::new() };
     let (own, state) = (member.node_id(), manager.store().view().state);
-    let nodes = state.nodes().map(|node| {
+    // A machine that has joined again has the host name of its former node. Names find the first node.
+    let mut nodes: Vec<_> = state.nodes().collect();
+    nodes.sort_by_key(|node| node.status().state() == NodeState::Down);
+    let nodes = nodes.into_iter().map(|node| {
         let description = node.description.clone().unwrap_or_default();
         EngineNode {
             id: node.id.clone(),
@@ -63,7 +67,8 @@ pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<DuplexStr
     let address = SocketAddr::new(address, PORT).to_string();
     let channel = Dialer::new(member.identity()).node_channel(&address, id, CONNECT_TIMEOUT);
     let channel = channel.map_err(|error| unreachable(&error.to_string()))?;
-    engine_server::connect(channel).await.map_err(|status| {
+    let proofs = member.manager().map(|manager| manager.proofs()).unwrap_or_default();
+    engine_server::connect(channel, proofs).await.map_err(|status| {
         let cause = identity::connection_error(&status).or_else(|| identity::explain(&status));
         unreachable(cause.as_deref().unwrap_or(status.message()))
     })

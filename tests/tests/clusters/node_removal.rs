@@ -1,6 +1,7 @@
 //! Nodes that are demoted, removed or leave, and join again.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -55,13 +56,17 @@ fn a_demotion_that_would_lose_the_quorum_is_refused() -> Result<()> {
 }
 
 /// A removed manager still has the swarm's state, so it could split the swarm with `--force-new-cluster`. The error
-/// must not suggest this, and the command must be refused.
+/// must not suggest this, and the command must be refused. Its certificate must not open the Engine API of other nodes.
 #[test]
 fn a_removed_manager_can_not_force_a_new_cluster() -> Result<()> {
     let cluster = Cluster::up("removed", 3, 3)?;
     cluster.lab.kill("n3")?;
+    let identity = cluster.lab.data_dir("n3").join("identity");
+    wait_for_engine_answer(&cluster, &identity, "grpc-status: 0")?;
     cluster.skep("n1", &["node", "demote", "n3"])?;
+    wait_for_engine_answer(&cluster, &identity, "is no longer a manager")?;
     eventually("n3 removed", || cluster.skep("n1", &["node", "rm", "n3"]))?;
+    wait_for_engine_answer(&cluster, &identity, "is not part of the cluster any more")?;
     cluster.lab.restart("n3")?;
     eventually("it hears that it was removed", || {
         let refused = cluster.skep("n3", &["node", "ls"]).expect_err("nobody leads it");
@@ -80,6 +85,21 @@ fn a_removed_manager_can_not_force_a_new_cluster() -> Result<()> {
     cluster.skep("n3", &["swarm", "join", "--token", token.trim(), &manager])?;
     cluster.assert_node_count("n1", 3)?;
     cluster.down()
+}
+
+/// Connects to the Engine API of n2 with only the files of an `identity` directory, until the response has this text.
+fn wait_for_engine_answer(cluster: &Cluster, identity: &Path, expected: &str) -> Result<()> {
+    let url = format!("https://{}:7946/skep.v1.NodeApi/OpenConnection", cluster.lab.address("n2")?);
+    let options = "--silent --show-error --insecure --http2 --noproxy * --max-time 20 --dump-header - --request POST \
+                   --header content-type:application/grpc";
+    eventually(expected, || {
+        let mut curl = cluster.lab.exec("outside", "curl")?;
+        curl.args(options.split_whitespace()).arg(&url);
+        let output =
+            curl.arg("--cert").arg(identity.join("node.crt")).arg("--key").arg(identity.join("node.key")).output()?;
+        ensure!(String::from_utf8_lossy(&output.stdout).replace("%20", " ").contains(expected), "{output:?}");
+        Ok(())
+    })
 }
 
 /// A heartbeat interval of one minute: without a message from the node, its loss would only be noticed after three
