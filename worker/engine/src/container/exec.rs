@@ -15,6 +15,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -25,6 +26,10 @@ use crate::new_id;
 const MAX_EXECS: usize = 1000;
 /// How long output may follow the end of a program.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size hold.
+const MAX_LATE_BYTES: usize = 2 << 20;
+/// How long a client may take to read the rest of the output. Long, because it may be a pager, or write to a slow disk.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a program that was started may have no process.
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two looks for it.
@@ -37,6 +42,8 @@ const CHUNK: usize = 32 << 10;
 pub struct ExecConfig {
     /// Program, environment, user, terminal.
     pub program: ExecSpec,
+    /// The keys that detach a client from its terminal; empty: the default ones.
+    pub detach_keys: String,
     /// Clients can write to its standard input.
     pub stdin: bool,
     /// Clients read what it prints.
@@ -201,7 +208,11 @@ impl Engine {
                 Err(format!("Error: Exec command {id} {state}"))
             } else {
                 info.running = true;
-                Ok(ExecSpec { detached, terminal_size: size, ..info.config.program.clone() })
+                Ok(ExecSpec {
+                    detached,
+                    terminal_size: size.or(info.config.program.terminal_size),
+                    ..info.config.program.clone()
+                })
             }
         };
         let wanted = match wanted {
@@ -217,13 +228,14 @@ impl Engine {
                 other => other.to_string(),
             })
         })?;
-        let streams = self.connect_exec(&entry, &mut exec, detached, raw);
+        let late = CancellationToken::new();
+        let streams = self.connect_exec(&entry, &mut exec, detached, raw, late.clone());
         let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
         *lock(&entry.process) = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let engine = self.clone();
         self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(async move {
-            let (exit_code, ours) = finish(&mut exec, output).await;
+            let (exit_code, ours) = finish(async { exec.wait().await.unwrap_or(255) }, output, late).await;
             let id = {
                 let mut info = lock(&entry.info);
                 (info.running, info.exit_code) = (false, Some(exit_code));
@@ -245,6 +257,7 @@ impl Engine {
         exec: &mut Exec,
         detached: bool,
         raw: bool,
+        late: CancellationToken,
     ) -> io::Result<(Option<UnixStream>, OutputCopy)> {
         let terminal = exec.terminal.take();
         if let Some(terminal) = &terminal {
@@ -261,13 +274,13 @@ impl Engine {
         if let Some(terminal) = terminal {
             let writer = pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?;
             let reader = pipe::Receiver::from_owned_fd_unchecked(terminal)?;
-            work = Box::pin(output(Some(reader), None::<pipe::Receiver>, to, raw));
+            work = Box::pin(output(Some(reader), None::<pipe::Receiver>, to, raw, late));
             if config.stdin && !detached {
                 run(Box::pin(input(from, writer)));
             }
         } else if !detached {
             let (stdout, stderr) = (exec.stdout.take(), exec.stderr.take());
-            work = Box::pin(output(stdout, stderr, to, raw));
+            work = Box::pin(output(stdout, stderr, to, raw, late));
             if let Some(stdin) = exec.stdin.take().filter(|_| config.stdin) {
                 run(Box::pin(input(from, stdin)));
             }
@@ -293,7 +306,7 @@ async fn refuse_on_stream(reason: &str, raw: bool) -> Result<UnixStream> {
     let pair = UnixStream::pair();
     let (client, ours) = pair.map_err(|error| Error::failed("the program's streams can't be created", &error))?;
     let line = format!("{reason}\r\n");
-    output(Some(line.as_bytes()), None::<pipe::Receiver>, ours.into_split().1, raw).await;
+    output(Some(line.as_bytes()), None::<pipe::Receiver>, ours.into_split().1, raw, CancellationToken::new()).await;
     Ok(client)
 }
 
@@ -301,35 +314,64 @@ async fn refuse_on_stream(reason: &str, raw: bool) -> Result<UnixStream> {
 type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<OwnedWriteHalf>> + Send>>;
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
-async fn finish(exec: &mut Exec, mut output: OutputCopy) -> (i32, Option<OwnedWriteHalf>) {
+async fn finish(
+    exit: impl Future<Output = i32>,
+    mut output: OutputCopy,
+    late: CancellationToken,
+) -> (i32, Option<OwnedWriteHalf>) {
+    tokio::pin!(exit);
     let (mut client, mut copied) = (None, false);
     let code = loop {
         tokio::select! {
-            code = exec.wait() => break code.unwrap_or(255),
+            code = &mut exit => break code,
             done = &mut output, if !copied => (client, copied) = (done, true),
         }
     };
     if !copied {
-        client = tokio::time::timeout(OUTPUT_TIMEOUT, output).await.unwrap_or_default();
+        client = match tokio::time::timeout(OUTPUT_TIMEOUT, &mut output).await {
+            Ok(client) => client,
+            Err(_) => {
+                late.cancel();
+                tokio::time::timeout(CLIENT_TIMEOUT, output).await.unwrap_or_default()
+            }
+        };
     }
     // It could not be entered or run.
     (if code == 125 { 126 } else { code }, client)
 }
 
-/// Sends the output of a program to its client. After the client has disconnected, the output is discarded.
+/// Sends the output of a program to its client. After the client has disconnected, the output is discarded. Once `late` is
+/// cancelled, only output that is waiting already is sent.
 async fn output(
     mut stdout: Option<impl AsyncRead + Unpin>,
     mut stderr: Option<impl AsyncRead + Unpin>,
     mut client: OwnedWriteHalf,
     raw: bool,
+    late: CancellationToken,
 ) -> Option<OwnedWriteHalf> {
     let mut buffers = (vec![0; CHUNK], vec![0; CHUNK]);
-    let mut is_connected = true;
-    while stdout.is_some() || stderr.is_some() {
-        let (stream, bytes) = tokio::select! {
-            count = read(&mut stdout, &mut buffers.0) => (1, &buffers.0[..count]),
-            count = read(&mut stderr, &mut buffers.1) => (2, &buffers.1[..count]),
+    let (mut is_connected, mut late_bytes) = (true, 0);
+    while (stdout.is_some() || stderr.is_some()) && late_bytes < MAX_LATE_BYTES {
+        let next = async {
+            tokio::select! {
+                count = read(&mut stdout, &mut buffers.0) => (1, count),
+                count = read(&mut stderr, &mut buffers.1) => (2, count),
+            }
         };
+        let given_up = async {
+            late.cancelled().await;
+            // Lets the runtime notice output that is waiting.
+            tokio::task::yield_now().await;
+        };
+        let (stream, count) = tokio::select! {
+            biased;
+            next = next => next,
+            () = given_up => break,
+        };
+        if late.is_cancelled() {
+            late_bytes += count;
+        }
+        let bytes = if stream == 1 { &buffers.0[..count] } else { &buffers.1[..count] };
         if bytes.is_empty() || !is_connected {
             continue;
         }
@@ -355,4 +397,27 @@ async fn input(mut client: OwnedReadHalf, mut program: impl AsyncWrite + Unpin) 
     // Ends with either; the program then reads the end of its input.
     let _ = tokio::io::copy(&mut client, &mut program).await;
     let _ = program.shutdown().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_client_gets_all_output_and_children_are_not_awaited() -> io::Result<()> {
+        let sent = vec![7; 1 << 20];
+        // A child of the program keeps the stream open.
+        let (mut child, stdout) = tokio::io::duplex(sent.len());
+        child.write_all(&sent).await?;
+        let ((mut client, ours), late) = (UnixStream::pair()?, CancellationToken::new());
+        let work = Box::pin(output(Some(stdout), None::<pipe::Receiver>, ours.into_split().1, true, late.clone()));
+        let finished = async { finish(async { 0 }, work, late.clone()).await.0 };
+        let received = async {
+            late.cancelled().await;
+            client.read_to_end(&mut Vec::new()).await
+        };
+        let (code, received) = tokio::join!(finished, received);
+        assert_eq!((code, received?), (0, sent.len()));
+        Ok(())
+    }
 }

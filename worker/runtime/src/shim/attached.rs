@@ -57,6 +57,13 @@ impl Attached {
         send(&mut self.stream, &mut self.pending)
     }
 
+    /// Moves all pending output into the socket's buffer, where a slow client can read it after the shim has ended.
+    pub(super) fn send_rest(&mut self) {
+        // Errors are ignored: the shim then sends the output until its deadline.
+        let _ = rustix::net::sockopt::set_socket_send_buffer_size_force(&self.stream, self.pending.len() + MAX_PENDING);
+        let _ = self.send();
+    }
+
     /// Reads input. Returns `false` at its end.
     pub(super) fn read(&mut self, input: &mut Input) -> bool {
         let mut buffer = [0_u8; 4096];
@@ -174,6 +181,21 @@ mod tests {
         let mut seen = Vec::new();
         theirs.read_to_end(&mut seen).unwrap();
         assert_eq!(seen, b"\x01\0\0\0\0\0\0\x01a\x02\0\0\0\0\0\0\x02bcd");
+    }
+
+    #[test]
+    fn a_slow_client_gets_all_output_after_the_shim_has_ended() {
+        if !rustix::process::geteuid().is_root() {
+            return writeln!(io::stdout(), "UNTESTED: large socket buffers need root").unwrap();
+        }
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        ours.set_nonblocking(true).unwrap();
+        let mut attached = Attached::new(ours, Attach { stdout: true, ..Attach::default() });
+        attached.push(&vec![0; 3 * MAX_PENDING], false, true);
+        attached.send().unwrap();
+        attached.send_rest();
+        drop(attached);
+        assert_eq!(theirs.read_to_end(&mut Vec::new()).unwrap(), 3 * MAX_PENDING);
     }
 
     #[test]

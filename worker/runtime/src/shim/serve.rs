@@ -408,6 +408,7 @@ impl Shim {
             Phase::Failed(reason) => Some(reason),
             _ => None,
         };
+        self.attached.iter_mut().for_each(Attached::send_rest);
         reap::finish(&self.dirs, &self.cgroups, &self.cgroup, &self.program.pidfd, self.program.started_at, reason);
         // Clients that wait for the container's end don't have to wait for slow readers.
         self.clients.clear();
