@@ -78,6 +78,14 @@ fn pack(source: &Path, target: &str, into: bool) -> Result<(String, Vec<u8>)> {
 
 /// Unpacks an archive of a container: into an existing directory, or under a new name.
 fn unpack(tar: &[u8], inside: &str, target: &Path) -> Result<()> {
+    // An earlier copy may have created the link. With a slash at its end, the path names the directory instead.
+    if target.is_symlink() && target.is_dir() {
+        let (link, directory) = (target.display(), target.canonicalize()?);
+        bail!(
+            "{link} is a symbolic link to {}: remove it, or write {link}/ to copy into that directory",
+            directory.display()
+        );
+    }
     let name = inside.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let temporary =
         tempfile::tempdir_in(target.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
@@ -137,6 +145,19 @@ mod tests {
             None => tar.append_data(&mut header, format!("{name}/key"), &[][..])?,
         }
         Ok(tar.into_inner()?)
+    }
+
+    #[test]
+    fn a_target_that_an_earlier_copy_made_a_link_is_refused() -> Result<()> {
+        let own = tempfile::tempdir()?;
+        let (secret, target) = (own.path().join("secret"), own.path().join("target"));
+        std::fs::create_dir(&secret)?;
+        unpack(&sent("data", Some(&secret))?, "/data", &target)?;
+        assert!(unpack(&sent("data", None)?, "/data", &target).is_err());
+        assert_eq!(std::fs::read_dir(&secret)?.count(), 0);
+        unpack(&sent("data", None)?, "/data", &own.path().join("target/"))?;
+        assert!(secret.join("data/key").is_file());
+        Ok(())
     }
 
     #[test]
