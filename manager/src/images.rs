@@ -21,7 +21,7 @@ use crate::dispatch::Dispatcher;
 use locator::{ImageLocator, LocatorReply};
 
 /// Deadline for calls to other managers.
-const DEADLINE: Duration = Duration::from_secs(3);
+const DEADLINE: Duration = Duration::from_secs(20);
 /// How long to wait for a task that another manager has assigned and this one has not applied yet.
 const TASK_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 

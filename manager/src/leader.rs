@@ -39,7 +39,7 @@ const DEMOTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration
 /// is listed again if it still tries to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Deadline for the proposals of one plan.
-const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
+const PROPOSE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Runs the leader's loops whenever this manager leads, until `stop` is cancelled.
 pub(crate) async fn run(control: Control, stop: CancellationToken) {

@@ -19,7 +19,7 @@ use crate::log_queue::{self, Receiver, Sender};
 pub(crate) const MAX_READERS: usize = 256;
 
 /// Timeout for a manager's first answer.
-const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often a client that follows a service's logs gets the logs of its new tasks.
 const TASK_REFRESH_INTERVAL: Duration = Duration::from_millis(250);

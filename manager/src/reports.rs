@@ -15,7 +15,7 @@ use crate::raft::Raft;
 use crate::store::{self, Store};
 
 /// Deadline for committing one batch of reports.
-const DEADLINE: Duration = Duration::from_secs(2);
+const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Handles relayed reports on the leader.
 #[derive(Debug)]

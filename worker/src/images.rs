@@ -27,7 +27,7 @@ pub const PORT: u16 = 7946;
 /// How long a manager or node may take to answer, when processors are busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long nodes may take to look up a name. The user who creates a service waits for them.
-const FIND_TIMEOUT: Duration = Duration::from_secs(5);
+const FIND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a manager is asked again.
 const MANAGER_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The pause before a manager is asked again for an image that the registry doesn't provide.

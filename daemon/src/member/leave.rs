@@ -13,7 +13,7 @@ use crate::swarm_record;
 /// How long it may take to disconnect the tasks of this node from their networks, and to tell a manager that it leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the other managers may take to remove this one from the Raft group.
-const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAVE_GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Member {
     /// Leaves the swarm and deletes its state from the disk. Asks the tasks to stop; [`Member::finish`] waits for them.
@@ -23,11 +23,14 @@ impl Member {
         if let Some(manager) = self.manager()
             && !manager.other_managers().is_empty()
         {
-            let left = tokio::time::timeout(LEAVE_GROUP_TIMEOUT, manager.leave(&[])).await;
+            let left = tokio::select! {
+             left = tokio::time::timeout(LEAVE_GROUP_TIMEOUT, manager.leave(&[])) => left.ok(),
+             () = manager.raft().wait_leaderless() => None,
+            };
             let error = match left {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(error.to_string()),
-                Err(_) => Some("the other managers did not answer".to_owned()),
+                Some(Ok(())) => None,
+                Some(Err(error)) => Some(error.to_string()),
+                None => Some("the other managers did not answer".to_owned()),
             };
             if let Some(error) = error {
                 tracing::warn!(error, "this manager is still in the Raft group; remove it there with `node rm`");

@@ -22,7 +22,7 @@ use crate::swarm_record::{self, SwarmRecord};
 
 /// How long former managers may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes may take to notice that their manager is lost: a heartbeat, and a probe of the manager's machine.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the nodes are asked during that time.

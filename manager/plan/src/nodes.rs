@@ -21,8 +21,9 @@ use crate::draft::Draft;
 const MISSED_HEARTBEATS: i64 = 3;
 /// Number of missed heartbeats after which a node whose daemon accepts connections is slow.
 const SLOW_AFTER_HEARTBEATS: i64 = 10;
-/// Nanoseconds that managers have to find out whether the host of a node answers.
-const PROBE_TIMEOUT: i64 = 2_000_000_000;
+/// Nanoseconds that managers have to find out whether the host of a node answers. A probe takes about a second, but a
+/// leader that is starved or waits for its disk starts it late.
+const PROBE_TIMEOUT: i64 = 30_000_000_000;
 /// Nanoseconds from a node's certificate to its first session, before the node is shown as down. In this time it starts its
 /// manager and its networks.
 const FIRST_SESSION_TIMEOUT: i64 = 15_000_000_000;
@@ -329,8 +330,9 @@ mod tests {
         for (seconds, answer, expected, again) in [
             (1, Unknown, Condition::Ready, Some(3)),
             (3, Silent, Condition::Ready, Some(3)),
-            (4, Unknown, Condition::Unknown, Some(5)),
-            (6, Unknown, Condition::Down("heartbeat failure"), None),
+            (4, Unknown, Condition::Unknown, Some(33)),
+            (20, Unknown, Condition::Unknown, Some(33)),
+            (34, Unknown, Condition::Down("heartbeat failure"), None),
             (4, Silent, Condition::Down("heartbeat failure"), None),
             (4, Refused, Condition::Disconnected, Some(60)),
             (60, Refused, Condition::Disconnected, Some(60)),

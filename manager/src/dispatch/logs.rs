@@ -14,7 +14,7 @@ use super::Dispatcher;
 use crate::log_queue::{self, Receiver, Sender, WeakSender};
 
 /// How long a worker may take until its stream begins.
-const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often an open subscription is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

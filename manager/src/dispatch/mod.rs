@@ -61,7 +61,7 @@ const MAX_STATUS_BYTES: usize = 8 * 1024;
 const NODE_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Deadline for the read barrier before a session opens.
-const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open session with a worker.
 #[derive(Debug)]

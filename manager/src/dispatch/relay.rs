@@ -26,7 +26,7 @@ const QUEUE_SIZE: usize = 8192;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
 /// Deadline for one batch. Long, because the leader's machine may be busy.
-const DEADLINE: Duration = Duration::from_secs(10);
+const DEADLINE: Duration = Duration::from_secs(20);
 /// How long an item may wait for space in the queue. Less than workers wait for the answer to their report.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Without a leader for this long, workers should connect to another manager. Longer than an election.

@@ -382,6 +382,23 @@ fn changes_become_events() {
 }
 
 #[test]
+fn a_node_has_a_limited_number_of_attachments() {
+    let attach = |number: usize, node_id: &str| {
+        let mut service = service(&format!("a{number}"), &format!("container-{number}"), "");
+        let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
+        (task.attached_container_id, task.placement) = ("c".repeat(64), Some(Placement::of_attachment(node_id)));
+        put(object::Kind::Service(service))
+    };
+    let mut state = base();
+    assert_eq!(apply(&mut state, 2, (0..1000).map(|number| attach(number, "n1")).collect()).refusal, None);
+    for (node_id, reason) in
+        [("n1", Some(RefusalReason::Invalid)), ("n2", None), ("gone", Some(RefusalReason::NotFound))]
+    {
+        assert_eq!(refused(&state, attach(1000, node_id)), reason, "{node_id}");
+    }
+}
+
+#[test]
 fn damaged_snapshots_are_refused() {
     let bytes = encoded(&base());
     let decode =

@@ -36,6 +36,7 @@ fn the_probe_of_a_silent_node_decides_about_its_tasks() {
     for (seconds, answer, state, replaced, served) in [
         (2, PortAnswer::None, Ready, false, true),
         (4, PortAnswer::None, Down, true, false),
+        (20, PortAnswer::Unknown, Ready, false, true),
         (4, PortAnswer::Refused, Disconnected, false, true),
         (59, PortAnswer::Refused, Disconnected, false, true),
         (62, PortAnswer::Refused, Down, true, true),

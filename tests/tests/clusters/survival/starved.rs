@@ -48,6 +48,8 @@ fn create_services(cluster: &Cluster) -> Result<Vec<u128>> {
 #[test]
 fn starved_managers_keep_their_leader() -> Result<()> {
     let cluster = Cluster::up("starved", 3, 3)?;
+    cluster.web(3)?;
+    let tasks = cluster.wait_for_tasks("n1", "web", 3)?;
     let (before, ended, lab) = (count_elections(&cluster)?, AtomicBool::new(false), &cluster.lab);
     let times = std::thread::scope(|scope| {
         scope.spawn(|| starve(lab, &ended));
@@ -59,6 +61,7 @@ fn starved_managers_keep_their_leader() -> Result<()> {
     println!("{new} new leaders; service create took, in ms: {times:?}");
     ensure!(new <= 1, "{new} new leaders");
     let list = cluster.skep("n3", &["service", "ls", "--quiet"])?;
-    ensure!(list.lines().count() == times.len(), "{list}");
+    ensure!(list.lines().count() == times.len() + 1, "{list}");
+    assert_eq!(cluster.wait_for_tasks("n1", "web", 3)?, tasks, "a task was replaced");
     cluster.down()
 }
