@@ -44,6 +44,11 @@ pub(crate) fn lines(found: &[Difference], width: usize) -> String {
     text
 }
 
+/// The algorithm and the first 12 digits of a digest.
+pub(crate) fn short_digest(digest: &str) -> &str {
+    digest.get(.."sha256:".len() + 12).unwrap_or(digest)
+}
+
 /// Leaves out the digests of images whose names differ as well.
 fn without_digests(difference: &Difference) -> Difference {
     let name = |image: &str| image.split('@').next().unwrap_or_default().to_owned();

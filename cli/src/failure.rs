@@ -1,6 +1,6 @@
 //! Says why a service fails: which task, on which node, and what it wrote at last.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::Value;
@@ -12,6 +12,8 @@ use crate::value::At;
 
 /// After so many consecutive failures of a task, the service counts as failed.
 const MAX_FAILURES: usize = 3;
+/// The most removed tasks that are remembered: enough for the failures of 1,000 slots.
+const MAX_REMOVED: usize = 1000 * MAX_FAILURES;
 /// The last lines of a failed task's log that are shown.
 const LOG_LINES: &str = "5";
 
@@ -49,15 +51,37 @@ fn keeps_ending(tasks: &[Value], since: &str, is_job: bool) -> bool {
     slots.values().any(|failures| *failures >= MAX_FAILURES)
 }
 
-/// If a task of the service was started again and again since a time, and always ended: why.
-pub(crate) async fn repeated(client: &Client, service: &Value, since: &str) -> Result<Option<String>> {
+/// Adds the tasks that were `seen` before and are removed by now: the cluster may keep fewer than [`MAX_FAILURES`] of a slot.
+fn with_removed(mut tasks: Vec<Value>, seen: Vec<Value>) -> Vec<Value> {
+    let ids: BTreeSet<String> = tasks.iter().map(|task| task.text("ID").to_owned()).collect();
+    for mut task in seen.into_iter().filter(|task| !ids.contains(task.text("ID"))).take(MAX_REMOVED) {
+        // It has ended although it should run.
+        if task.text("DesiredState") == "running" {
+            task.set("Status.State", "failed".into());
+        }
+        tasks.push(task);
+    }
+    tasks
+}
+
+/// If a task of the service was started again and again since a time, and always ended: why. `seen`: the tasks that
+/// earlier calls have found.
+pub(crate) async fn repeated(
+    client: &Client,
+    service: &Value,
+    since: &str,
+    seen: &mut Vec<Value>,
+) -> Result<Option<String>> {
     let tasks = tasks(client, service.text("ID")).await?;
-    if !keeps_ending(&tasks, since, is_job(service)) {
+    *seen = with_removed(tasks.clone(), std::mem::take(seen));
+    if !keeps_ending(seen, since, is_job(service)) {
         return Ok(None);
     }
     let completed = "its program ends successfully, and the service starts it again\nHint: a program that ends is a job: \
                      --mode replicated-job";
-    Ok(last(client, &tasks, "").await.or_else(|| Some(completed.to_owned())))
+    let unknown = "the reason is not known, because the swarm keeps no ended tasks\nHint: skep swarm update --task-history-limit 5";
+    let other = if tasks.iter().any(|task| task.text("Status.State") == "complete") { completed } else { unknown };
+    Ok(last(client, &tasks, "").await.or_else(|| Some(other.to_owned())))
 }
 
 /// Adds the newest failed task of a service to an error.
@@ -132,5 +156,15 @@ mod tests {
         let completed =
             vec![task(1, "5", "running"), task(1, "4", "complete"), task(1, "3", "complete"), task(1, "2", "complete")];
         assert_eq!((keeps_ending(&completed, "2", false), keeps_ending(&completed, "2", true)), (true, false));
+    }
+
+    #[test]
+    fn tasks_count_after_the_cluster_has_removed_them() {
+        let mut seen = Vec::new();
+        for (id, expected) in [("1", false), ("1", false), ("2", false), ("3", false), ("4", true)] {
+            let task = json!({ "ID": id, "Slot": 1, "CreatedAt": id, "DesiredState": "running", "Status": { "State": "pending" } });
+            seen = with_removed(vec![task], seen);
+            assert_eq!(keeps_ending(&seen, "1", false), expected, "{id}");
+        }
     }
 }

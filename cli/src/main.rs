@@ -63,8 +63,6 @@ use connect::{Address, Certificates};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
-/// Exit status of a command that waited for a change of a service, if a newer change replaced it.
-const REPLACED: u8 = 3;
 
 /// A swarm of containers in one binary
 #[derive(Parser)]
@@ -136,6 +134,9 @@ enum Command {
     Stack(stack::Command),
     /// Show what is not healthy in the cluster, or the state of one object
     Status {
+        /// List all problems, instead of those that fit in ten lines
+        #[arg(short, long)]
+        all: bool,
         /// Node, service, stack, task or network
         name: Option<String>,
     },
@@ -281,7 +282,7 @@ fn main() -> ExitCode {
         Err(error) if broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
             output::note(format!("Error: {}", output::error_text(&error)));
-            if error.is::<progress::Replaced>() { ExitCode::from(REPLACED) } else { ExitCode::FAILURE }
+            ExitCode::from(progress::Outcome::of(&error) as u8)
         }
     }
 }
@@ -332,7 +333,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Swarm(command) => swarm::run(client, command).await?,
         Command::Node(command) => node::run(client, command).await?,
         Command::Service(command) => return service::run(client, *command).await,
-        Command::Status { name } => status::run(client, name.as_deref()).await?,
+        Command::Status { all, name } => status::run(client, name.as_deref(), all).await?,
         Command::Stack(command) => stack::run(client, command).await?,
         Command::Migrate(args) => migrate::run(client, *args).await?,
         Command::Task(command) => task::run(client, command).await?,

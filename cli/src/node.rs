@@ -4,11 +4,12 @@ mod add;
 mod ssh;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use serde_json::{Value, json};
+use skep_common::schedule_labels::{DRAIN, START_FIRST};
 
 use crate::client::{Client, escape, filters, is_not_found};
 use crate::names::{Names, task_name};
@@ -39,7 +40,7 @@ pub(crate) enum Command {
     Update(Update),
     /// Move the tasks of one or more nodes to others
     Drain {
-        /// Wait until no task runs there
+        /// Stop each task after its successor runs, and wait until no task runs there
         #[arg(long)]
         wait: bool,
         /// Nodes
@@ -72,6 +73,8 @@ pub(crate) enum Command {
 
 /// Interval between two requests for the tasks of a node that is drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long no task may leave a node that is drained. A successor may have to fetch a large image.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Flags of `inspect`.
 #[derive(Debug, clap::Args)]
@@ -294,19 +297,28 @@ async fn unplaced_tasks(client: &Client) -> Result<BTreeMap<String, String>> {
     Ok(found)
 }
 
+/// Sets or removes the label with which the managers drain a node start-first.
+fn set_start_first(spec: &mut Value, is_set: bool) {
+    spec.with_map("Labels", |labels| {
+        labels.remove(DRAIN);
+        labels.extend(is_set.then(|| (DRAIN.to_owned(), json!(START_FIRST))));
+    });
+}
+
 /// Takes nodes out of service. With `wait`, returns when their last task has ended.
 async fn drain(client: &Client, nodes: &[String], wait: bool) -> Result<()> {
     let unplaced_before = if wait { unplaced_tasks(client).await? } else { BTreeMap::new() };
     for node in nodes {
         change(client, node, |spec| {
             spec.set("Availability", json!("drain"));
+            set_start_first(spec, wait);
             Ok(())
         })
         .await?;
         line(node)?;
     }
     for node in nodes.iter().filter(|_| wait) {
-        let mut shown = 0;
+        let (mut shown, mut since) = (0, Instant::now());
         loop {
             let chosen = filters(&[format!("node={node}")])?;
             let tasks = client.get("/tasks", &[("filters", &chosen)]).await?;
@@ -319,13 +331,29 @@ async fn drain(client: &Client, nodes: &[String], wait: bool) -> Result<()> {
                     1 => format!("{node}: 1 task left"),
                     more => format!("{node}: {more} tasks left"),
                 })?;
-                shown = active;
+                (shown, since) = (active, Instant::now());
             }
             if active == 0 {
                 break;
             }
+            if client.get(&format!("/nodes/{}", escape(node)), &[]).await?.text("Status.State") == "down" {
+                bail!(
+                    "node {node} is down, so it is not known whether its tasks have ended\nHint: they end when it is back"
+                );
+            }
+            if since.elapsed() > DRAIN_TIMEOUT {
+                bail!(
+                    "no task has left node {node} for {DRAIN_TIMEOUT:?}; the drain continues\nHint: \"skep task ls\" shows why \
+                     their successors do not run"
+                );
+            }
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
+        change(client, node, |spec| {
+            set_start_first(spec, false);
+            Ok(())
+        })
+        .await?;
     }
     if wait {
         let unplaced = unplaced_tasks(client).await?;

@@ -1,11 +1,15 @@
 //! Waits until a service has converged and shows its progress. The node computes the progress; this module polls and prints
 //! it.
 
+mod screen;
+
 use std::collections::BTreeSet;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use futures::future::join_all;
 use serde_json::Value;
 use skep_common::schedule_labels::TIME_ZONE;
 
@@ -13,6 +17,10 @@ use crate::client::{Client, ErrorResponse, escape};
 use crate::service::{Changed, runs};
 use crate::value::At;
 use crate::{changes, failure, output};
+use screen::Screen;
+
+/// The progress on standard output, which all waits of the command share.
+static SCREEN: Mutex<Screen> = Mutex::new(Screen::new());
 
 /// Interval between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -111,6 +119,10 @@ pub(crate) enum Operation {
     Rollback,
     /// Tasks move to other nodes. Earlier rollbacks and failures do not matter.
     Rebalance,
+    /// Another service waits until a container of this one has started.
+    Start,
+    /// Another service waits until the tasks of this one are healthy or completed. They are not monitored after that.
+    Readiness,
 }
 
 /// What is printed during the wait.
@@ -118,26 +130,81 @@ pub(crate) enum Operation {
 pub(crate) enum Output {
     /// The number of running tasks, and errors.
     Progress,
-    /// Only errors, after the name of the service.
-    Errors(String),
+    /// One line and errors, after the name of the service.
+    Named(String),
     Nothing,
 }
 
-/// A newer change of the service came before the one that the command waits for was completed. The program has an exit status for it.
+/// How a change has ended that was not completed, with the exit status of the program. The worst comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outcome {
+    Failed = 1,
+    RolledBack = 2,
+    /// A newer change of the service came first.
+    Replaced = 3,
+}
+
+impl Outcome {
+    pub(crate) fn of(error: &anyhow::Error) -> Self {
+        error.downcast_ref::<NotCompleted>().map_or(Self::Failed, |error| error.0)
+    }
+
+    fn word(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::RolledBack => "rolled back",
+            Self::Replaced => "replaced by a newer change",
+        }
+    }
+}
+
+/// An outcome with its reason.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Replaced(pub(crate) String);
+#[error("{1}")]
+struct NotCompleted(Outcome, String);
+
+/// Combines the errors of several services into one with the worst outcome.
+pub(crate) fn join_errors(errors: &[(&str, anyhow::Error)]) -> Result<()> {
+    let Some(worst) = errors.iter().map(|(_, error)| Outcome::of(error)).min() else { return Ok(()) };
+    let texts: Vec<_> = errors.iter().map(|(name, error)| format!("{name}: {}", output::error_text(error))).collect();
+    bail!(NotCompleted(worst, texts.join("\n")))
+}
+
+/// Waits for several services at the same time, and prints the result of each after its name.
+pub(crate) async fn wait_for_all(client: &Client, services: &[(String, Changed)], operation: Operation) -> Result<()> {
+    let results = services.iter().map(async |(name, service)| {
+        let result = wait(client, service, Output::Named(name.clone()), operation).await;
+        let word = match &result {
+            Ok(()) => "completed",
+            Err(error) if error.is::<Interrupted>() => "continues in background",
+            Err(error) => Outcome::of(error).word(),
+        };
+        let printed = print(|screen, width| screen.note(&format!("{name}: {word}"), width));
+        result.and(printed).err().map(|error| (name.as_str(), error))
+    });
+    join_errors(&join_all(results).await.into_iter().flatten().collect::<Vec<_>>())
+}
+
+/// The user has ended the wait for the service with this id.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted; the operation continues in background: \"skep service ps {0}\" shows its progress")]
+pub(crate) struct Interrupted(String);
 
 /// Waits until the service has converged. Ctrl-C ends only the wait, not the operation.
 pub(crate) async fn wait(client: &Client, service: &Changed, output: Output, operation: Operation) -> Result<()> {
-    let (mut display, id) = (Display::new(output), &service.id);
-    tokio::select! {
+    let mut display = Display { output, printed: BTreeSet::new(), rollback: String::new() };
+    let result = tokio::select! {
         done = converge(client, service, &mut display, operation) => done,
-        _ = tokio::signal::ctrl_c() => {
-            display.clear();
-            bail!("interrupted; the operation continues in background: \"skep service ps {id}\" shows its progress")
-        }
-    }
+        _ = tokio::signal::ctrl_c() => Err(Interrupted(service.id.clone()).into()),
+    };
+    let printed = print(|screen, width| display.end(screen, width, result.is_ok()));
+    result.and(printed)
+}
+
+/// Changes the screen, and writes the difference.
+fn print(change: impl FnOnce(&mut Screen, Option<usize>) -> String) -> Result<()> {
+    let width = std::io::stdout().is_terminal().then(changes::width);
+    output::raw(change(&mut SCREEN.lock().unwrap_or_else(PoisonError::into_inner), width).as_bytes())
 }
 
 async fn converge(client: &Client, service: &Changed, display: &mut Display, operation: Operation) -> Result<()> {
@@ -152,7 +219,7 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
         Operation::Rebalance => jiff::Timestamp::now().to_string(),
         _ => found.text("UpdatedAt").to_owned(),
     };
-    let (mut checked, mut has_run) = (Instant::now(), false);
+    let (mut checked, mut has_run, mut seen) = (Instant::now(), false, Vec::new());
     let (mut unplaced, mut unreachable): (Option<Instant>, Option<Instant>) = (None, None);
     loop {
         let progress = match client.get(&path, &[]).await {
@@ -168,39 +235,43 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
         unreachable = None;
         let newest = progress.number("Revision");
         if service.revision != 0 && newest > service.revision {
-            display.clear();
-            bail!(Replaced(format!(
-                "service {name} was changed again before revision {} was completed: revision {newest} replaced it\nHint: \
+            bail!(NotCompleted(
+                Outcome::Replaced,
+                format!(
+                    "service {name} was changed again before revision {} was completed: revision {newest} replaced it\nHint: \
                  \"skep service history {name}\" shows who made it",
-                service.revision
-            )));
+                    service.revision
+                )
+            ));
         }
         let next_run = progress.text("NextRun");
         if progress.at("Converged").as_bool() == Some(true) && progress.number("Wanted") == 0 && !next_run.is_empty() {
             let zone = found["Spec"]["Labels"][TIME_ZONE].as_str().unwrap_or("UTC");
             let next_run = runs::local(next_run, zone);
-            return display.show(String::new(), format!("The next run starts at {next_run} ({zone})\n"));
+            let text = format!("The next run starts at {next_run} ({zone})");
+            return print(|screen, width| display.note(screen, width, &text));
         }
         match read(&progress) {
             ServiceState::Stopped(why) => {
-                display.clear();
                 bail!(failure::explain(client, id, why).await);
             }
             ServiceState::Converging { running, desired, tasks, rollback } => {
+                let has_started = |task: &TaskLine| task.state == "starting" || task.error.contains("non-zero exit");
+                if operation == Operation::Start && (running > 0 || tasks.iter().any(has_started)) {
+                    return Ok(());
+                }
                 converged_since = None;
                 // The managers decide when an update has failed.
                 let decides = matches!(progress.text("UpdateStatus.State"), "updating" | "rollback_started");
-                let may_fail = !decides && (has_run || tasks.iter().any(|task| !task.error.is_empty()));
+                let may_fail = !decides && (has_run || running == 0 || tasks.iter().any(|task| !task.error.is_empty()));
                 if may_fail && checked.elapsed() >= FAILURE_CHECK_INTERVAL {
                     checked = Instant::now();
-                    if let Ok(Some(why)) = failure::repeated(client, &found, &since).await {
-                        display.clear();
+                    if let Ok(Some(why)) = failure::repeated(client, &found, &since, &mut seen).await {
                         bail!("the service fails again and again; the cluster continues to start it\n{why}");
                     }
                 }
                 match placement_error(&tasks) {
                     Some(error) if unplaced.get_or_insert_with(Instant::now).elapsed() > PLACEMENT_TIMEOUT => {
-                        display.clear();
                         bail!(
                             "service {name} waits: {error}\nHint: the cluster starts the task as soon as that has changed; \
                              \"skep service ps {name}\" shows it"
@@ -209,35 +280,38 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
                     Some(_) => {}
                     None => unplaced = None,
                 }
-                cause = rollback.or(cause);
-                display.errors(desired, &tasks)?;
-                display.rollback(cause.as_deref())?;
-                display.show(display.count(running, desired, &tasks), String::new())?;
+                cause = rollback.filter(|_| decides).or(cause);
+                print(|screen, width| {
+                    display.reasons(screen, width, desired, &tasks, cause.as_deref())
+                        + &display.show(screen, width, (running, desired), &tasks, "")
+                })?;
             }
             ServiceState::Converged { desired, completed, update_finished, rollback } => {
                 (has_run, unplaced) = (true, None);
-                display.rollback(cause.as_deref())?;
-                let count = display.count(desired, desired, &[]);
+                let is_change = !matches!(operation, Operation::Rollback | Operation::Rebalance);
+                if let Some(end) = rollback.filter(|_| is_change) {
+                    let why = format!("service rolled back: {}", cause.unwrap_or(end));
+                    bail!(NotCompleted(Outcome::RolledBack, failure::explain(client, id, why).await));
+                }
+                let show =
+                    |verify: &str| print(|screen, width| display.show(screen, width, (desired, desired), &[], verify));
                 let monitor = Duration::from_nanos(u64::try_from(progress.number("Monitor")).unwrap_or(0));
                 let stable = converged_since.get_or_insert_with(Instant::now).elapsed();
                 // Completed tasks need no monitoring.
                 if completed > 0 && completed == desired && !update_finished {
-                    return display.show(count, format!("verify: {}\n", completion(completed)));
+                    return show(&completion(completed));
                 }
                 // The managers have already monitored the tasks of an update.
-                if update_finished || stable >= monitor {
-                    display.show(count, "verify: Service converged\n".to_owned())?;
-                    return match rollback.filter(|_| progress.text("UpdateStatus.State") == "rollback_completed") {
-                        Some(end) if operation == Operation::Change => {
-                            let why = format!("service rolled back: {}", cause.unwrap_or(end));
-                            bail!(failure::explain(client, id, why).await)
-                        }
-                        _ => Ok(()),
-                    };
+                if update_finished || stable >= monitor || matches!(operation, Operation::Start | Operation::Readiness)
+                {
+                    return show("Service converged");
                 }
-                let left = (monitor - stable).as_secs() + 1;
-                let verify = format!("verify: Waiting {left} seconds to verify that tasks are stable...\n");
-                display.show(count, verify)?;
+                // A pipe gets one line instead of a countdown.
+                let left = if std::io::stdout().is_terminal() { monitor - stable } else { monitor };
+                show(&format!(
+                    "Waiting {} seconds to verify that tasks are stable...",
+                    left.as_millis().div_ceil(1000)
+                ))?;
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -270,109 +344,84 @@ fn overall(running: i64, desired: i64) -> String {
         more if more > 0 => format!(", {more} to be removed"),
         _ => String::new(),
     };
-    format!("overall progress: {} out of {desired} tasks{rest}\n", running.min(desired))
+    format!("{} out of {desired} tasks{rest}\n", running.min(desired))
 }
 
 /// Formats each error that was not printed before.
 fn new_errors(printed: &mut BTreeSet<String>, desired: i64, tasks: &[TaskLine]) -> Vec<String> {
     let failing = tasks.iter().filter(|task| !task.error.is_empty());
     let new = failing.filter(|task| printed.len() < MAX_ERRORS && printed.insert(task.error.clone()));
-    new.map(|task| format!("{}/{desired}: {}\n", task.slot, task.error)).collect()
+    new.map(|task| format!("{}/{desired}: {}", task.slot, task.error)).collect()
 }
 
-/// The rows of a terminal that a line takes.
-fn rows(line: &str, width: usize) -> usize {
-    line.chars().count().div_ceil(width.max(1)).max(1)
-}
-
-/// The progress display. A terminal's lines are overwritten; other outputs get only the changes.
+/// The progress of one service. Its methods return what has to be written, as those of [`Screen`] do.
 struct Display {
     output: Output,
-    terminal: bool,
-    count: String,
-    verify: String,
-    /// Errors that were already printed, at most [`MAX_ERRORS`]. Not used while tasks are shown individually.
+    /// Errors that were already printed, at most [`MAX_ERRORS`].
     printed: BTreeSet<String>,
     /// The reason for the rollback that was already printed.
     rollback: String,
 }
 
 impl Display {
-    fn new(output: Output) -> Self {
-        let terminal = std::io::stdout().is_terminal();
-        Self {
-            output,
-            terminal,
-            count: String::new(),
-            verify: String::new(),
-            printed: BTreeSet::new(),
-            rollback: String::new(),
+    /// A line that stays.
+    fn note(&self, screen: &mut Screen, width: Option<usize>, line: &str) -> String {
+        match &self.output {
+            Output::Progress => screen.note(line, width),
+            Output::Named(service) => screen.note(&format!("{service}: {line}"), width),
+            Output::Nothing => String::new(),
         }
     }
 
-    fn count(&self, running: i64, desired: i64, tasks: &[TaskLine]) -> String {
-        let mut text = overall(running, desired);
-        if self.terminal && desired <= MAX_TASK_LINES {
-            for task in tasks {
-                text.push_str(&format!("{}/{desired}: {}\n", task.slot, task.text()));
+    /// Each error and the reason for a rollback, once.
+    fn reasons(
+        &mut self,
+        screen: &mut Screen,
+        width: Option<usize>,
+        desired: i64,
+        tasks: &[TaskLine],
+        rollback: Option<&str>,
+    ) -> String {
+        let mut lines = new_errors(&mut self.printed, desired, tasks);
+        if let Some(why) = rollback.filter(|why| !why.is_empty() && *why != self.rollback) {
+            why.clone_into(&mut self.rollback);
+            lines.push(format!("rollback: {why}"));
+        }
+        lines.iter().map(|line| self.note(screen, width, line)).collect()
+    }
+
+    /// The present state.
+    fn show(
+        &self,
+        screen: &mut Screen,
+        width: Option<usize>,
+        (running, desired): (i64, i64),
+        tasks: &[TaskLine],
+        verify: &str,
+    ) -> String {
+        let count = overall(running, desired);
+        match &self.output {
+            Output::Progress => {
+                let mut text = format!("overall progress: {count}");
+                for task in tasks.iter().filter(|_| width.is_some() && desired <= MAX_TASK_LINES) {
+                    text.push_str(&format!("{}/{desired}: {}\n", task.slot, task.text()));
+                }
+                if !verify.is_empty() {
+                    text.push_str(&format!("verify: {verify}\n"));
+                }
+                screen.set("", &text, width)
             }
+            Output::Named(service) => screen.set(service, &format!("{service}: {count}"), width),
+            Output::Nothing => String::new(),
         }
-        text
     }
 
-    /// Prints the reason for a rollback once. It is not overwritten later.
-    fn rollback(&mut self, why: Option<&str>) -> Result<()> {
-        let is_shown = self.output == Output::Progress;
-        let Some(why) = why.filter(|why| is_shown && !why.is_empty() && *why != self.rollback) else {
-            return Ok(());
-        };
-        self.clear();
-        (self.count, self.verify) = (String::new(), String::new());
-        self.rollback = why.to_owned();
-        output::raw(format!("rollback: {why}\n").as_bytes())
-    }
-
-    /// Prints each error once, unless tasks are shown individually.
-    fn errors(&mut self, desired: i64, tasks: &[TaskLine]) -> Result<()> {
-        let prefix = match &self.output {
-            Output::Progress if self.terminal && desired <= MAX_TASK_LINES => return Ok(()),
-            Output::Progress => String::new(),
-            Output::Errors(service) => format!("{service} "),
-            Output::Nothing => return Ok(()),
-        };
-        for line in new_errors(&mut self.printed, desired, tasks) {
-            output::raw(format!("{prefix}{line}").as_bytes())?;
+    /// Removes the state, unless it is the result of the command.
+    fn end(&self, screen: &mut Screen, width: Option<usize>, is_completed: bool) -> String {
+        if is_completed && self.output == Output::Progress {
+            screen.keep();
         }
-        Ok(())
-    }
-
-    fn show(&mut self, count: String, verify: String) -> Result<()> {
-        let (new_count, new_verify) = (count != self.count, verify != self.verify);
-        if self.output != Output::Progress || !(new_count || new_verify) {
-            return Ok(());
-        }
-        self.clear();
-        let mut text = String::new();
-        if new_count || self.terminal {
-            text.push_str(&count);
-        }
-        if new_verify || self.terminal {
-            text.push_str(&verify);
-        }
-        (self.count, self.verify) = (count, verify);
-        output::raw(text.as_bytes())
-    }
-
-    /// Removes the displayed lines from a terminal.
-    fn clear(&mut self) {
-        let width = changes::width();
-        let rows: usize = self.count.lines().chain(self.verify.lines()).map(|line| rows(line, width)).sum();
-        if self.terminal && rows > 0 {
-            let mut out = std::io::stdout().lock();
-            // Move the cursor up, then erase to the end of the screen. An error will occur again at the next write. Flushed, because
-            // the next line may go to standard error.
-            let _ = write!(out, "\x1b[{rows}A\x1b[0J").and_then(|()| out.flush());
-        }
+        screen.set(if let Output::Named(service) = &self.output { service } else { "" }, "", width)
     }
 }
 
@@ -414,17 +463,57 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_takes_several_rows() {
-        for (length, expected) in [(0, 1), (79, 1), (80, 1), (81, 2), (161, 3)] {
-            assert_eq!(rows(&"x".repeat(length), 80), expected, "{length}");
+    fn progress_is_one_block_on_a_terminal_and_one_line_for_each_change_in_a_pipe() {
+        let error =
+            "No such image: registry.example.com/shop/frontend:2: cannot reach the registry: connection refused";
+        let task = |slot, state: &str, error: &str| TaskLine { slot, state: state.to_owned(), error: error.to_owned() };
+        let steps = [
+            (0, vec![task(1, "preparing", ""), task(2, "preparing", "")], ""),
+            (1, vec![task(1, "running", ""), task(2, "preparing", error)], ""),
+            (2, Vec::new(), "Service converged"),
+        ];
+        let mut all = String::new();
+        for (title, width) in [("80 columns", Some(80)), ("160 columns", Some(160)), ("pipe", None)] {
+            let named = |name: &str| Output::Named(name.to_owned());
+            for (kind, output) in [("service", Output::Progress), ("stack", named("shop_web"))] {
+                let display = |output| Display { output, printed: BTreeSet::new(), rollback: String::new() };
+                let (mut screen, mut out) = (Screen::new(), String::new());
+                if kind == "stack" {
+                    out += &display(named("shop_db")).show(&mut screen, width, (0, 1), &[], "");
+                }
+                let mut display = display(output);
+                // The second answer of the node with the same state prints nothing.
+                for (running, tasks, verify) in steps.iter().flat_map(|step| [step, step]) {
+                    out += &display.reasons(&mut screen, width, 2, tasks, None);
+                    out += &display.show(&mut screen, width, (*running, 2), tasks, verify);
+                }
+                out += &display.end(&mut screen, width, true);
+                let out = out.replace("A\x1b[0J", ">\n").replace("\x1b[", "<lines erased: ");
+                assert!(out.lines().all(|line| line.chars().count() <= width.unwrap_or(usize::MAX)), "{out}");
+                all += &format!("== {kind}, {title}\n{out}\n");
+            }
         }
-        assert_eq!(rows("x", usize::MAX), 1);
+        insta::assert_snapshot!(all);
+    }
+
+    #[test]
+    fn several_services_end_with_the_worst_outcome() {
+        use Outcome::{Failed, Replaced, RolledBack};
+        for (outcomes, expected) in [
+            (vec![], None),
+            (vec![Replaced], Some(3)),
+            (vec![Replaced, RolledBack], Some(2)),
+            (vec![RolledBack, Failed], Some(1)),
+        ] {
+            let errors: Vec<_> = outcomes.iter().map(|end| ("web", NotCompleted(*end, String::new()).into())).collect();
+            assert_eq!(join_errors(&errors).err().map(|error| Outcome::of(&error) as u8), expected);
+        }
     }
 
     #[test]
     fn surplus_tasks_do_not_count_as_progress() {
-        assert_eq!(overall(1, 3), "overall progress: 1 out of 3 tasks\n");
-        assert_eq!(overall(5, 3), "overall progress: 3 out of 3 tasks, 2 to be removed\n");
+        assert_eq!(overall(1, 3), "1 out of 3 tasks\n");
+        assert_eq!(overall(5, 3), "3 out of 3 tasks, 2 to be removed\n");
     }
 
     #[test]
@@ -445,7 +534,7 @@ mod tests {
         let task = |slot, error: &str| TaskLine { slot, state: "preparing".to_owned(), error: error.to_owned() };
         let tasks = [task(1, "no such image: x"), task(2, "no such image: x"), task(3, "")];
         let mut printed = BTreeSet::new();
-        assert_eq!(new_errors(&mut printed, 3, &tasks), ["1/3: no such image: x\n"]);
+        assert_eq!(new_errors(&mut printed, 3, &tasks), ["1/3: no such image: x"]);
         assert_eq!(new_errors(&mut printed, 3, &tasks), Vec::<String>::new());
     }
 }

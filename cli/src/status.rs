@@ -7,11 +7,12 @@ use serde_json::Value;
 use skep_compose::NAMESPACE_LABEL;
 
 use crate::client::{Client, escape, is_not_found};
+use crate::names::task_name;
 use crate::value::At;
 use crate::{changes, output};
 
-/// The most problems that are listed.
-const MAX_PROBLEMS: usize = 8;
+/// The most lines of a summary.
+const MAX_LINES: usize = 10;
 /// The most nodes that are named in one line.
 const MAX_NAMES: usize = 3;
 
@@ -71,7 +72,11 @@ fn health(service: &Value, tasks: &[&Value]) -> (Health, String) {
         task.text("DesiredState") == "running" && !matches!(state, "running" | "failed" | "rejected" | "pending")
     };
     let reason = error.clone().map_or(count.clone(), |error| format!("{count}; {error}"));
-    let has_ended = service.number("ServiceStatus.CompletedTasks") > 0;
+    // With the default policy, a task that has ended successfully is missing like one that has failed.
+    let may_end = matches!(service.text("Spec.TaskTemplate.RestartPolicy.Condition"), "none" | "on-failure");
+    let completed = service.number("ServiceStatus.CompletedTasks");
+    let needed = service.at("Spec.Mode.ReplicatedJob.TotalCompletions").as_i64().unwrap_or(desired);
+    let has_ended = may_end && running + completed >= needed;
     match () {
         // Between two runs of a job with a schedule.
         () if desired == 0 && has_failed(service, tasks) => {
@@ -156,11 +161,13 @@ impl Cluster {
     }
 
     /// A summary, then each problem with the command that shows more. `width`: that of the terminal.
-    fn summary(&self, width: usize) -> String {
+    fn summary(&self, width: usize, max_lines: usize) -> String {
         let running = self.tasks.iter().filter(|task| task.text("Status.State") == "running").count();
         let managers = self.nodes.iter().filter(|node| node.text("Spec.Role") == "manager").count();
-        let mut problems: Vec<(String, String)> = self.nodes.iter().filter_map(node_problem).collect();
-        problems.extend(node_notes(&self.nodes));
+        // What a user has asked for comes last.
+        let (drained, others): (Vec<_>, Vec<_>) =
+            self.nodes.iter().partition(|node| node.text("Spec.Availability") == "drain");
+        let mut problems: Vec<(String, String)> = others.into_iter().filter_map(node_problem).collect();
         for service in &self.services {
             let (health, reason) = self.health(service);
             if !matches!(health, Health::Healthy | Health::Stopped) {
@@ -171,6 +178,8 @@ impl Cluster {
                 ));
             }
         }
+        problems.extend(node_notes(&self.nodes));
+        problems.extend(drained.into_iter().filter_map(node_problem));
         let mut text = format!(
             "{}, {managers} of them managers; {}; {} {}\n",
             count(self.nodes.len(), "node"),
@@ -181,11 +190,14 @@ impl Cluster {
         if problems.is_empty() {
             text.push_str("everything is healthy\n");
         }
-        for (problem, command) in problems.iter().take(MAX_PROBLEMS) {
-            text.push_str(&format!("{}\n    {command}\n", changes::wrap(&format!("- {problem}"), width, "  ")));
-        }
-        if problems.len() > MAX_PROBLEMS {
-            text.push_str(&format!("and {} more problems\n", problems.len() - MAX_PROBLEMS));
+        for (at, (problem, command)) in problems.iter().enumerate() {
+            let next = format!("{}\n    {command}\n", changes::wrap(&format!("- {problem}"), width, "  "));
+            let left = problems.len() - at;
+            if at > 0 && text.lines().count() + next.lines().count() + usize::from(left > 1) > max_lines {
+                text.push_str(&format!("and {}: skep status --all\n", count(left, "more problem")));
+                break;
+            }
+            text.push_str(&next);
         }
         text
     }
@@ -233,13 +245,17 @@ impl Cluster {
 }
 
 /// Prints the state of the cluster, or of one object.
-pub(crate) async fn run(client: &Client, name: Option<&str>) -> Result<()> {
+pub(crate) async fn run(client: &Client, name: Option<&str>, all: bool) -> Result<()> {
+    let max_lines = if all { usize::MAX } else { MAX_LINES };
     let cluster = Cluster::read(client).await?;
-    let Some(name) = name else { return output::raw(cluster.summary(changes::width()).as_bytes()) };
+    let Some(name) = name else { return output::raw(cluster.summary(changes::width(), max_lines).as_bytes()) };
     if let Some(text) = cluster.about(name) {
         return output::raw(text.as_bytes());
     }
-    match client.get(&format!("/tasks/{}", escape(name)), &[]).await {
+    // `web.2` is the newest task of that slot.
+    let in_slot = cluster.tasks.iter().filter(|task| task_name(task, cluster.service_name(task)) == name);
+    let task = in_slot.max_by(|a, b| a.text("CreatedAt").cmp(b.text("CreatedAt"))).map_or(name, |task| task.text("ID"));
+    match client.get(&format!("/tasks/{}", escape(task)), &[]).await {
         Ok(task) => {
             let error = task.text("Status.Err");
             let error = if error.is_empty() { String::new() } else { format!(": {error}") };
@@ -291,7 +307,7 @@ mod tests {
                 task("c", "running", ""),
             ],
         };
-        let shown = [80, 160].map(|width| format!("{width} columns\n{}", cluster.summary(width)));
+        let shown = [80, 160].map(|width| format!("{width} columns\n{}", cluster.summary(width, MAX_LINES)));
         for (shown, width) in shown.iter().zip([80, 160]) {
             assert!(shown.lines().all(|line| line.chars().count() <= width), "{shown}");
         }
@@ -302,7 +318,7 @@ mod tests {
     fn a_service_has_one_word() {
         let service = |running: i64, desired: i64, update: &str| {
             json!({
-                "ServiceStatus": { "RunningTasks": running, "DesiredTasks": desired },
+                "ServiceStatus": { "RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": 2 },
                 "UpdateStatus": { "State": update, "Message": "why" },
             })
         };

@@ -23,6 +23,9 @@ use crate::{human, parse};
 pub(crate) enum Command {
     /// Show disk usage
     Df {
+        /// On a manager, show another node: node=NAME
+        #[arg(long = "filter", value_name = "FILTER")]
+        filters: Vec<String>,
         /// Show each image, container and volume
         #[arg(short, long)]
         verbose: bool,
@@ -57,7 +60,7 @@ pub(crate) enum Command {
 /// Runs a command.
 pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     match command {
-        Command::Df { verbose, format } => usage(client, verbose, format.as_deref()).await?,
+        Command::Df { filters, verbose, format } => usage(client, &filters, verbose, format.as_deref()).await?,
         Command::Prune { all, volumes, force, filters } => prune(client, all, volumes, force, filters).await?,
         Command::Info(args) => info(client, args).await?,
         Command::Events(args) => events(client, args).await?,
@@ -91,8 +94,11 @@ const USAGE_KINDS: [(&str, &str); 4] = [
     ("BuildCacheUsage", "Build Cache"),
 ];
 
-async fn usage(client: &Client, verbose: bool, format: Option<&str>) -> Result<()> {
-    let usage = client.get("/system/df", &[]).await?;
+async fn usage(client: &Client, chosen: &[String], verbose: bool, format: Option<&str>) -> Result<()> {
+    if let Some(other) = chosen.iter().find(|filter| !filter.starts_with("node=")) {
+        anyhow::bail!("invalid filter {other:?}: write it like node=n2");
+    }
+    let usage = client.get("/system/df", &[("filters", &filters(chosen)?)]).await?;
     let size = |bytes: i64| human::decimal_size(bytes as f64);
     let row = |(field, name): &(&str, &str)| {
         let kind = usage.at(field);

@@ -1,5 +1,5 @@
-//! Labels of services that managers validate and apply, and that the command line writes: the schedule of a job, and when tasks are
-//! spread over the nodes again.
+//! Labels that managers validate and apply, and that the command line writes: the schedule of a job, and when tasks are
+//! moved to other nodes.
 
 /// When the runs of a job start, as a cron expression: `0 3 * * *`.
 pub const SCHEDULE: &str = "skep.schedule";
@@ -12,3 +12,8 @@ pub const MISSED: &str = "skep.schedule.missed";
 
 /// Whether the managers spread the tasks again after nodes joined or came back: `auto` or `off`.
 pub const REBALANCE: &str = "skep.rebalance";
+
+/// Label of a node. With the value [`START_FIRST`], a drain stops tasks after their successors run, whatever their update order is.
+pub const DRAIN: &str = "skep.drain";
+/// See [`DRAIN`].
+pub const START_FIRST: &str = "start-first";

@@ -1,16 +1,35 @@
-"""Containers of another node, through the SDK and at a terminal, with a manager as the only address."""
+"""Containers of another node, through the SDK and at a terminal, with a manager as the only address.
+
+The last argument says whether that node, n3, is "up" or "away".
+"""
 
 import io
 import os
-import pty
 import sys
 import tarfile
+from concurrent.futures import ThreadPoolExecutor
 
 import docker
 
-socket, _, name = sys.argv[1:4]
+sys.dont_write_bytecode = True
+from pseudo_terminal import Terminal
+
+socket, name, state = sys.argv[1:4]
 os.environ["DOCKER_HOST"] = f"unix://{socket}"
 client = docker.DockerClient(base_url=f"unix://{socket}", timeout=60)
+
+if state == "away":
+    calls = [["inspect_container"], ["logs"], ["top"], ["diff"], ["wait"], ["kill"], ["restart"], ["pause"], ["attach"]]
+    calls += [["stats", None, False], ["exec_create", "true"], ["resize", 10, 20], ["update_container"]]
+    calls += [["get_archive", "/bin"], ["put_archive", "/", b""]]
+    with ThreadPoolExecutor(4) as pool:
+        results = [pool.submit(getattr(client.api, call), name, *more) for call, *more in calls]
+    for call, result in zip(calls, results):
+        assert "node n3" in str(result.exception()), (call, result.exception())
+    shell = Terminal("docker", "exec", "-it", name, "sh")
+    shell.expect(b"node n3")
+    assert shell.code() == 1
+    sys.exit()
 
 container = client.containers.get(name)
 assert container.status == "running" and container.name.startswith(f"{name}."), container.attrs["Name"]
@@ -23,8 +42,9 @@ while not heard.endswith(b"typed\n"):
     heard += talk._sock.recv(100)
 talk._sock.close()
 
-assert container.logs(tail=1) == b"ready\n"
-assert next(container.logs(stream=True, follow=True)) == b"ready\n"
+assert container.logs(tail=1) == b"ready\r\n"
+followed = container.logs(stream=True, follow=True)
+assert b"".join(next(followed) for _ in "ready") == b"ready"
 assert container.stats(stream=False)["memory_stats"]["usage"] > 0
 assert any("sleep" in " ".join(process) for process in container.top()["Processes"])
 
@@ -47,19 +67,25 @@ listed = client.api.containers(filters={"scope": ["swarm"], "id": container.id})
 assert [found["Names"] for found in listed] == [[f"/n3{container.attrs['Name']}"]], listed
 assert listed[0]["Labels"]["skep.node"] == "n3"
 
-if os.system("docker --version >/dev/null 2>&1") == 0:
-    pid, terminal = pty.fork()
-    if pid == 0:
-        os.execvp("docker", ["docker", "exec", "-it", name, "sh", "-c", "tty; exit 5"])
-    seen = b""
-    try:
-        while piece := os.read(terminal, 4096):
-            seen += piece
-    except OSError:
-        pass
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 5 and b"/dev/pts/" in seen, seen
-else:
-    print("UNTESTED: docker at a terminal (there is no docker command)")
+container.update(cpu_shares=256)
+assert client.api.inspect_container(name)["HostConfig"]["CpuShares"] == 256
+container.resize(17, 71)
+talk = container.attach_socket(params={"stdin": 1, "stdout": 1, "stream": 1})
+talk._sock.sendall(b"stty size\n")
+heard = b""
+while b"17 71" not in heard:
+    piece = talk._sock.recv(100)
+    assert piece, heard
+    heard += piece
+talk._sock.close()
+
+for command, end, code in [(["exec", "-it", name, "sh"], b"exit 5\n", 5), (["attach", name], b"\x10\x11", None)]:
+    shell = Terminal("docker", *command)
+    shell.type(b"while [ \"$(stty size)\" != '41 121' ]; do sleep 0.05; done; echo re''sized\n")
+    shell.expect(b"resized", lambda: shell.size(41, 121))
+    shell.type(end)
+    # The exit status of a client that detaches depends on its version.
+    assert shell.code() == code or code is None
 
 # The task's end reaches a client that waits for it.
 waiting = client.api.wait

@@ -8,6 +8,9 @@ const MAX_SHOWN: usize = 60;
 const MIN_DIFFERENT: usize = 10;
 const CONTEXT: usize = 20;
 
+/// The ends of the paths of command lines. The order of their words matters.
+const COMMAND_LINES: [&str; 3] = [".Args", ".Command", ".Test"];
+
 /// A value that differs between two specifications.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
@@ -54,7 +57,9 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
         }
         return;
     }
-    if let (Some(old), Some(new)) = (texts(before), texts(after)) {
+    if let (Some(old), Some(new)) = (texts(before), texts(after))
+        && !COMMAND_LINES.iter().any(|end| path.ends_with(end))
+    {
         for item in old.iter().filter(|item| !new.contains(item)) {
             found.push(Difference { path: path.to_owned(), before: excerpt(item, &new), after: String::new() });
         }
@@ -149,6 +154,11 @@ mod tests {
                 json!({ "Env": ["A=1", "B=2"] }),
                 json!({ "Env": ["B=2", "A=3"] }),
                 vec![("Env", "A=1", ""), ("Env", "", "A=3")],
+            ),
+            (
+                json!({ "C": { "Args": [1, 2] } }),
+                json!({ "C": { "Args": [2, 1] } }),
+                vec![("C.Args", "[1,2]", "[2,1]")],
             ),
             (json!({ "L": [{ "A": 1, "B": null }] }), json!({ "L": [{ "A": 1 }] }), vec![]),
         ] {

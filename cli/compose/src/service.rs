@@ -21,7 +21,7 @@ const DEFAULT_NETWORK: &str = "default";
 /// What a service waits for before it is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// The other service was created.
+    /// A container of the other service has started.
     Started,
     /// All tasks of the other service run, and their health checks succeed.
     Healthy,
@@ -86,9 +86,9 @@ impl Context<'_> {
                     return Err(how.error("condition", conditions));
                 }
             };
-            for key in ["required", "restart"] {
-                how.take(key);
-            }
+            how.take("required");
+            let restarts = how.flag("restart")? == Some(true);
+            how.ignore("restart", restarts);
             how.finish();
             Ok((format!("{}_{other}", self.stack), condition))
         });
@@ -262,14 +262,31 @@ impl Context<'_> {
             mounts.push(mount);
         }
         for entry in fields.texts("tmpfs")? {
-            let target = entry.split(':').next().unwrap_or_default();
-            mounts.push(json!({ "Type": "tmpfs", "Target": target }));
+            mounts.push(tmpfs(&entry, fields));
         }
         if let Some(size) = fields.bytes("shm_size")? {
             mounts.push(json!({ "Type": "tmpfs", "Target": SHARED_MEMORY, "TmpfsOptions": { "SizeBytes": size } }));
         }
         Ok(mounts)
     }
+}
+
+/// A mount for the short form `/run:size=1m,mode=700`.
+fn tmpfs(entry: &str, fields: &Fields<'_>) -> Value {
+    let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
+    let mut mount = json!({ "Type": "tmpfs", "Target": target });
+    for option in options.split_terminator(',') {
+        let (name, value) = option.split_once('=').unwrap_or((option, ""));
+        match (name, skep_common::units::size(value), u32::from_str_radix(value, 8)) {
+            ("size", Some(bytes), _) => mount["TmpfsOptions"]["SizeBytes"] = json!(bytes),
+            ("mode", _, Ok(mode)) => mount["TmpfsOptions"]["Mode"] = json!(mode),
+            ("exec", ..) => mount["TmpfsOptions"]["Options"] = json!([["exec"]]),
+            ("ro", ..) => mount["ReadOnly"] = json!(true),
+            ("rw" | "noexec" | "nosuid" | "nodev", ..) => {}
+            _ => fields.ignore(&format!("tmpfs.{name}"), true),
+        }
+    }
+    mount
 }
 
 fn build_of(mut fields: Fields<'_>) -> Result<Build> {
@@ -355,12 +372,10 @@ fn files(fields: &mut Fields<'_>, kind: &str, names: &BTreeMap<String, String>) 
         let name = names
             .get(&source)
             .ok_or_else(|| file.error("source", format!("there is no {source:?}: define it below the key {kind:?}")))?;
-        // A config without a target is a file in the root directory.
-        let default = if kind == "secrets" { source.clone() } else { format!("/{source}") };
         let entry = json!({
             member: name,
             "File": {
-                "Name": file.text("target")?.unwrap_or(default),
+                "Name": file.text("target")?.unwrap_or(source),
                 "UID": file.text("uid")?.unwrap_or_else(|| "0".to_owned()),
                 "GID": file.text("gid")?.unwrap_or_else(|| "0".to_owned()),
                 "Mode": file.number("mode")?.unwrap_or(0o444),

@@ -170,11 +170,12 @@ services:
     networks: { front: { aliases: [www] } }
     volumes: [data:/data, ./c:/c:ro]
     secrets: [key]
-    depends_on: { db: { condition: service_healthy } }
+    depends_on: { db: { condition: service_healthy, restart: true } }
     deploy: { replicas: 2, resources: { limits: { cpus: "0.5" } }, update_config: { order: start-first } }
   db:
     build: { context: db, args: [V=1] }
     restart: unless-stopped
+    tmpfs: "/run:size=1k,mode=700,uid=5"
     healthcheck: { test: check, interval: 5s }
 networks: { front: {} }
 volumes: { data: {} }
@@ -188,7 +189,10 @@ secrets: { key: { file: ./secret } }
             (vec!["shop_front".to_owned(), "shop_default".to_owned()], vec!["shop_key".to_owned()])
         );
         assert_eq!(found.secrets[0].spec.as_ref().unwrap()["Data"], "czNjcmV0");
-        assert_eq!(found.ignored, ["services.web.container_name"]);
+        assert_eq!(
+            found.ignored,
+            ["services.db.tmpfs.uid", "services.web.container_name", "services.web.depends_on.db.restart"]
+        );
         let [db, web] = &found.services[..] else { unreachable!() };
         assert_eq!((db.name.as_str(), &web.needs), ("shop_db", &vec![("shop_db".to_owned(), Condition::Healthy)]));
         assert_eq!(
@@ -196,6 +200,8 @@ secrets: { key: { file: ./secret } }
             Some(("/p/db", &["V=1".to_owned()][..]))
         );
         assert_eq!(db.spec["TaskTemplate"]["ContainerSpec"]["Image"], "shop-db:latest");
+        let memory = &db.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["TmpfsOptions"];
+        assert_eq!(*memory, json!({ "SizeBytes": 1024, "Mode": 0o700 }));
         let namespace = json!({ "com.docker.stack.namespace": "shop" });
         let expected = json!({
             "Name": "shop_web",

@@ -34,9 +34,14 @@ fn describe(revision: &Value, before: Option<&Value>, is_newest: bool, width: us
         "" => String::new(),
         author => format!(" by {author}"),
     };
-    let mut text = format!("{}  {age}{by}  {image}\n", revision.number("Revision"));
+    let digest = revision.text("ImageDigest");
+    let head = format!("{}  {age}{by}  {image}  {}", revision.number("Revision"), changes::short_digest(digest));
+    let mut text = format!("{}\n", changes::wrap(head.trim_end(), width, "    "));
     let result = match revision.text("Result.State") {
-        "" | "completed" => "",
+        "" if revision.number("Revision") == 1 => "created",
+        // The change needed no rolling update.
+        "" => "applied",
+        "completed" => "completed",
         "updating" | "rollback_started" if !is_newest && !revision.text("Result.Message").contains("failure") => {
             "replaced by the next revision before it was completed"
         }
@@ -104,7 +109,7 @@ mod tests {
     fn a_revision_shows_who_made_it_what_it_changed_and_how_it_ended() {
         let revision = |number: i64, author: &str, image: &str, state: &str, message: &str| {
             json!({
-                "Revision": number, "At": "", "ChangedBy": author,
+                "Revision": number, "At": "", "ChangedBy": author, "ImageDigest": image.split_once('@').map(|(_, digest)| digest),
                 "Spec": {
                     "TaskTemplate": { "ContainerSpec": { "Image": image } },
                     "Mode": { "Replicated": { "Replicas": number } },

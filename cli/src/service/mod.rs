@@ -182,10 +182,12 @@ pub(crate) async fn update_with_retry(
 }
 
 /// Updates a service's spec, based on the version that was read. Prints the node's warnings, and returns the new revision.
-pub(crate) async fn replace(client: &Client, service: &Value, spec: &Value) -> Result<i64> {
+/// `resolve`: the service gets the image that has the name now, even if the name is unchanged.
+pub(crate) async fn replace(client: &Client, service: &Value, spec: &Value, resolve: bool) -> Result<i64> {
     let version = service.number("Version.Index").to_string();
     let path = format!("/services/{}/update", escape(service.text("ID")));
-    let answer = client.post(&path, &[("version", &version)], Some(spec)).await?;
+    let answer =
+        client.post(&path, &[("version", &version), ("resolveImage", &resolve.to_string())], Some(spec)).await?;
     warn(&answer);
     Ok(answer.number("Revision"))
 }
@@ -332,27 +334,42 @@ async fn scale(client: &Client, args: Scale) -> Result<()> {
         match scale_one(client, service, replicas).await {
             Ok(id) => {
                 line(format!("{service} scaled to {replicas}"))?;
-                scaled.push(id);
+                scaled.push((service, id));
             }
-            Err(error) => failed.push(format!("{service}: {}", error_text(&error))),
+            Err(error) => failed.push((service, error)),
         }
     }
-    for service in scaled.iter().filter(|_| !args.detach) {
-        progress::wait(client, service, Output::Progress, Operation::Change).await?;
+    for (name, service) in scaled.iter().filter(|_| !args.detach) {
+        match progress::wait(client, service, Output::Progress, Operation::Change).await {
+            Err(error) if error.is::<progress::Interrupted>() => return Err(error),
+            result => failed.extend(result.err().map(|error| (*name, error))),
+        }
     }
-    output::join_errors(failed)
+    progress::join_errors(&failed)
 }
 
 async fn scale_one(client: &Client, reference: &str, replicas: u64) -> Result<Changed> {
     let scaled = async |service: &Value| {
         let mut spec = service["Spec"].clone();
         flags::set_replicas(&mut spec, replicas)?;
-        replace(client, service, &spec).await
+        replace(client, service, &spec, false).await
     };
     update_with_retry(client, reference, scaled).await
 }
 
-pub(crate) async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64>, reference: &str) -> Result<()> {
+async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64>, reference: &str) -> Result<()> {
+    let changed = start_rollback(client, to, reference).await?;
+    line(reference)?;
+    wait(client, waiting, &changed, Operation::Rollback).await
+}
+
+/// Whether a service has got another specification since it was read.
+pub(crate) async fn has_changed(client: &Client, read: &Value) -> Result<bool> {
+    Ok(find(client, read.text("ID")).await?.number("Version.Index") != read.number("Version.Index"))
+}
+
+/// Returns a service to a revision, or to its previous specification.
+pub(crate) async fn start_rollback(client: &Client, to: Option<u64>, reference: &str) -> Result<Changed> {
     let to = to.map_or_else(|| "previous".to_owned(), |revision| revision.to_string());
     let back = async |service: &Value| {
         let version = service.number("Version.Index").to_string();
@@ -361,7 +378,5 @@ pub(crate) async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64
         warn(&answer);
         Ok(answer.number("Revision"))
     };
-    let changed = update_with_retry(client, reference, back).await?;
-    line(reference)?;
-    wait(client, waiting, &changed, Operation::Rollback).await
+    update_with_retry(client, reference, back).await
 }

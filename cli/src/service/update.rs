@@ -110,7 +110,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     let changed = update_with_retry(client, &args.service, async |service| {
         let spec = new_spec(client, &args, &service["Spec"]).await?;
         let sender = args.shared.sender(client, spec.text(&format!("{CONTAINER}.Image")))?;
-        replace(&sender, service, &spec).await
+        replace(&sender, service, &spec, args.image.is_some()).await
     });
     let changed = changed.await?;
     line(&args.service)?;

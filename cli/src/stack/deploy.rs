@@ -2,22 +2,22 @@
 
 use std::io::IsTerminal;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use serde_json::{Value, json};
-use skep_compose::{Condition, Object, Service, Stack};
+use skep_compose::{Condition, Difference, Object, Service, Stack};
 
+use super::ComposeFlags;
 use super::existing::{Existing, Ids};
-use super::plan::{self, Action, Change, UnreachableVolume};
-use super::{ComposeFlags, objects};
-use crate::changes::width;
+use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
+use crate::changes::{short_digest, width};
 use crate::client::{Client, escape, is_not_found};
 use crate::network::confirmed;
-use crate::output::{self, error_text, line};
-use crate::progress::{self, Operation, Output, Replaced};
+use crate::output::{self, line, note};
+use crate::progress::{self, Operation, Output};
 use crate::service::Changed;
 use crate::value::At;
-use crate::{build, registry, service};
+use crate::{build, parse, registry, service};
 
 /// Flags of `deploy`.
 #[derive(Debug, clap::Args)]
@@ -37,6 +37,9 @@ pub(crate) struct Args {
     #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
           require_equals = true, action = clap::ArgAction::Set)]
     detach: bool,
+    /// When a service gets the image that has its name now: always, or only if the name has changed
+    #[arg(long, default_value = "always", value_parser = ["always", "changed", "never"], value_name = "WHEN")]
+    resolve_image: String,
     /// Send registry authentication details to swarm agents
     #[arg(long)]
     with_registry_auth: bool,
@@ -47,19 +50,27 @@ pub(crate) struct Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     let stack = args.source.stack(&args.stack)?;
     let existing = Existing::read(client, &args.stack).await?;
-    let changes = changes(client, &stack, &existing, args.prune).await?;
-    if args.plan {
-        return output::raw(plan::text(&changes, width()).as_bytes());
+    let mut changes = changes(client, &stack, &existing, args.prune).await?;
+    let asks = !args.yes && changes.iter().any(Change::needs_consent);
+    let is_shown = args.plan || asks || std::io::stdout().is_terminal();
+    if is_shown && args.resolve_image == "always" {
+        add_new_images(client, &stack, &existing, &mut changes).await?;
     }
-    if !args.yes && changes.iter().any(Change::needs_consent) {
-        let plan = plan::text(&changes, width());
+    let plan = plan::text(&changes, width());
+    if args.plan {
+        return output::raw(plan.as_bytes());
+    } else if asks {
         ensure!(
             std::io::stdin().is_terminal(),
             "this deployment removes something or puts a volume out of reach, and there is no terminal to ask on:\n{plan}Hint: \
              --yes deploys it without a question"
         );
-        if !confirmed(&plan)? {
-            return Ok(());
+        ensure!(confirmed(&plan)?, "the deployment was cancelled; nothing was changed");
+    } else if is_shown {
+        line(plan)?;
+    } else {
+        for Change { name, notes, .. } in changes.iter().filter(|change| change.kind == "network") {
+            notes.iter().for_each(|text| note(format!("WARNING: network {name}: {text}")));
         }
     }
     for service in &stack.services {
@@ -69,31 +80,60 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
             build::run(client, build::Args::of_service(image, build)?).await?;
         }
     }
+    let own = stack.services.iter().map(|service| service.name.as_str()).collect::<Vec<_>>().join(",");
     for (kind, word, wanted, existing) in [
         ("networks", "network", &stack.networks, &existing.networks),
         ("secrets", "secret", &stack.secrets, &existing.secrets),
         ("configs", "config", &stack.configs, &existing.configs),
     ] {
         for object in wanted {
-            put(client, kind, word, object, existing.get(&object.name)).await?;
+            put(client, kind, word, object, existing.get(&object.name), &own).await?;
         }
     }
-    let deployed = services(client, &args, &stack, &changes).await?;
-    for change in changes.iter().filter(|change| change.action == Action::Remove) {
+    // Services go first, because others may take over their ports. Other objects go when no task uses them any more.
+    let removed = changes.iter().filter(|change| change.action == Action::Remove);
+    let (first, last): (Vec<_>, Vec<_>) = removed.partition(|change| change.kind == "service");
+    for change in first {
         remove(client, &args.stack, change).await?;
     }
-    if args.detach {
-        return Ok(());
+    let deployed = services(client, &args, &stack, &existing).await?;
+    if !args.detach {
+        progress::wait_for_all(client, &deployed, Operation::Change).await?;
     }
-    let results = deployed.iter().map(async |(name, service)| {
-        let result = progress::wait(client, service, Output::Errors(name.clone()), Operation::Change).await;
-        let result = result.and_then(|()| line(format!("{name}: completed")));
-        result.err().map(|error| (error.is::<Replaced>(), format!("{name}: {}", error_text(&error))))
+    for change in last {
+        remove(client, &args.stack, change).await?;
+    }
+    Ok(())
+}
+
+/// Adds the images that have the name of a service's image by now.
+pub(super) async fn add_new_images(
+    client: &Client,
+    stack: &Stack,
+    existing: &Existing,
+    changes: &mut [Change],
+) -> Result<()> {
+    let of_services = changes.iter_mut().filter(|change| change.kind == "service");
+    let compared = of_services.map(async |change| -> Result<()> {
+        let wanted = stack.services.iter().find(|service| service.name == change.name && service.build.is_none());
+        let (Some(wanted), Some(old)) = (wanted, existing.services.get(&change.name)) else { return Ok(()) };
+        let image = wanted.spec.text(IMAGE);
+        if parse::image(old["Spec"].text(IMAGE).split('@').next().unwrap_or_default()) != parse::image(image) {
+            return Ok(());
+        }
+        let sender =
+            registry::credentials(image).map_or_else(|_| client.clone(), |found| client.with_credentials(found));
+        // A service keeps its image if the name can't be resolved.
+        let Ok(found) = sender.get(&format!("/distribution/{}/json", escape(image)), &[]).await else { return Ok(()) };
+        let history = client.get(&format!("/services/{}/history", escape(old.text("ID"))), &[]).await?;
+        let [before, after] = [history[0].text("ImageDigest"), found.text("Descriptor.digest")]
+            .map(|digest| short_digest(digest).to_owned());
+        if before != after {
+            change.replace_tasks(Difference { path: format!("Image {image}"), before, after });
+        }
+        Ok(())
     });
-    let failed: Vec<(bool, String)> = join_all(results).await.into_iter().flatten().collect();
-    let are_replaced = !failed.is_empty() && failed.iter().all(|(is_replaced, _)| *is_replaced);
-    let failed: Vec<String> = failed.into_iter().map(|(_, text)| text).collect();
-    if are_replaced { Err(Replaced(failed.join("\n")).into()) } else { output::join_errors(failed) }
+    join_all(compared).await.into_iter().collect()
 }
 
 /// The changes of a deployment, with the volumes that services could not use any more.
@@ -119,8 +159,16 @@ pub(super) async fn changes(client: &Client, stack: &Stack, existing: &Existing,
     Ok(changes)
 }
 
-/// Creates a network, secret or config. Secrets and configs get their new content.
-async fn put(client: &Client, kind: &str, word: &str, object: &Object, existing: Option<&Value>) -> Result<()> {
+/// Creates a network, secret or config. Secrets and configs get their new content. `services`: the names of those that get it
+/// later, together with their other changes.
+async fn put(
+    client: &Client,
+    kind: &str,
+    word: &str,
+    object: &Object,
+    existing: Option<&Value>,
+    services: &str,
+) -> Result<()> {
     let Object { name, spec } = object;
     let path = format!("/{kind}/{}", escape(name));
     let Some(spec) = spec else {
@@ -139,7 +187,13 @@ async fn put(client: &Client, kind: &str, word: &str, object: &Object, existing:
         }
         Some(existing) if kind != "networks" => {
             let version = existing.number("Version.Index");
-            client.post(&format!("{path}/update"), &[("version", &version.to_string())], Some(spec)).await?;
+            client
+                .post(
+                    &format!("{path}/update"),
+                    &[("version", &version.to_string()), ("exceptServices", services)],
+                    Some(spec),
+                )
+                .await?;
             // Only the cluster can compare the content of a secret.
             if client.get(&path, &[]).await?.number("Version.Index") != version {
                 line(format!("Updating {word} {name}"))?;
@@ -151,46 +205,79 @@ async fn put(client: &Client, kind: &str, word: &str, object: &Object, existing:
 }
 
 /// Creates and updates the services. Returns their names, and what to wait for.
-async fn services(client: &Client, args: &Args, stack: &Stack, changes: &[Change]) -> Result<Vec<(String, Changed)>> {
+async fn services(client: &Client, args: &Args, stack: &Stack, existing: &Existing) -> Result<Vec<(String, Changed)>> {
     let ids = Ids::read(client, stack).await?;
     let mut deployed: Vec<(String, Changed)> = Vec::new();
-    for Service { name, spec, needs, .. } in &stack.services {
-        let is_kept = changes.iter().any(|change| change.name == *name && change.action == Action::Keep);
-        for (other, _) in needs.iter().filter(|(_, condition)| !is_kept && *condition != Condition::Started) {
-            if let Some((_, service)) = deployed.iter().find(|(name, _)| name == other) {
-                line(format!("{name} waits for {other}"))?;
-                progress::wait(client, service, Output::Errors(other.clone()), Operation::Change).await?;
+    for service in &stack.services {
+        let result = async {
+            wait_for_needs(client, args, service, &deployed).await?;
+            put_service(client, args, service, &ids, existing.services.get(&service.name)).await
+        };
+        match result.await {
+            Ok(changed) => deployed.push((service.name.clone(), changed)),
+            Err(error) => {
+                // An update without a change keeps `stack rollback` from undoing the deployment before this one.
+                let rest = stack.services.iter().skip(deployed.len()).filter(|_| !deployed.is_empty());
+                for old in rest.filter_map(|service| existing.services.get(&service.name)) {
+                    // Ignored: the first error is reported.
+                    let _ = service::replace(client, old, &old["Spec"], false).await;
+                }
+                return Err(error.context(format!("the deployment has stopped at service {}", service.name)));
             }
         }
-        let mut spec = spec.clone();
-        ids.complete(&mut spec);
-        let sender = if args.with_registry_auth {
-            client.with_credentials(registry::credentials(spec.text("TaskTemplate.ContainerSpec.Image"))?)
-        } else {
-            client.clone()
-        };
-        // The services were read before secrets and configs changed, which may have updated them.
-        let existing = objects(client, "services", &args.stack).await?;
-        let changed = if existing.iter().any(|service| service.text("Spec.Name") == name) {
-            if !is_kept {
-                line(format!("Updating service {name}"))?;
-            }
-            service::update_with_retry(&sender, name, async |old: &Value| {
-                let mut spec = spec.clone();
-                // Without it, the tasks would be replaced.
-                spec.set("TaskTemplate.ForceUpdate", old.at("Spec.TaskTemplate.ForceUpdate").clone());
-                service::replace(&sender, old, &spec).await
-            })
-            .await?
-        } else {
-            line(format!("Creating service {name}"))?;
-            let answer = sender.post("/services/create", &[], Some(&spec)).await?;
-            service::warn(&answer);
-            Changed { id: answer.text("ID").to_owned(), revision: 1 }
-        };
-        deployed.push((name.clone(), changed));
     }
     Ok(deployed)
+}
+
+/// Waits for the conditions of `depends_on`.
+async fn wait_for_needs(client: &Client, args: &Args, service: &Service, deployed: &[(String, Changed)]) -> Result<()> {
+    for (other, condition) in &service.needs {
+        let Some((_, changed)) = deployed.iter().find(|(name, _)| name == other) else { continue };
+        let operation = match condition {
+            Condition::Started if args.detach => continue,
+            Condition::Started => Operation::Start,
+            Condition::Healthy | Condition::Completed => Operation::Readiness,
+        };
+        line(format!("{} waits for {other}", service.name))?;
+        let result = progress::wait(client, changed, Output::Named(other.clone()), operation).await;
+        result.with_context(|| format!("it depends on {other}"))?;
+    }
+    Ok(())
+}
+
+/// Creates or updates a service.
+async fn put_service(
+    client: &Client,
+    args: &Args,
+    service: &Service,
+    ids: &Ids,
+    old: Option<&Value>,
+) -> Result<Changed> {
+    let (name, mut spec) = (&service.name, service.spec.clone());
+    ids.complete(&mut spec);
+    let sender = if args.with_registry_auth {
+        client.with_credentials(registry::credentials(spec.text(IMAGE))?)
+    } else {
+        client.clone()
+    };
+    let Some(old) = old else {
+        line(format!("Creating service {name}"))?;
+        let answer = sender.post("/services/create", &[], Some(&spec)).await?;
+        service::warn(&answer);
+        return Ok(Changed { id: answer.text("ID").to_owned(), revision: 1 });
+    };
+    let resolve = args.resolve_image == "always" || service.build.is_some();
+    let changed = service::update_with_retry(&sender, name, async |old: &Value| {
+        let mut spec = spec.clone();
+        // Without it, the tasks would be replaced.
+        spec.set("TaskTemplate.ForceUpdate", old.at("Spec.TaskTemplate.ForceUpdate").clone());
+        service::replace(&sender, old, &spec, resolve).await
+    });
+    let changed = changed.await?;
+    if service::has_changed(client, old).await? {
+        line(format!("Updating service {name}"))?;
+    }
+    Ok(changed)
 }
 
 /// Removes an object that the stack does not have any more.

@@ -17,6 +17,8 @@ pub(super) struct Existing {
     pub(super) networks: BTreeMap<String, Value>,
     pub(super) secrets: BTreeMap<String, Value>,
     pub(super) configs: BTreeMap<String, Value>,
+    /// The names of all networks by id, external ones included.
+    pub(super) network_names: BTreeMap<String, String>,
 }
 
 impl Existing {
@@ -25,7 +27,12 @@ impl Existing {
             let found = objects(client, kind, stack).await?;
             Ok(found.into_iter().map(|object| (object.text(name).to_owned(), object)).collect())
         };
+        let networks = client.get("/networks", &[]).await?;
+        let networks = networks.as_array().into_iter().flatten();
         Ok(Self {
+            network_names: networks
+                .map(|network| (network.text("Id").to_owned(), network.text("Name").to_owned()))
+                .collect(),
             services: named("services", "Spec.Name").await?,
             networks: named("networks", "Name").await?,
             secrets: named("secrets", "Spec.Name").await?,

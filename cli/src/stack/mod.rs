@@ -12,15 +12,14 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use skep_common::versions::VERSION_OF_LABEL;
 use skep_compose::{NAMESPACE_LABEL, Sources, Stack};
 
 use crate::changes::width;
 use crate::client::{Client, escape, filters, is_not_found};
 use crate::output::{self, List, ListArgs, error_text, line, note};
-use crate::service::{self, WaitFlags};
+use crate::progress::{self, Operation};
 use crate::value::At;
-use crate::{logs, task};
+use crate::{logs, service, task};
 
 /// The names that Compose files have if the user names none, in the order of precedence.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -148,7 +147,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Diff { source, prune, stack } => {
             let wanted = source.stack(&stack)?;
             let existing = existing::Existing::read(client, &stack).await?;
-            let changes = deploy::changes(client, &wanted, &existing, prune).await?;
+            let mut changes = deploy::changes(client, &wanted, &existing, prune).await?;
+            deploy::add_new_images(client, &wanted, &existing, &mut changes).await?;
             output::raw(plan::text(&changes, width()).as_bytes())
         }
         Command::Config(source) => {
@@ -176,18 +176,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 join_all(printed).await.into_iter().filter_map(Result::err).map(|e| error_text(&e)).collect(),
             )
         }
-        Command::Rollback { stack } => {
-            let mut failed = Vec::new();
-            // A service without a previous specification has not changed since its creation.
-            for service in services(client, &stack).await?.iter().filter(|service| !service["PreviousSpec"].is_null()) {
-                if let Err(error) =
-                    service::rollback(client, WaitFlags::default(), None, service.text("Spec.Name")).await
-                {
-                    failed.push(error_text(&error));
-                }
-            }
-            output::join_errors(failed)
-        }
+        Command::Rollback { stack } => rollback(client, &stack).await,
         Command::Rm { stacks } => {
             let mut failed = Vec::new();
             for stack in stacks {
@@ -198,6 +187,31 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             output::join_errors(failed)
         }
     }
+}
+
+/// Undoes the last deployment. That has updated all services, so the previous specification of an unchanged one is its present one.
+async fn rollback(client: &Client, stack: &str) -> Result<()> {
+    let (mut started, mut failed) = (Vec::new(), Vec::new());
+    // A service without a previous specification is new, or the managers have rolled it back.
+    for found in services(client, stack).await?.iter().filter(|service| !service["PreviousSpec"].is_null()) {
+        let name = found.text("Spec.Name");
+        match service::start_rollback(client, None, name).await {
+            Ok(changed) if service::has_changed(client, found).await? => {
+                line(format!("Rolling back service {name}"))?;
+                started.push((name.to_owned(), changed));
+            }
+            Ok(_) => {}
+            Err(error) => failed.push(format!("{name}: {}", error_text(&error))),
+        }
+    }
+    if started.is_empty() && failed.is_empty() {
+        bail!(
+            "the last deployment of stack {stack} has left no change to roll back\nHint: \"skep service history\" shows earlier \
+             revisions for \"skep service rollback --to\""
+        );
+    }
+    let result = progress::wait_for_all(client, &started, Operation::Rollback).await;
+    output::join_errors(failed).and(result)
 }
 
 /// The filter for the objects of a stack.
@@ -245,10 +259,6 @@ async fn remove(client: &Client, stack: &str) -> Result<()> {
     for (kind, word) in [("services", "service"), ("secrets", "secret"), ("configs", "config"), ("networks", "network")]
     {
         for object in objects(client, kind, stack).await? {
-            // The cluster removes former versions by itself.
-            if !object["Spec"]["Labels"][VERSION_OF_LABEL].is_null() {
-                continue;
-            }
             found = true;
             let (id, name) = if kind == "networks" {
                 (object.text("Id"), object.text("Name"))

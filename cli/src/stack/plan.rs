@@ -5,20 +5,21 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
-use skep_compose::{Difference, Object, Stack, differences};
+use skep_compose::{Difference, Object, Service, Stack, differences};
 
 use super::existing::Existing;
 use crate::changes;
 use crate::value::At;
 
 /// The path of the image in a service's specification.
-const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
+pub(super) const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
 
 /// The most lines of a config that are shown.
 const MAX_LINES: usize = 10;
 
 /// Values that the cluster writes into a specification without them.
-const DEFAULTS: [(&str, &str); 8] = [
+const DEFAULTS: [(&str, &str); 9] = [
+    ("TaskTemplate.RestartPolicy.Condition", "any"),
     ("TaskTemplate.ContainerSpec.Isolation", "default"),
     ("TaskTemplate.ContainerSpec.Privileges.AppArmor.Mode", "default"),
     ("TaskTemplate.ContainerSpec.Privileges.Seccomp.Mode", "default"),
@@ -50,6 +51,8 @@ pub(super) struct Change {
     pub(super) action: Action,
     /// Volumes of a service that its tasks could not use any more.
     pub(super) volumes: Vec<UnreachableVolume>,
+    /// What only the deployment can find out, and what it can't change.
+    pub(super) notes: Vec<String>,
 }
 
 /// A volume on a node that the new placement excludes.
@@ -61,7 +64,19 @@ pub(super) struct UnreachableVolume {
 
 impl Change {
     fn new(kind: &'static str, name: &str, action: Action) -> Self {
-        Self { kind, name: name.to_owned(), action, volumes: Vec::new() }
+        Self { kind, name: name.to_owned(), action, volumes: Vec::new(), notes: Vec::new() }
+    }
+
+    /// Adds a difference that replaces the tasks of an existing service.
+    pub(super) fn replace_tasks(&mut self, difference: Difference) {
+        match &mut self.action {
+            Action::Update(differences, restarts) => {
+                differences.push(difference);
+                *restarts = true;
+            }
+            Action::Keep => self.action = Action::Update(vec![difference], true),
+            Action::Create | Action::Compare | Action::Remove => {}
+        }
     }
 
     /// Whether data may be lost or out of reach, so that the user has to agree.
@@ -81,7 +96,7 @@ pub(super) fn changes(wanted: &Stack, existing: &Existing, prune: bool) -> Vec<C
             .collect()
     };
     let services = wanted.services.iter().map(|service| (service.name.clone(), Some(service.spec.clone()))).collect();
-    let networks = existing.networks.iter().map(|(name, network)| (network.text("Id"), name.as_str())).collect();
+    let networks = &existing.network_names;
     for (kind, wanted, existing) in [
         ("network", own(&wanted.networks), &existing.networks),
         ("secret", own(&wanted.secrets), &existing.secrets),
@@ -89,11 +104,14 @@ pub(super) fn changes(wanted: &Stack, existing: &Existing, prune: bool) -> Vec<C
         ("service", services, &existing.services),
     ] {
         for (name, spec) in &wanted {
-            let action = match (existing.get(name), spec) {
-                (Some(old), Some(spec)) => compare(kind, old, spec, &networks),
-                _ => Action::Create,
-            };
-            changes.push(Change::new(kind, name, action));
+            let mut change = Change::new(kind, name, Action::Create);
+            if let (Some(old), Some(spec)) = (existing.get(name), spec) {
+                change.action = compare(kind, old, spec, networks);
+                if kind == "network" {
+                    change.notes.extend(network_note(old, spec));
+                }
+            }
+            changes.push(change);
         }
         let removed = existing.keys().filter(|name| prune && !wanted.contains_key(*name));
         changes.extend(removed.map(|name| Change::new(kind, name, Action::Remove)));
@@ -102,27 +120,75 @@ pub(super) fn changes(wanted: &Stack, existing: &Existing, prune: bool) -> Vec<C
         changes.iter().filter(|change| change.kind == "config" && matches!(change.action, Action::Update(..)));
     let replaced: Vec<String> = replaced.map(|change| change.name.clone()).collect();
     for service in &wanted.services {
-        let configs = service.spec.list("TaskTemplate.ContainerSpec.Configs").iter();
-        let configs = configs.map(|config| config.text("ConfigName")).filter(|name| replaced.iter().any(|r| r == name));
-        let found: Vec<Difference> = configs.map(new_content).collect();
         let own = changes.iter_mut().find(|change| change.kind == "service" && change.name == service.name);
-        if let (Some(change), false) = (own, found.is_empty()) {
-            match &mut change.action {
-                Action::Update(differences, restarts) => (differences.extend(found), *restarts = true).0,
-                Action::Keep => change.action = Action::Update(found, true),
-                _ => {}
-            }
+        if let (Some(change), Some(old)) = (own, existing.services.get(&service.name)) {
+            add_indirect(change, service, &old["Spec"], existing, &replaced);
         }
     }
     changes
 }
 
-/// The difference of a service that uses a config with other content.
-fn new_content(config: &str) -> Difference {
-    Difference { path: "Configs".to_owned(), before: String::new(), after: format!("new content of {config}") }
+/// Adds what replaces tasks although it is not in the service's specification. `replaced`: the configs that get other content.
+fn add_indirect(change: &mut Change, service: &Service, old: &Value, existing: &Existing, replaced: &[String]) {
+    let mut conditions = Vec::new();
+    for (kind, objects) in [("Config", &existing.configs), ("Secret", &existing.secrets)] {
+        let (list, member) = (format!("TaskTemplate.ContainerSpec.{kind}s"), format!("{kind}Name"));
+        for name in service.spec.list(&list).iter().map(|file| file.text(&member)) {
+            let used = old.list(&list).iter().find(|file| file.text(&member) == name);
+            let (Some(used), Some(current)) = (used, objects.get(name)) else { continue };
+            // After a rollback or an interrupted deployment, a service may have a former version.
+            if used[format!("{kind}ID")] != current["ID"]
+                || kind == "Config" && replaced.iter().any(|other| other == name)
+            {
+                let after = format!("new content of {name}");
+                change.replace_tasks(Difference { path: format!("{kind}s"), before: String::new(), after });
+            } else if kind == "Secret" {
+                conditions.push(format!("secret {name} is replaced"));
+            }
+        }
+    }
+    conditions.extend(service.build.as_ref().map(|_| "the build gives another image".to_owned()));
+    match &change.action {
+        Action::Update(_, true) => return,
+        Action::Update(found, _)
+            if found.iter().any(|difference| difference.path.ends_with("Placement.Constraints")) =>
+        {
+            conditions.push("the constraints exclude their nodes".to_owned());
+        }
+        _ => {}
+    }
+    if !conditions.is_empty() {
+        change.notes.push(format!("its tasks are replaced if {}", conditions.join(", or if ")));
+    }
 }
 
-fn compare(kind: &str, old: &Value, spec: &Value, networks: &BTreeMap<&str, &str>) -> Action {
+/// Names the settings in which a network differs from the file.
+fn network_note(old: &Value, spec: &Value) -> Option<String> {
+    let mut found: Vec<&str> = ["Driver", "Internal", "Attachable", "EnableIPv6", "Labels"]
+        .into_iter()
+        .filter(|key| !differences(&old[key], &spec[key]).is_empty())
+        .collect();
+    // The cluster adds options and subnets.
+    if spec["Options"].as_object().into_iter().flatten().any(|(key, value)| old["Options"][key] != *value) {
+        found.push("Options");
+    }
+    let exists = |wanted: &Value| old.list("IPAM.Config").iter().any(|pool| pool["Subnet"] == wanted["Subnet"]);
+    if !spec.list("IPAM.Config").iter().all(exists) {
+        found.push("Subnet");
+    }
+    (!found.is_empty()).then(|| {
+        format!("it differs from the file ({}), but networks can't be changed: give it another name", found.join(", "))
+    })
+}
+
+/// What tasks need for the published ports: the ports of their node, and an address on the ingress network.
+fn ports_of_tasks(spec: &Value) -> Value {
+    let (host, mesh): (Vec<_>, Vec<_>) =
+        spec.list("EndpointSpec.Ports").iter().partition(|port| port.text("PublishMode") == "host");
+    json!({ "Host": host, "Ingress": !mesh.is_empty() })
+}
+
+fn compare(kind: &str, old: &Value, spec: &Value, networks: &BTreeMap<String, String>) -> Action {
     let found = match kind {
         // Networks can't be changed.
         "network" => Vec::new(),
@@ -130,8 +196,15 @@ fn compare(kind: &str, old: &Value, spec: &Value, networks: &BTreeMap<&str, &str
         "config" => return compare_content(old["Spec"].text("Data"), spec.text("Data")),
         _ => differences(&comparable(&old["Spec"], spec, networks), spec),
     };
-    let restarts = found.iter().any(|difference| difference.path.starts_with("TaskTemplate."));
+    let mut of_tasks = found.iter().filter_map(|difference| difference.path.strip_prefix("TaskTemplate."));
+    let restarts = of_tasks
+        .any(|path| is_job(spec) || !(path.starts_with("Placement") || path.starts_with("RestartPolicy")))
+        || !differences(&ports_of_tasks(&old["Spec"]), &ports_of_tasks(spec)).is_empty();
     if found.is_empty() { Action::Keep } else { Action::Update(found, restarts) }
+}
+
+fn is_job(spec: &Value) -> bool {
+    ["Mode.ReplicatedJob", "Mode.GlobalJob"].iter().any(|mode| spec.at(mode).is_object())
 }
 
 /// Compares the content of a config, in Base64. Shows the lines that differ.
@@ -157,7 +230,7 @@ fn compare_content(old: &str, new: &str) -> Action {
 }
 
 /// The specification of a service as the Compose file would have it: with names instead of ids, and without what the cluster adds.
-fn comparable(old: &Value, wanted: &Value, networks: &BTreeMap<&str, &str>) -> Value {
+fn comparable(old: &Value, wanted: &Value, networks: &BTreeMap<String, String>) -> Value {
     let mut old = old.clone();
     if let Some(task) = old["TaskTemplate"].as_object_mut() {
         task.remove("ForceUpdate");
@@ -175,25 +248,19 @@ fn comparable(old: &Value, wanted: &Value, networks: &BTreeMap<&str, &str>) -> V
     // The cluster adds the digest, and a tag if there is none.
     let image = old.text(IMAGE).split('@').next().unwrap_or_default().to_owned();
     let named = wanted.text(IMAGE);
-    old.set(IMAGE, json!(if crate::parse::image(named) == image { named } else { &image }));
+    if !named.contains('@') {
+        old.set(IMAGE, json!(if crate::parse::image(named) == image { named } else { &image }));
+    }
+    // The `docker` command adds the platforms of the image.
+    old.set("TaskTemplate.Placement.Platforms", Value::Null);
+    // A job never starts a task again that has succeeded.
+    let condition = "TaskTemplate.RestartPolicy.Condition";
+    if is_job(wanted) && old.text(condition) == "on-failure" && wanted.text(condition) != "none" {
+        old.set(condition, wanted.at(condition).clone());
+    }
     for (path, default) in DEFAULTS {
         if wanted.at(path).is_null() && old.text(path) == default {
             old.set(path, Value::Null);
-        }
-    }
-    // Groups that the cluster completes with defaults.
-    for group in ["RestartPolicy", "Placement", "LogDriver", "Resources"] {
-        if wanted["TaskTemplate"][group].is_null()
-            && let Some(task) = old["TaskTemplate"].as_object_mut()
-        {
-            task.remove(group);
-        }
-    }
-    for group in ["UpdateConfig", "RollbackConfig"] {
-        if wanted[group].is_null()
-            && let Some(spec) = old.as_object_mut()
-        {
-            spec.remove(group);
         }
     }
     old
@@ -202,13 +269,14 @@ fn comparable(old: &Value, wanted: &Value, networks: &BTreeMap<&str, &str>) -> V
 /// The changes for people, one object per line and its differences below. `width`: that of the terminal.
 pub(super) fn text(changes: &[Change], width: usize) -> String {
     let (mut out, mut kept) = (String::new(), 0);
-    for Change { kind, name, action, volumes } in changes {
+    for Change { kind, name, action, volumes, notes } in changes {
         let line = match action {
             Action::Create => format!("+ {kind} {name}\n"),
             Action::Remove => format!("- {kind} {name}\n"),
             Action::Compare => format!("? {kind} {name}: replaced if its content has changed\n"),
             Action::Update(_, true) => format!("~ {kind} {name}: its tasks are replaced\n"),
             Action::Update(..) => format!("~ {kind} {name}\n"),
+            Action::Keep if !notes.is_empty() => format!("? {kind} {name}\n"),
             Action::Keep => {
                 kept += 1;
                 continue;
@@ -217,6 +285,9 @@ pub(super) fn text(changes: &[Change], width: usize) -> String {
         out.push_str(&line);
         if let Action::Update(differences, _) = action {
             out.push_str(&changes::lines(differences, width));
+        }
+        for note in notes {
+            out.push_str(&format!("{}\n", changes::wrap(&format!("    {note}"), width, "    ")));
         }
         for UnreachableVolume { name, node } in volumes {
             let warning = format!(
@@ -237,7 +308,6 @@ pub(super) fn text(changes: &[Change], width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_compose::Service;
 
     #[test]
     fn changes_are_found_and_shown() {
@@ -262,7 +332,7 @@ mod tests {
         };
         let existing = Existing {
             services: [old("s_a", "a:latest@sha256:12", "X=1"), old("s_b", "b:1", "Y"), old("s_d", "d", "")].into(),
-            networks: [("s_net".to_owned(), json!({ "Id": "net-id" }))].into(),
+            network_names: [("net-id".to_owned(), "s_net".to_owned())].into(),
             ..Existing::default()
         };
         let expected = "~ service s_a: its tasks are replaced\n    Env: - X=1\n    Env: + X=2\n+ service s_c\n- service s_d\n\
@@ -323,5 +393,39 @@ mod tests {
             assert!(shown.lines().all(|line| line.chars().count() <= width), "{shown}");
         }
         insta::assert_snapshot!(shown.join("\n"));
+    }
+
+    #[test]
+    fn only_some_changes_replace_tasks() {
+        let ports = |port: u16, mode: &str| json!([{ "PublishedPort": port, "PublishMode": mode }]);
+        for (path, old, new, expected) in [
+            ("TaskTemplate.Resources.Limits.Pids", json!(5), Value::Null, Some(true)),
+            ("TaskTemplate.LogDriver.Name", json!("none"), Value::Null, Some(true)),
+            ("TaskTemplate.Placement.Constraints", json!(["a==b"]), Value::Null, Some(false)),
+            ("TaskTemplate.RestartPolicy.Condition", json!("none"), Value::Null, Some(false)),
+            ("UpdateConfig.Order", json!("start-first"), Value::Null, Some(false)),
+            ("EndpointSpec.Ports", ports(1, "ingress"), ports(2, "ingress"), Some(false)),
+            ("EndpointSpec.Ports", ports(1, "host"), ports(2, "host"), Some(true)),
+            ("EndpointSpec.Ports", Value::Null, ports(1, "ingress"), Some(true)),
+            (IMAGE, json!("a@sha256:1"), json!("a@sha256:1"), None),
+        ] {
+            let [old, new] = [old, new].map(|value| {
+                let mut spec = json!({});
+                if !value.is_null() {
+                    spec.set(path, value);
+                }
+                spec
+            });
+            let found = compare("service", &json!({ "Spec": old }), &new, &BTreeMap::new());
+            assert_eq!(if let Action::Update(_, restarts) = found { Some(restarts) } else { None }, expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_network_that_differs_from_its_file_is_named() {
+        let old = json!({ "Options": { "id": "4097" }, "IPAM": { "Config": [{ "Subnet": "10.0.1.0/24" }] } });
+        assert_eq!(network_note(&old, &json!({ "Internal": false })), None);
+        let note = network_note(&old, &json!({ "Internal": true, "Options": { "encrypted": "" } }));
+        assert!(note.is_some_and(|note| note.contains("(Internal, Options)")));
     }
 }

@@ -14,6 +14,7 @@ mod buildkit;
 mod clock;
 mod containers;
 pub mod convert;
+mod detach;
 mod disk_usage;
 mod errors;
 mod event_hub;
@@ -98,6 +99,7 @@ pub struct Api {
     buildkit: buildkit::ActiveBuilds,
     /// The nodes of processes in containers of other nodes.
     execs: forward::ExecNodes,
+    silent_nodes: forward::SilentNodes,
     /// Resource usage of this node's containers during the last hour.
     usage: usage::History,
     /// Whether managers call this API. Their requests are about this node.
@@ -115,6 +117,7 @@ impl Api {
             follower: Follower::default(),
             buildkit: buildkit::ActiveBuilds::default(),
             execs: forward::ExecNodes::default(),
+            silent_nodes: forward::SilentNodes::default(),
             usage: usage::History::default(),
             for_managers: false,
             list_all_containers: false,

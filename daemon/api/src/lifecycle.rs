@@ -11,10 +11,10 @@ use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesB
 use http::{StatusCode, header};
 use serde_json::{Value, json};
 use skep_engine::Condition;
-use skep_proto::v1::LocalAttachment;
+use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::body::{self, JsonBody};
-use super::convert::{container_update, local_container, refusals};
+use super::convert::{container_update, inspect, local_container, refusals};
 use super::exec::terminal_size;
 use super::json::UnknownFields;
 use super::params::{Params, Path};
@@ -82,9 +82,14 @@ async fn create(
         // Not 404: clients would then pull the image.
         let found = api.engine()?.inspect(name);
         let found = found.map_err(|_| ApiError::bad_request(format!("No such container: {name} (--volumes-from)")))?;
-        let mounts: Vec<skep_proto::v1::Mount> =
-            found.record.spec.iter().flat_map(|spec| spec.mounts.clone()).collect();
-        inherited.push((mounts, mode == "ro"));
+        let mounts: Vec<skep_proto::v1::Mount> = found
+            .record
+            .spec
+            .iter()
+            .flat_map(|spec| spec.mounts.clone())
+            .filter(|mount| mount.r#type() != MountType::Tmpfs)
+            .collect();
+        inherited.push((mounts, mode.split(',').any(|mode| mode == "ro")));
     }
     // `--volume /path` asks for a volume at a path, whichever it is.
     let is_inherited = |path: &String| {
@@ -107,7 +112,11 @@ async fn create(
         let name = link.split(':').next().unwrap_or_default();
         if api.engine()?.inspect(name).is_err() {
             let text = format!("could not get container for {name}: No such container: {name}");
-            return Err(ApiError::bad_request(text));
+            if container.links.contains(link) {
+                return Err(ApiError::bad_request(text));
+            }
+            // On networks of users, the other container may be created later.
+            warnings.push(format!("{text}; its alias works only if it runs when this container starts"));
         }
     }
     let local = container.networks.iter().filter(|network| !network.link_local_addresses.is_empty());
@@ -145,23 +154,25 @@ fn grace(params: &Params) -> Result<Option<Duration>, ApiError> {
     Ok(Some(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)))
 }
 
+fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
+    let parse = |text| {
+        skep_common::container::signal(text).ok_or_else(|| ApiError::bad_request(format!("Invalid signal: {text}")))
+    };
+    params.get("signal").filter(|text| !text.is_empty()).map(parse).transpose()
+}
+
 async fn stop(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    api.engine()?.stop(&name, grace(&params)?).await?;
+    api.engine()?.stop(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn restart(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    api.engine()?.restart(&name, grace(&params)?).await?;
+    api.engine()?.restart(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn kill(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    let signal = match params.text("signal") {
-        "" => SIGKILL,
-        text => skep_common::container::signal(text)
-            .ok_or_else(|| ApiError::bad_request(format!("Invalid signal: {text}")))?,
-    };
-    api.engine()?.kill(&name, signal).await?;
+    api.engine()?.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -178,6 +189,9 @@ async fn rename(State(api): State<Api>, Path(name): Path, params: Params) -> Res
 }
 
 async fn remove(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    if params.flag("link") {
+        return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
+    }
     api.engine()?.remove(&name, params.flag("force"), params.flag("v")).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -203,7 +217,7 @@ async fn update(
     Path(name): Path,
     JsonBody(mut body): JsonBody<ContainerUpdateBody>,
 ) -> Result<Json<Value>, ApiError> {
-    let before = api.engine()?.inspect(&name)?.record.host_config.clone();
+    let before = inspect::given_host_config(&api.engine()?.inspect(&name)?.record).to_string();
     let warnings = block_weights(&api, &mut body.blkio_weight, &mut body.blkio_weight_device).await?;
     let update = container_update::update_from_model(&before, body)?;
     api.engine()?.update(&name, update).await?;

@@ -20,8 +20,9 @@ const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 
 fn matches_filters(id: &str, annotations: Option<&v1::Annotations>, filters: &Filters) -> bool {
     let annotations = annotations.cloned().unwrap_or_default();
-    // Former versions are shown only to those who ask for a label.
-    (filters.has("label") || !annotations.labels.contains_key(VERSION_OF_LABEL))
+    // Former versions are shown only to those who ask for their label.
+    (filters.get("label").iter().any(|label| label.starts_with(VERSION_OF_LABEL))
+        || !annotations.labels.contains_key(VERSION_OF_LABEL))
         && filters.prefix("id", id)
         && filters.prefix("name", &annotations.name)
         && filters.exact("names", &annotations.name)
@@ -80,8 +81,10 @@ macro_rules! resource_routes {
             ) -> Result<StatusCode, ApiError> {
                 let control = api.control().await?;
                 let (version, spec) = (params.number("version")?, Some($spec_in(body)?));
-                // Services that use the object change as well.
-                let request = api.call_by(&caller, v1::$update_request { reference, version, spec }).await;
+                // Services that use the object change as well. `exceptServices` is an extension.
+                let except_services = params.text("exceptServices").split_terminator(',').map(str::to_owned).collect();
+                let request = v1::$update_request { reference, version, spec, except_services };
+                let request = api.call_by(&caller, request).await;
                 control.$update(request).await?;
                 Ok(StatusCode::OK)
             }

@@ -9,19 +9,20 @@ use super::backend::Failure;
 use super::{Api, ApiError, registries};
 
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
-/// `before`, the current spec.
+/// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found.
 pub(super) async fn resolve(
     api: &Api,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
+    again: bool,
     headers: &HeaderMap,
-) -> Result<(), ApiError> {
+) -> Result<Option<String>, ApiError> {
     let credentials = registries::credentials(headers)?;
-    let Some(task) = &mut spec.task else { return Ok(()) };
+    let Some(task) = &mut spec.task else { return Ok(None) };
     let before = before.and_then(|spec| spec.task.as_ref());
-    let forced = before.is_some_and(|before| before.force_update != task.force_update);
+    let forced = again || before.is_some_and(|before| before.force_update != task.force_update);
     let before = before.and_then(|task| task.container.as_ref());
-    let Some(container) = &mut task.container else { return Ok(()) };
+    let Some(container) = &mut task.container else { return Ok(None) };
     container.registry_auth = match headers.get(registries::AUTH).and_then(|value| value.to_str().ok()) {
         Some(given) if !credentials.is_empty() => given.to_owned(),
         _ => before.map(|before| before.registry_auth.clone()).unwrap_or_default(),
@@ -30,30 +31,40 @@ pub(super) async fn resolve(
     let named = skep_proto::image::digest(container).is_some();
     if let Some(before) = same.filter(|before| named || !(before.image_digest.is_empty() || forced)) {
         container.image_digest.clone_from(&before.image_digest);
-        return Ok(());
+        return Ok(None);
     }
     if named && before.is_none() {
-        return Ok(());
+        return Ok(None);
     }
     let found = match &api.backend.local {
         Some(local) => local.registries.distribution(&container.image, &credentials).await,
         None => Err(Failure::Unavailable("this node reaches no registry".to_owned())),
     };
+    let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
+    let mut warning = None;
     match found {
         Ok(_) if named => {}
         Ok(found) => container.image_digest = found.descriptor.digest.to_string(),
-        Err(error) => match (in_services(api, container).await?, error) {
+        Err(error) => match (own.or(in_services(api, container).await?), error) {
             (Some(digest), _) if !named => container.image_digest = digest,
             // Refuse the update before any task is stopped.
             (None, Failure::NotFound(why)) if named => {
                 return Err(ApiError::bad_request(format!("image {} does not exist: {why}", container.image)));
             }
             // Not an error: each node resolves the name by itself.
-            (_, error) => tracing::info!(image = container.image, %error, "the image is not resolved"),
+            (_, error) => {
+                tracing::info!(image = container.image, %error, "the image is not resolved");
+                warning = (!named).then(|| {
+                    format!(
+                        "image {} was not found on a node or in its registry; each node looks for it again",
+                        container.image
+                    )
+                });
+            }
         },
     }
     keep_notation(container, before);
-    Ok(())
+    Ok(warning)
 }
 
 /// Keeps the current notation if the image is the same. Clients add the digest to the name only if they can resolve it, and

@@ -14,6 +14,7 @@ use super::body::{JsonBody, OptionalJson};
 use super::filters::Filters;
 use super::params::{Params, Path};
 use super::serve::Caller;
+use super::warning::with_warning;
 use super::{Api, ApiError, ApiVersion, convert, logs, names, networks, service_image};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
@@ -82,18 +83,19 @@ async fn create(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     JsonBody(body): JsonBody<ServiceSpec>,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<Response, ApiError> {
     let control = api.control().await?;
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
     check_ports(&api, &spec, None).await?;
-    service_image::resolve(&api, &mut spec, None, &headers).await?;
+    // In a header, because the `docker` command has its own warning about the image.
+    let warning = service_image::resolve(&api, &mut spec, None, false, &headers).await?;
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
     let response = control.create_service(api.call_by(&caller, request).await).await?.into_inner();
-    Ok((StatusCode::CREATED, Json(convert::service::created_out(&response))))
+    Ok(with_warning((StatusCode::CREATED, Json(convert::service::created_out(&response))), warning.as_deref()))
 }
 
 async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
@@ -151,7 +153,7 @@ async fn update(
     params: Params,
     headers: HeaderMap,
     OptionalJson(body): OptionalJson<ServiceSpec>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let control = api.control().await?;
     // A number is an extension: the revision to which the service returns.
     let (rollback, revision) = match params.text("rollback") {
@@ -167,6 +169,7 @@ async fn update(
         Some(body) => Some(convert::service::spec_in(body)?),
         None => return Err(ApiError::bad_request("invalid JSON: the request has no body")),
     };
+    let mut warning = None;
     if let Some(spec) = &mut spec {
         let request = v1::GetRequest { reference: reference.clone() };
         let current = control.get_service(api.call(request)).await?.into_inner();
@@ -175,13 +178,14 @@ async fn update(
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
             _ => current.spec.as_ref(),
         };
-        service_image::resolve(&api, spec, before, &headers).await?;
+        // `resolveImage` is an extension.
+        warning = service_image::resolve(&api, spec, before, params.flag("resolveImage"), &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
     let response = control.update_service(api.call_by(&caller, request).await).await?.into_inner();
     let warnings = if response.warnings.is_empty() { Value::Null } else { json!(response.warnings) };
     // The revision is an extension. People count from 1.
-    Ok(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })))
+    Ok(with_warning(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })), warning.as_deref()))
 }
 
 async fn remove(State(api): State<Api>, Path(reference): Path) -> Result<StatusCode, ApiError> {

@@ -31,6 +31,10 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// is slow.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// When further attempts to open a TCP connection start. The kernel repeats a lost SYN only after a second, which is later than
+/// most deadlines.
+const ATTEMPT_DELAYS: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(450)];
+
 /// The TLS alerts for a certificate of an unknown CA. The second one is for a CA with the same name and another key.
 const UNKNOWN_CA: [&str; 2] = ["UnknownCA", "DecryptError"];
 
@@ -166,6 +170,21 @@ async fn connect_as_node(
     }
 }
 
+/// The result of the attempt that ends first. Earlier attempts continue while later ones start.
+async fn first_answer<F: Future>(attempt: impl Fn() -> F) -> F::Output {
+    let attempt = &attempt;
+    let [second, third] = ATTEMPT_DELAYS.map(|delay| async move {
+        tokio::time::sleep(delay).await;
+        attempt().await
+    });
+    tokio::select! {
+        biased;
+        answer = attempt() => answer,
+        answer = second => answer,
+        answer = third => answer,
+    }
+}
+
 /// Connects with TCP within `deadline`, then with TLS. `config` decides which certificates are accepted.
 pub(super) async fn connect(
     address: &str,
@@ -173,7 +192,7 @@ pub(super) async fn connect(
     deadline: Duration,
 ) -> Result<TlsStream<TcpStream>, ConnectError> {
     let not_a_manager = |reason: String| ConnectError::NotAManager { address: address.to_owned(), reason };
-    let tcp = timeout(deadline, TcpStream::connect(address))
+    let tcp = timeout(deadline, first_answer(|| TcpStream::connect(address)))
         .await
         .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {deadline:?}"))));
     let tcp = tcp.map_err(|source| ConnectError::Unreachable { address: address.to_owned(), source })?;
@@ -322,7 +341,7 @@ fn endpoint(address: &str) -> io::Result<Endpoint> {
 
 #[cfg(test)]
 mod tests {
-    use super::with_port;
+    use super::{first_answer, with_port};
 
     #[test]
     fn an_address_gets_the_default_port() {
@@ -335,6 +354,18 @@ mod tests {
             ("[fd00::1]:99", "[fd00::1]:99"),
         ] {
             assert_eq!(with_port(given), full);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_attempt_without_an_answer_is_followed_by_another() {
+        for lost in 0..3 {
+            let attempts = std::cell::Cell::new(0);
+            let answered = first_answer(|| async {
+                let number = attempts.replace(attempts.get() + 1);
+                if number < lost { std::future::pending().await } else { number }
+            });
+            assert_eq!(answered.await, lost);
         }
     }
 }

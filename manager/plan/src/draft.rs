@@ -25,6 +25,8 @@ pub(crate) struct Draft<'a> {
     networks: BTreeSet<String>,
     services: BTreeSet<String>,
     nodes: BTreeMap<String, NodeChange>,
+    /// Secrets and configs with other names, in the order in which the names become free.
+    renamed: Vec<object::Kind>,
     created: Vec<String>,
     tasks: BTreeMap<String, TaskChange>,
     removed: Removed,
@@ -53,6 +55,7 @@ impl<'a> Draft<'a> {
             networks: BTreeSet::new(),
             services: BTreeSet::new(),
             nodes: BTreeMap::new(),
+            renamed: Vec::new(),
             created: Vec::new(),
             tasks: BTreeMap::new(),
             removed: Removed::default(),
@@ -96,6 +99,13 @@ impl<'a> Draft<'a> {
             self.services.insert(id);
         }
         accepted
+    }
+
+    /// Replaces a secret or config that this draft has not changed.
+    pub(crate) fn rename(&mut self, renamed: object::Kind) {
+        if self.put(renamed.clone()) {
+            self.renamed.push(renamed);
+        }
     }
 
     /// Creates a task.
@@ -194,7 +204,20 @@ impl<'a> Draft<'a> {
 
     /// Orders the actions so that each one refers to existing objects only.
     pub(crate) fn finish(self) -> Plan {
-        let Self { base, state, changes_cluster, networks, services, nodes, created, tasks, removed, wake, .. } = self;
+        let Self {
+            base,
+            state,
+            changes_cluster,
+            networks,
+            services,
+            nodes,
+            renamed,
+            created,
+            tasks,
+            removed,
+            wake,
+            ..
+        } = self;
         let put = |kind| action::Kind::Put(Object { kind: Some(kind) });
         let mut actions = Vec::new();
         if let (true, Some(cluster), Some(old)) = (changes_cluster, state.cluster(), base.cluster()) {
@@ -212,6 +235,7 @@ impl<'a> Draft<'a> {
                 actions.push(put(object::Kind::Service(service)));
             }
         }
+        actions.extend(renamed.into_iter().map(put));
         actions.extend(nodes.into_values().map(action::Kind::Node));
         for id in &created {
             if let Some(task) = state.task(id) {

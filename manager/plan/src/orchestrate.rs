@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_common::schedule_labels::{DRAIN, START_FIRST};
 use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState, UpdateState, service_spec};
 use skep_state::State;
 
@@ -160,6 +161,8 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
     slot: &mut Slot<'a>,
 ) {
     let start_first = update::moves_start_first(service);
+    let is_unplaced = |task: &&Arc<Task>| task.observed() == TaskState::Pending && !task.status().error.is_empty();
+    let has_no_other_node = slot.live.last().is_some_and(is_unplaced);
     let mut kept = Vec::with_capacity(slot.live.len());
     for task in std::mem::take(&mut slot.live) {
         let node = view.node(&task.node_id);
@@ -171,7 +174,8 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
             slot.lost = true;
         } else if leaves {
             let global = matches!(slot.key, SlotKey::Node(_));
-            if (start_first || moves) && !global && task.observed() == TaskState::Running {
+            let by_node = !has_no_other_node && node.as_ref().is_some_and(|node| drains_start_first(node, service));
+            if (start_first || moves || by_node) && !global && task.observed() == TaskState::Running {
                 slot.leaving = true;
                 kept.push(task);
             } else {
@@ -183,6 +187,17 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
         }
     }
     slot.live = kept;
+}
+
+/// Whether the node is drained start-first, and two tasks of a slot of the service may run at the same time.
+fn drains_start_first(node: &Node, service: &Service) -> bool {
+    let container = service.spec().task().container();
+    node.spec().availability() == Availability::Drain
+        && node.spec().annotations().labels.get(DRAIN).is_some_and(|order| order == START_FIRST)
+        && !service.is_job()
+        && service.attached_container().is_none()
+        && !container.stays_on_node()
+        && container.exclusive_mounts().next().is_none()
 }
 
 /// Whether tasks of the class have to leave the node.
@@ -246,10 +261,17 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
             slot.state = SlotState::Removed;
         }
     }
+    // As many tasks move at the same time as in an update.
+    let moving = slots.values().filter(|slot| slot.leaving && slot.live.len() > 1).count() as u64;
+    let mut room = match update::config_of(service, false).parallelism {
+        0 => u64::MAX,
+        limit => limit.saturating_sub(moving),
+    };
     for slot in slots.values_mut() {
         match slot.state {
             SlotState::Restart { not_before_ns } => create_task(draft, service, slot, not_before_ns, ids),
-            SlotState::Live if slot.leaving && slot.live.len() == 1 => {
+            SlotState::Live if slot.leaving && slot.live.len() == 1 && room > 0 => {
+                room -= 1;
                 let not_before_ns = back_off(draft, service, slot);
                 create_task(draft, service, slot, not_before_ns, ids);
             }

@@ -284,7 +284,10 @@ macro_rules! secrets_and_configs {
             #[doc = concat!("Whether a task uses the ", $word, ", or a rollback of a service would.")]
             pub(crate) fn $is_used(state: &State, id: &str) -> bool {
                 let uses: fn(&TaskSpec, &str) -> bool = $uses;
-                let previous = |service: &Arc<Service>| service.previous_spec.iter().any(|spec| uses(spec.task(), id));
+                let previous = |service: &Arc<Service>| {
+                    let last = service.history.first().and_then(|revision| revision.spec.as_ref());
+                    service.previous_spec.iter().chain(last).any(|spec| uses(spec.task(), id))
+                };
                 state.services().any(previous) || !users(state, TaskState::Running, |spec| uses(spec, id)).is_empty()
             }
 

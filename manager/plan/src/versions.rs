@@ -1,8 +1,11 @@
 //! Gives secrets and configs other data. The new version gets the name, and the services that use the object change to it by
-//! their update policy. The former version stays as long as a task or a rollback may need it.
+//! their update policy. The former version stays as long as a task or a rollback may need it. It gets the name back if
+//! all services return to it.
 
 use skep_common::versions::VERSION_OF_LABEL;
-use skep_proto::v1::{Action, Config, ConfigSpec, Object, Secret, SecretSpec, action, object};
+use skep_proto::v1::{
+    Action, Annotations, Config, ConfigSpec, Object, Secret, SecretSpec, Service, ServiceSpec, action, object,
+};
 use skep_state::State;
 
 use crate::draft::Draft;
@@ -12,17 +15,29 @@ fn put(kind: object::Kind) -> Action {
     Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
 }
 
+/// Names a version after its id, and keeps its name in a label.
+fn mark_former(annotations: &mut Annotations, id: &str) {
+    let name = std::mem::replace(&mut annotations.name, id.to_owned());
+    annotations.labels.insert(VERSION_OF_LABEL.to_owned(), name);
+}
+
 macro_rules! versions {
-    ($($replace:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $word:literal;)*) => {$(
+    ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
         #[doc = concat!("The actions that replace a ", $word, ". `id`: that of the new version.")]
+        /// `except`: names of services that the client updates itself.
         ///
         /// # Errors
         /// A service can't use the new version.
-        pub fn $replace(state: &State, old: &$object, spec: $spec, id: &str, changed_by: &str) -> Result<Vec<Action>, Error> {
+        pub fn $replace(
+            state: &State,
+            old: &$object,
+            spec: $spec,
+            id: &str,
+            changed_by: &str,
+            except: &[String],
+        ) -> Result<Vec<Action>, Error> {
             let mut former = old.clone();
-            let annotations = former.spec.get_or_insert_default().annotations.get_or_insert_default();
-            let name = std::mem::replace(&mut annotations.name, old.id.clone());
-            annotations.labels.insert(VERSION_OF_LABEL.to_owned(), name);
+            mark_former(former.spec.get_or_insert_default().annotations.get_or_insert_default(), &old.id);
             let current = $object { id: id.to_owned(), spec: Some(spec), ..$object::default() };
             let mut actions = vec![put(object::Kind::$object(former)), put(object::Kind::$object(current))];
             let mut next = state.clone();
@@ -30,11 +45,12 @@ macro_rules! versions {
                 // The log refuses the same action, with the same error for the client.
                 let _ = next.apply_action(0, 0, action);
             }
-            for service in state.services().filter(|service| !service.removing) {
+            for service in state.services().filter(|service| !service.removing && !except.iter().any(|name| name == service.name())) {
                 let (mut spec, mut is_used) = (service.spec().clone(), false);
                 let containers = spec.task.iter_mut().flat_map(|task| &mut task.container);
                 let references = containers.flat_map(|container| &mut container.$references);
-                for reference in references.filter(|reference| reference.$id == old.id) {
+                // By name too: a service that was rolled back may have an earlier version.
+                for reference in references.filter(|reference| reference.$id == old.id || reference.$name == old.name()) {
                     reference.$id = id.to_owned();
                     is_used = true;
                 }
@@ -45,24 +61,48 @@ macro_rules! versions {
             }
             Ok(actions)
         }
+
+        /// Gives a former version its name back, if a service has returned to it from the current version, and none uses that.
+        fn $restore(draft: &mut Draft<'_>, former: &$object) {
+            let (view, mut restored) = (draft.state.clone(), former.clone());
+            let annotations = restored.spec.get_or_insert_default().annotations.get_or_insert_default();
+            annotations.name = annotations.labels.remove(VERSION_OF_LABEL).unwrap_or_default();
+            let Some(current) = view.$references().find(|other| other.name() == restored.name()) else { return };
+            let uses = |spec: &ServiceSpec, id: &str| spec.task().container().$references.iter().any(|used| used.$id == id);
+            let has_returned = |service: &Service| {
+                let last = service.history.first().and_then(|revision| revision.spec.as_ref());
+                !service.removing && uses(service.spec(), &former.id) && last.is_some_and(|last| uses(last, &current.id))
+            };
+            let is_in_use = || view.services().any(|service| uses(service.spec(), &current.id));
+            if view.services().any(|service| has_returned(service)) && !is_in_use() {
+                let mut replaced = current.as_ref().clone();
+                mark_former(replaced.spec.get_or_insert_default().annotations.get_or_insert_default(), &current.id);
+                draft.rename(object::Kind::$object(replaced));
+                draft.rename(object::Kind::$object(restored));
+            }
+        }
     )*};
 }
 
 versions! {
-    replace_secret, Secret, SecretSpec, secrets, secret_id, "secret";
-    replace_config, Config, ConfigSpec, configs, config_id, "config";
+    replace_secret, restore_secret, Secret, SecretSpec, secrets, secret_id, secret_name, "secret";
+    replace_config, restore_config, Config, ConfigSpec, configs, config_id, config_name, "config";
 }
 
-/// Removes former versions that no service and no task uses.
+/// Removes former versions that no service and no task uses, and restores those to which services have returned.
 pub(crate) fn reap(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
     for secret in view.secrets().filter(|secret| secret.labels().contains_key(VERSION_OF_LABEL)) {
-        if !validate::is_secret_used(&view, &secret.id) {
+        if validate::is_secret_used(&view, &secret.id) {
+            restore_secret(draft, secret);
+        } else {
             draft.remove_secret(&secret.id);
         }
     }
     for config in view.configs().filter(|config| config.labels().contains_key(VERSION_OF_LABEL)) {
-        if !validate::is_config_used(&view, &config.id) {
+        if validate::is_config_used(&view, &config.id) {
+            restore_config(draft, config);
+        } else {
             draft.remove_config(&config.id);
         }
     }

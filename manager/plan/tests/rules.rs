@@ -261,6 +261,7 @@ fn a_service_remembers_its_last_specifications() {
     let mut w = World::new(1);
     w.create("web", spec("web", 1)).unwrap();
     for replicas in (2..=15).flat_map(|replicas| [replicas, replicas]) {
+        w.now += 1;
         let service = w.state.service("web").unwrap();
         let next = validate::service(&w.state, spec("web", replicas), Some(&service)).unwrap().update(&service, "");
         w.must(vec![put(object::Kind::Service(next))]);
@@ -268,6 +269,7 @@ fn a_service_remembers_its_last_specifications() {
     let service = w.state.service("web").unwrap();
     let revisions: Vec<u64> = service.history.iter().map(|earlier| earlier.revision).collect();
     assert_eq!((service.revision, revisions), (14, (5..14).rev().collect()), "the same specification is no revision");
+    assert!(service.history.windows(2).all(|pair| pair[0].at_ns > pair[1].at_ns), "each revision has its own time");
 }
 
 #[test]
@@ -286,12 +288,37 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
         let old = w.state.secret(former).unwrap();
-        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "").unwrap());
+        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "", &[]).unwrap());
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         w.rest(2);
         assert!(w.state.secret(former).is_some(), "a rollback would need it");
     }
     assert!(w.state.secret("first").is_none(), "nobody can use it any more");
+
+    // Both clients change the secret and then the service. One rollback undoes both.
+    let deploy = |w: &mut World, spec| {
+        let service = w.state.service("web").unwrap();
+        let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
+        w.must(vec![put(object::Kind::Service(next))]);
+    };
+    for (next, except, meanwhile) in [("docker", vec![], "docker"), ("skep", vec!["web".to_owned()], "third")] {
+        w.rest(30);
+        let (old, before) = (w.state.secret("third").unwrap(), w.state.service("web").unwrap().spec().clone());
+        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "", &except).unwrap());
+        w.settle();
+        assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (meanwhile, next));
+        let mut changed = before.clone();
+        let container = changed.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.secrets[0].secret_id = next.to_owned();
+        container.env.push("A=1".to_owned());
+        deploy(&mut w, changed);
+        w.rest(30);
+        let previous = w.state.service("web").unwrap().previous_spec.clone().unwrap();
+        deploy(&mut w, previous);
+        w.settle();
+        assert_eq!(w.state.service("web").unwrap().spec(), &before, "{next}");
+        assert_eq!(w.state.find_secret("key").unwrap().id, "third", "the version in use has the name");
+    }
 }
 
 #[test]

@@ -396,6 +396,7 @@ mod tests {
             reference: "s".into(),
             version: version(state.find_secret("s").unwrap().meta),
             spec: Some(SecretSpec { annotations: labelled("s"), ..secret.clone() }),
+            except_services: Vec::new(),
         }));
         call_twice!(control.remove_secret(|_: &State| find("s")));
         let make = |_: &State| CreateConfigRequest { spec: Some(config.clone()), ..CreateConfigRequest::default() };
@@ -404,6 +405,7 @@ mod tests {
             reference: "c".into(),
             version: version(state.find_config("c").unwrap().meta),
             spec: Some(ConfigSpec { annotations: labelled("c"), ..config.clone() }),
+            except_services: Vec::new(),
         }));
         call_twice!(control.remove_config(|_: &State| find("c")));
 

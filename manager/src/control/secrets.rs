@@ -68,7 +68,8 @@ macro_rules! handlers {
                 errors::versioned(ObjectKind::$kind, &request.reference, found.meta.as_ref(), request.version)?;
                 let spec = $validate_update(&found, given.clone()).map_err(errors::invalid)?;
                 if spec.data != found.spec().data {
-                    let actions = $replace(state, &found, spec, &call.id, &call.author).map_err(errors::invalid)?;
+                    let actions = $replace(state, &found, spec, &call.id, &call.author, &request.except_services);
+                    let actions = actions.map_err(errors::invalid)?;
                     return Ok((actions, $object { id: call.id.clone(), ..$object::default() }));
                 }
                 let next = $object { spec: Some(spec), ..found.as_ref().clone() };

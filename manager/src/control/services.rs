@@ -49,7 +49,7 @@ pub(super) async fn update(
                 } else {
                     format!("revision {}", request.revision)
                 };
-                Status::failed_precondition(format!("service {} does not have {which}", request.reference))
+                Status::failed_precondition(format!("service {} does not have {which}", service.name()))
             })?;
             replaced = use_current_versions(state, &mut earlier);
             earlier

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use skep_tests::{Cluster, Load, api, eventually, program};
 
-/// Good and broken versions of the service `web` that are deployed by turns.
-const ROUNDS: usize = 3;
+/// Good and broken images of the service `web` that are deployed by turns.
+const ROUNDS: usize = 10;
 
 /// The exit status and the errors of a `skep` command at the socket of a node.
 fn run(socket: &Path, args: &[&str]) -> Result<(i32, String)> {
@@ -31,16 +31,27 @@ fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
     let policy = ["--update-order", "start-first", "--update-failure-action", "rollback", "--update-monitor", "500ms"];
     let update =
         |change: &[&str]| run(&socket, &[&["service", "update", "--quiet"], &policy[..], change, &["web"]].concat());
+    // All images have the same name, as when a project is built again.
+    let context = tempfile::tempdir()?;
+    let deploy = |instruction: String| {
+        std::fs::write(context.path().join("Dockerfile"), format!("FROM whoami\n{instruction}\n"))?;
+        cluster.skep("n1", &["build", "--quiet", "--tag", "web", &context.path().to_string_lossy()])?;
+        update(&["--image", "web", "--update-parallelism", "2", "--rollback-monitor", "100ms"])
+    };
     for round in 0..ROUNDS {
-        let good = update(&["--args", "--port 80", "--env-add", &format!("ROUND={round}")])?;
+        let good = deploy(format!("ENV ROUND={round}"))?;
         ensure!(good.0 == 0, "round {round}: {good:?}");
         // Its process ends at once, because it has no such option.
-        let broken = update(&["--args", &format!("--broken {round}")])?;
-        ensure!(broken.0 == 1 && broken.1.contains("rolled back"), "round {round}: {broken:?}");
+        let broken = deploy(format!("CMD [\"--broken\", \"{round}\"]"))?;
+        let is_explained =
+            ["rolled back", " on n", "non-zero exit", "usage: whoami"].map(|part| broken.1.contains(part));
+        ensure!(broken.0 == 2 && is_explained == [true; 4], "round {round}: {broken:?}");
+        let running = cluster.skep("n1", &["container", "inspect", "--format", "{{.Config.Env}}", "web.1", "web.2"])?;
+        ensure!(running.matches(&format!("ROUND={round}")).count() == 2, "round {round}: {running}");
     }
     // A change that comes before the first one is completed replaces that.
     let replaced = std::thread::scope(|scope| {
-        let first = scope.spawn(|| update(&["--update-delay", "20s", "--env-add", "A=1"]));
+        let first = scope.spawn(|| update(&["--update-parallelism", "1", "--update-delay", "20s", "--env-add", "A=1"]));
         eventually("the first change", || {
             let service = api(&socket, "/services/web")?;
             ensure!(service["UpdateStatus"]["State"] == "updating", "{}", service["UpdateStatus"]);
@@ -51,6 +62,11 @@ fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
         first.join().expect("the thread does not panic")
     })?;
     ensure!(replaced.0 == 3 && replaced.1.contains("was changed again"), "{replaced:?}");
+    // The only task leaves its node without a gap, although updates stop it first.
+    cluster.skep("n1", &["service", "update", "--detach", "--replicas", "1", "--update-order", "stop-first", "web"])?;
+    let node = cluster.wait_for_tasks("n1", "web", 1)?.into_values().next().context("no task")?;
+    let drained = run(&socket, &["node", "drain", "--wait", &node])?;
+    ensure!(drained.0 == 0 && cluster.tasks("n1", "web")?.iter().all(|task| task.node != node), "{drained:?}");
     load.more(100)?;
     let (sent, failed) = load.stop();
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {failed:?}", failed.len());

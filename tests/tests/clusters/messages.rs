@@ -22,7 +22,7 @@ const FILTERS: [(&str, &str); 13] = [
     (r"([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+) ago", "<age> ago"),
     (r"\bUp ([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+)", "Up <age>"),
     // How many steps are seen depends on the machine's speed.
-    (r"(verify: Waiting|\d+/\d+: ).*\n", ""),
+    (r"(verify: Waiting|\w+_\w+: \d+ out of|\d+/\d+: ).*\n", ""),
     (r"(overall progress: .*\n)+(overall progress: )", "$2"),
     (r"\bskepn[0-9a-f]{10}\b", "<bridge>"),
     (r"[ \t]+\n", "\n"),

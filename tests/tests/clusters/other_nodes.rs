@@ -1,21 +1,131 @@
 //! A manager answers for the containers of all nodes, with the unchanged clients of Docker.
 
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use skep_tests::{Cluster, client, docker, eventually, program};
+use serde_json::json;
+use skep_tests::{Cluster, DEADLINE, client, docker, eventually, program, request};
+
+/// Commands of `docker` about a container of n3, and a part of their output.
+const COMMANDS: [(&str, &str); 14] = [
+    ("container inspect --format {{.Name}} db.1", "/db.1."),
+    ("logs db.1", "ready"),
+    ("stats --no-stream db.1 db.2", "db.2."),
+    ("top db.1", "httpd"),
+    ("exec db.1 echo hello", "hello"),
+    ("cp /etc/passwd db.1:/copied", ""),
+    ("cp db.1:/copied -", "root:"),
+    ("diff db.1", "A /copied"),
+    ("pause db.1", "db.1"),
+    ("unpause db.1", "db.1"),
+    ("update --cpu-shares 512 db.1", "db.1"),
+    ("kill --signal WINCH db.1", "db.1"),
+    ("ps --filter node=n3", "n3/db.1."),
+    ("image prune --force --filter node=n3", "Total reclaimed"),
+];
+
+/// A client in the background, which ends with the test.
+struct Background(Child);
+
+impl Background {
+    fn start(cluster: &Cluster, program: &Path, line: &str, output: impl Into<Stdio>) -> Result<Self> {
+        let host = format!("--host=unix://{}", cluster.lab.socket("n1").display());
+        Ok(Self(Command::new(program).arg(host).args(line.split(' ')).stdin(Stdio::piped()).stdout(output).spawn()?))
+    }
+
+    fn first_line(&mut self) -> Result<String> {
+        Ok(BufReader::new(self.0.stdout.as_mut().context("no output")?).lines().next().context("no line")??)
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn run(cluster: &Cluster, line: &str) -> Result<String> {
+    docker(&cluster.lab, "n1", None, &line.split(' ').collect::<Vec<_>>())
+}
+
+fn all_commands_work(cluster: &Cluster) -> Result<()> {
+    for (line, expected) in COMMANDS {
+        let output = run(cluster, line)?;
+        ensure!(output.contains(expected), "{line}: {output}");
+    }
+    Ok(())
+}
+
+/// After a fault of n3, commands that were running fail, new ones name the node, and lists say what they lack.
+fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+    let mut running = Vec::new();
+    for line in ["logs --follow db.1", "exec -i db.1 cat /etc/hostname -"] {
+        let mut client = Background::start(cluster, Path::new("docker"), line, Stdio::piped())?;
+        client.first_line()?;
+        running.push((line, client));
+    }
+    fault()?;
+    let more = ["attach db.1", "wait db.1", "restart db.1"];
+    let lab = &cluster.lab;
+    std::thread::scope(|scope| {
+        for line in COMMANDS.map(|(line, _)| line).into_iter().chain(more) {
+            scope.spawn(move || {
+                let result = docker(lab, "n1", None, &line.split(' ').collect::<Vec<_>>());
+                assert!(
+                    result.as_ref().is_err_and(|error| error.to_string().contains("node n3 ")),
+                    "{line}: {result:?}"
+                );
+            });
+        }
+    });
+    use_sdk(cluster, "db.1", "away")?;
+    ensure!(!run(cluster, "ps --filter scope=swarm")?.contains("n3/"));
+    for line in ["ps --filter scope=swarm", "events --filter scope=swarm --since 1s --until 0s"] {
+        let output = lab.skep("n1", &line.split(' ').collect::<Vec<_>>())?;
+        ensure!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("node n3 "), "{output:?}");
+    }
+    for (line, mut client) in running {
+        let status = eventually(line, || client.0.try_wait()?.context("it has not ended"))?;
+        ensure!(!status.success(), "{line} hides that it was interrupted");
+    }
+    Ok(())
+}
+
+/// What only `skep` can do. `host`: the host name of `db.1`.
+fn use_skep(cluster: &Cluster, host: &str) -> Result<()> {
+    let mut forward = Background::start(cluster, &program("skep")?, "service port-forward db 0:80", Stdio::piped())?;
+    let mut connection = TcpStream::connect(forward.first_line()?.split(' ').nth(1).context("no address")?)?;
+    connection.set_read_timeout(Some(DEADLINE))?;
+    connection.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut page = String::new();
+    connection.read_to_string(&mut page)?;
+    ensure!(page.contains(host.trim()), "{page}");
+    for (line, expected) in [
+        ("system df --verbose --filter node=n3", "db.1."),
+        ("stats --no-stream", "db.2."),
+        ("stats --no-stream --by node", "n3"),
+        ("status db.1", "running on node n3"),
+    ] {
+        eventually(line, || {
+            let output = cluster.skep("n1", &line.split(' ').collect::<Vec<_>>())?;
+            ensure!(output.contains(expected), "{output}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
 
 /// Runs the script of the Python SDK for a container that another node has.
-fn use_sdk(cluster: &Cluster, container: &str) -> Result<()> {
+fn use_sdk(cluster: &Cluster, container: &str, state: &str) -> Result<()> {
     let Some(sdk) = client("python-sdk") else { return Ok(()) };
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/other_nodes.py");
     let mut command = Command::new("timeout");
-    command
-        .args(["120", "python3"])
-        .arg(script)
-        .arg(cluster.lab.socket("n1"))
-        .args([&cluster.lab.address("n1")?, container]);
+    command.args(["120", "python3"]).arg(script).arg(cluster.lab.socket("n1")).args([container, state]);
     let output = command.env("PYTHONPATH", sdk).output().context("python3 can't be run")?;
     print!("{}", String::from_utf8_lossy(&output.stdout));
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -26,13 +136,38 @@ fn use_sdk(cluster: &Cluster, container: &str) -> Result<()> {
 fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     let cluster = Cluster::up("other-nodes", 4, 1)?;
     cluster.load_shell("n1")?;
-    let service =
-        ["service", "create", "--quiet", "--name", "db", "--replicas", "2", "--constraint", "node.hostname==n3"];
-    let server = "echo ready; mkdir /www; hostname > /www/index.html; httpd -p 80 -h /www; exec sleep 100000";
-    cluster.skep("n1", &[&service[..], &["busybox", "sh", "-c", server]].concat())?;
+    let server = "echo ready; mkdir /www; hostname > /www/index.html; httpd -p 80 -h /www; sleep 100000 & \
+                  while read -r line; do eval \"$line\"; done";
+    // Only the API can give a service an open standard input.
+    let container = json!({ "Image": "busybox", "Args": ["sh", "-c", server], "TTY": true, "OpenStdin": true });
+    let service = json!({
+        "Name": "db", "Mode": { "Replicated": { "Replicas": 2 } },
+        "TaskTemplate": {
+            "ContainerSpec": container, "Placement": { "Constraints": ["node.hostname==n3"] }, "RestartPolicy": { "Delay": 1 },
+        },
+    });
+    request(UnixStream::connect(cluster.lab.socket("n1"))?, "POST", "/services/create", Some(&service), DEADLINE)?;
+    for (id, _) in cluster.wait_for_tasks("n1", "db", 2)? {
+        let names = run(&cluster, &format!("container inspect --format {{{{.Id}}}}{{{{.Name}}}} {id}"))?;
+        for name in names.split('/') {
+            eventually("the server", || run(&cluster, &format!("exec {name} pidof httpd sleep")))?;
+        }
+    }
     let host = cluster.skep("n1", &["exec", "db.1", "hostname"])?;
     ensure!(cluster.skep("n1", &["exec", "n3/db.1", "hostname"])? == host);
-    use_sdk(&cluster, "db.2")?;
+    all_commands_work(&cluster)?;
+    use_skep(&cluster, &host)?;
+    use_sdk(&cluster, "db.2", "up")?;
+
+    // A client that goes away ends the input of its command.
+    let mut gone =
+        Background::start(&cluster, Path::new("docker"), "exec -i db.1 cat /etc/hostname -", Stdio::piped())?;
+    gone.first_line()?;
+    drop(gone);
+    eventually("the end of the command", || {
+        ensure!(!run(&cluster, "top db.1")?.contains("cat /etc/hostname"));
+        Ok(())
+    })?;
 
     // The images of other nodes have names, although those nodes got them by their digests.
     let images = |args: &[&str]| docker(&cluster.lab, "n1", None, args);
@@ -66,17 +201,18 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
             == cluster.skep("n1", &["exec", "n2/mine", "hostname"])?
     );
     ensure!(cluster.skep("n1", &["exec", "mine", "hostname"]).is_err(), "a name of another node's user was found");
-    cluster.skep("n1", &["rm", "--force", "n2/mine"])?;
+    let started = || run(&cluster, "inspect --format {{.State.StartedAt}} n2/mine");
+    let before = started()?;
+    run(&cluster, "restart -t 0 n2/mine")?;
+    ensure!(started()? != before);
+    run(&cluster, "kill n2/mine")?;
+    ensure!(run(&cluster, "wait n2/mine")? == "137");
+    cluster.skep("n1", &["rm", "n2/mine"])?;
 
     // The containers run on while the daemon of their node starts again, and a client of the manager still gets their events.
     let events = tempfile::NamedTempFile::new()?;
-    let mut follower = Command::new("timeout")
-        .arg("120")
-        .arg(program("skep")?)
-        .args(["events", "--filter", "scope=swarm", "--filter", "event=exec_create"])
-        .env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display()))
-        .stdout(events.reopen()?)
-        .spawn()?;
+    let line = "events --filter scope=swarm --filter event=exec_create";
+    let follower = Background::start(&cluster, Path::new("docker"), line, events.reopen()?)?;
     let received = || Ok::<_, anyhow::Error>(std::fs::read_to_string(events.path())?.lines().count());
     let one_more = || {
         let before = received()?;
@@ -87,8 +223,12 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
         })
     };
     one_more()?;
+    eventually("the next task of the second slot", || run(&cluster, "exec db.2 true"))?;
+    all_commands_fail(&cluster, || cluster.lab.kill_daemon("n3"))?;
     cluster.lab.restart_daemon("n3")?;
     one_more()?;
+    ensure!(run(&cluster, "inspect --format {{.HostConfig.CpuShares}} db.1")? == "512", "the limit was forgotten");
+    all_commands_work(&cluster)?;
     // The events of a node that joins later are in the stream, too.
     cluster.skep("n4", &["swarm", "leave", "--force"])?;
     let token = cluster.skep("n1", &["swarm", "join-token", "--quiet", "worker"])?;
@@ -102,17 +242,12 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
         ensure!(text.contains("skep.node=n4"), "{text}");
         Ok(())
     })?;
-    follower.kill()?;
-    follower.wait()?;
+    drop(follower);
     eventually("the same container answers", || {
         ensure!(cluster.skep("n1", &["exec", "db.1", "hostname"])? == host);
         Ok(())
     })?;
-    cluster.lab.partition(&["n3".to_owned()])?;
-    let cut_off = docker(&cluster.lab, "n1", None, &["exec", "db.1", "hostname"]).err().context("n3 was reached")?;
-    ensure!(cut_off.to_string().contains("node n3"), "{cut_off}");
-    let listed = docker(&cluster.lab, "n1", None, &["ps", "--filter", "scope=swarm", "--format", "{{.Names}}"])?;
-    ensure!(!listed.contains("n3/"), "{listed}");
+    all_commands_fail(&cluster, || cluster.lab.partition(&["n3".to_owned()]).map(drop))?;
     cluster.lab.heal()?;
     cluster.down()
 }

@@ -102,12 +102,17 @@ fn health(own: Option<&v1::HealthConfig>, image: Option<&Healthcheck>) -> Value 
     if members.is_empty() { Value::Null } else { Value::Object(members) }
 }
 
-/// The container's `HostConfig`.
-pub(crate) fn host_config(record: &LocalContainer) -> Value {
-    let given = match record.host_config.as_str() {
+/// The container's `HostConfig` without defaults.
+pub(crate) fn given_host_config(record: &LocalContainer) -> Value {
+    match record.host_config.as_str() {
         "" => write(&of_task(record)),
         text => serde_json::from_str(text).unwrap_or_default(),
-    };
+    }
+}
+
+/// The container's `HostConfig`.
+pub(crate) fn host_config(record: &LocalContainer) -> Value {
+    let given = given_host_config(record);
     let privileged = record.spec.as_ref().is_some_and(|spec| spec.privileged);
     let mut config = defaults();
     if !privileged {
@@ -118,6 +123,13 @@ pub(crate) fn host_config(record: &LocalContainer) -> Value {
     }
     if record.network_mode() == LocalNetworkMode::Container {
         config["NetworkMode"] = json!(format!("container:{}", record.network_container));
+    }
+    if !record.links.is_empty() {
+        let shown = |link: &String| {
+            let (name, alias) = link.split_once(':').unwrap_or((link, link));
+            format!("/{name}:/{}/{alias}", record.name)
+        };
+        config["Links"] = record.links.iter().map(shown).collect();
     }
     let memory = config["Memory"].as_i64().unwrap_or(0);
     if memory > 0 && config["MemorySwap"] == json!(0) {

@@ -317,7 +317,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Value> {
     let present = v1::ServiceRevision {
         revision: service.revision,
         spec: service.spec.clone(),
-        at_ns: service.spec_ns,
+        at_ns: service.revision_ns.max(service.spec_ns),
         result: service.update_status.clone(),
         changed_by: service.changed_by.clone(),
     };
@@ -325,6 +325,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Value> {
         json!({
             // People count from 1.
             "Revision": revision.revision + 1, "At": rfc3339(revision.at_ns), "ChangedBy": revision.changed_by,
+            "ImageDigest": revision.spec.as_ref().and_then(|spec| skep_proto::image::digest(spec.task().container())),
             "Spec": revision.spec.as_ref().map(spec_out), "Result": revision.result.as_ref().and_then(status_out).map(|status| write(&status)),
         })
     });

@@ -1,6 +1,8 @@
 //! Sends requests to the Engine API of another node, and passes on its responses, streams included.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -18,8 +20,31 @@ use crate::{Api, ApiError, ApiVersion};
 
 /// How long a node may take to answer one of the requests that find or list containers. It may be starved of CPU time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the body of a request is read that can't be passed on. A large upload does not delay the error for longer.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest JSON document that this node reads from another one, in bytes.
 const MAX_DOCUMENT: usize = 64 << 20;
+/// An attempt to connect that took longer than this to fail is not repeated for this time.
+const SILENCE: Duration = Duration::from_millis(250);
+
+/// The nodes that have just not answered, by id: when, and the error. Commands such as `docker cp` ignore the error of their first
+/// request, and would wait twice.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
+
+impl SilentNodes {
+    fn check(&self, node_id: &str, now: Instant) -> Result<(), ApiError> {
+        let mut silent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        silent.retain(|_, (at, _)| now.duration_since(*at) < SILENCE);
+        silent.get(node_id).map_or(Ok(()), |(_, error)| Err(ApiError::unavailable(error.clone())))
+    }
+
+    fn record(&self, node_id: &str, error: &str, began: Instant, now: Instant) {
+        if now.duration_since(began) > SILENCE {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id.to_owned(), (now, error.to_owned()));
+        }
+    }
+}
 
 /// Sends a request to a node. The response is passed on as it arrives, in both directions after an upgrade.
 pub(super) async fn forward(
@@ -30,7 +55,19 @@ pub(super) async fn forward(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let client = request.extensions_mut().remove::<OnUpgrade>();
-    let connection = api.backend.cluster.connect(node).await?;
+    let connecting = async {
+        let began = Instant::now();
+        api.silent_nodes.check(&node.id, began)?;
+        let connection = api.backend.cluster.connect(node).await.map_err(ApiError::from);
+        connection.inspect_err(|error| api.silent_nodes.record(&node.id, &error.message, began, Instant::now()))
+    };
+    let connection = connecting.await;
+    if connection.is_err() {
+        // A client that is still sending would report the closed connection instead of the error.
+        let discard = async { while let Some(Ok(_)) = request.body_mut().frame().await {} };
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+    }
+    let connection = connection?;
     let failed = |error: hyper::Error| ApiError::unavailable(format!("node {} did not answer: {error}", node.name));
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.map_err(failed)?;
     tokio::spawn(api.ending.clone().run_until_cancelled_owned(connection.with_upgrades()));
@@ -70,4 +107,22 @@ pub(super) async fn document(response: Response) -> Result<Value, ApiError> {
         return Ok(value);
     }
     Err(ApiError::new(status, value["message"].as_str().unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_failure_is_remembered_and_only_for_a_moment() {
+        let began = Instant::now();
+        let at = |ms| began + Duration::from_millis(ms);
+        for (failed, asked, node, expected) in
+            [(800, 810, "a", true), (800, 810, "b", false), (800, 1100, "a", false), (1, 2, "a", false)]
+        {
+            let nodes = SilentNodes::default();
+            nodes.record("a", "no answer", began, at(failed));
+            assert_eq!(nodes.check(node, at(asked)).is_err(), expected, "{failed} {asked} {node}");
+        }
+    }
 }

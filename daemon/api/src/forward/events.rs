@@ -22,6 +22,7 @@ use super::connection::forward;
 use super::lists::NODE_LABEL;
 use super::target::{change_filters, has_parameter, set_parameter, take_filter};
 use crate::backend::{BoxStream, EngineNode};
+use crate::warning::with_warning;
 use crate::{Api, ApiError, ApiVersion, clock};
 
 /// The longest event, in bytes.
@@ -66,6 +67,7 @@ pub(super) async fn events(
     }));
     let mut sources = SelectAll::new();
     sources.push(Box::pin(swarm) as BoxStream<Bytes>);
+    let mut missing = Vec::new();
     for (node, answer) in answers.await {
         let lines = answer.map(lines).map_err(|error| {
             tracing::warn!(
@@ -73,6 +75,7 @@ pub(super) async fn events(
                 error = error.message,
                 "the events of a node are missing until it can be reached"
             );
+            missing.push(error.message);
         });
         let node = NodeEvents { node: node.clone(), lines: lines.ok(), latest_ns: since_ns };
         sources.push(node.stream(api.clone(), version, uri.clone()));
@@ -81,7 +84,8 @@ pub(super) async fn events(
     let look_for_nodes = tokio::time::interval(NODES_INTERVAL);
     let all = AllEvents { api: api.clone(), version, uri, since_ns, known, look_for_nodes, sources };
     let all = stream::unfold(all, |mut all| async move { Some((Ok::<_, io::Error>(all.next().await?), all)) });
-    Ok(stream_of(Body::from_stream(all)))
+    let warning = format!("events are missing: {}", missing.join("; "));
+    Ok(with_warning(stream_of(Body::from_stream(all)), (!missing.is_empty()).then_some(&warning)))
 }
 
 fn stream_of(body: Body) -> Response {
@@ -172,6 +176,7 @@ impl NodeEvents {
             let since = set_parameter(uri, "since", &clock::rfc3339(self.latest_ns + 1))?;
             match forward(api, &self.node, version, &since, Request::new(Body::empty())).await {
                 Ok(answer) if answer.status().is_success() => self.lines = Some(lines(answer)),
+                _ if has_parameter(uri, "until") => return None,
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }

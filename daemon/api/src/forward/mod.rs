@@ -21,6 +21,7 @@ use tower::ServiceExt;
 
 use crate::backend::EngineNode;
 use crate::{Api, ApiError, ApiVersion};
+pub(crate) use connection::SilentNodes;
 use connection::{document, forward, get};
 use target::{ContainerPath, exec_id, is_id, take_filter, volume_path, with_path};
 
@@ -81,7 +82,7 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
         *request.uri_mut() = without_scope;
     }
     if nodes.is_empty() {
-        if is_list && all_nodes {
+        if is_list && all_nodes || uri.path() == "/system/df" && take_filter(&uri, "node").is_some() {
             return Err(ApiError::unavailable(
                 "This node is not a swarm manager. Only managers answer for the containers and volumes of other nodes.",
             ));
@@ -97,7 +98,7 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
     let listed = match of_node {
         Some((names, uri)) => {
             *request.uri_mut() = uri;
-            vec![node(api, names.first().map_or("", String::as_str))?]
+            names.iter().map(|name| node(api, name)).collect::<Result<_, _>>()?
         }
         None if is_list && all_nodes => nodes,
         None => Vec::new(),
@@ -137,7 +138,10 @@ async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Re
     if (NODE_PATHS.contains(&uri.path()) || uri.path().starts_with("/volumes/"))
         && let Some((names, uri)) = take_filter(uri, "node")
     {
-        let node = node(api, names.first().map_or("", String::as_str))?;
+        let [name] = names.as_slice() else {
+            return Err(ApiError::bad_request("invalid filter 'node': name one node"));
+        };
+        let node = node(api, name)?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some((name, path)) = volume_path(method, uri.path()) {
@@ -172,6 +176,9 @@ async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Re
     }
     // A container that a user created on another node.
     let known = search(api, version, &format!("/containers/{}/json", path.container)).await;
+    // 404, because clients try the ids of images as containers, too.
+    let known =
+        known.map_err(|why| ApiError::not_found(format!("No such container: {}; but {why}", path.container)))?;
     Ok(known.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
 
@@ -181,7 +188,9 @@ async fn exec_place(api: &Api, version: ApiVersion, id: &str, uri: &Uri) -> Resu
     }
     let node = match api.execs.get(id) {
         Some(node_id) => Some(node(api, &node_id)?),
-        None => search(api, version, &format!("/exec/{id}/json")).await,
+        None => search(api, version, &format!("/exec/{id}/json"))
+            .await
+            .map_err(|why| ApiError::not_found(format!("No such exec instance: {id}; but {why}")))?,
     };
     Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
@@ -204,15 +213,21 @@ fn node(api: &Api, name: &str) -> Result<EngineNode, ApiError> {
 }
 
 /// The first other node that has an object at this path.
-async fn search(api: &Api, version: ApiVersion, path: &str) -> Option<EngineNode> {
-    let uri: Uri = path.parse().ok()?;
+///
+/// # Errors
+/// No node that answered has it: why the others did not answer.
+async fn search(api: &Api, version: ApiVersion, path: &str) -> Result<Option<EngineNode>, String> {
+    let Ok(uri) = path.parse::<Uri>() else { return Ok(None) };
     let others = api.backend.cluster.nodes().into_iter().filter(|node| !node.is_self);
     let mut answers: FuturesUnordered<_> =
-        others.map(async |node| get(api, &node, version, &uri).await.is_ok().then_some(node)).collect();
+        others.map(async |node| get(api, &node, version, &uri).await.map(|_| node)).collect();
+    let mut missing = Vec::new();
     while let Some(answer) = answers.next().await {
-        if answer.is_some() {
-            return answer;
+        match answer {
+            Ok(node) => return Ok(Some(node)),
+            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => missing.push(error.message),
+            Err(_) => {}
         }
     }
-    None
+    if missing.is_empty() { Ok(None) } else { Err(missing.join("; ")) }
 }

@@ -34,11 +34,31 @@ pub(crate) fn history(service: &Service) -> Vec<ServiceRevision> {
     let present = ServiceRevision {
         revision: service.revision,
         spec: service.spec.clone(),
-        at_ns: service.spec_ns.max(service.meta().created_ns),
+        at_ns: service.revision_ns.max(service.spec_ns).max(service.meta().created_ns),
         result: service.update_status.clone(),
         changed_by: service.changed_by.clone(),
     };
     std::iter::once(present).chain(service.history.iter().cloned()).take(MAX_HISTORY).collect()
+}
+
+/// A specification without the ids of its secrets and configs, and these ids.
+fn split_versions(spec: &ServiceSpec) -> (ServiceSpec, Vec<String>) {
+    let (mut spec, mut ids) = (spec.clone(), Vec::new());
+    for container in spec.task.iter_mut().flat_map(|task| &mut task.container) {
+        ids.extend(container.secrets.iter_mut().map(|used| std::mem::take(&mut used.secret_id)));
+        ids.extend(container.configs.iter_mut().map(|used| std::mem::take(&mut used.config_id)));
+    }
+    (spec, ids)
+}
+
+/// Whether `next` belongs to the same deployment as the service's change to new versions of secrets or configs. `docker stack deploy`
+/// updates these first and the service afterwards, and a rollback has to undo both.
+fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
+    let is_open =
+        matches!(service.update_status().state(), UpdateState::Unknown | UpdateState::Updating | UpdateState::Paused);
+    let Some(previous) = service.previous_spec.as_ref().filter(|_| is_open && !service.is_job()) else { return false };
+    let [(before, old), (now, new), (_, kept)] = [previous, service.spec(), next].map(split_versions);
+    before == now && old != new && new.iter().all(|id| old.contains(id) || kept.contains(id))
 }
 
 impl Valid<ServiceSpec> {
@@ -50,13 +70,22 @@ impl Valid<ServiceSpec> {
     /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see [`Service`].
     pub fn update(self, service: &Service, changed_by: &str) -> Service {
         let is_same = service.spec.as_ref() == Some(&self.0);
+        let (previous_spec, previous_spec_version) = if continues_deployment(service, &self.0) {
+            (service.previous_spec.clone(), service.previous_spec_version)
+        } else {
+            (service.spec.clone(), service.spec_version)
+        };
         Service {
             revision: service.revision + u64::from(!is_same),
             history: if is_same { service.history.clone() } else { history(service) },
             spec: Some(self.0),
-            previous_spec: service.spec.clone(),
-            previous_spec_version: service.spec_version,
-            update_status: None,
+            previous_spec,
+            previous_spec_version,
+            // The history shows the result of the revision.
+            update_status: service
+                .update_status
+                .clone()
+                .filter(|status| is_same && status.state() == UpdateState::Completed),
             failed_revision: 0,
             changed_by: if is_same { &service.changed_by } else { changed_by }.to_owned(),
             ..service.clone()

@@ -158,6 +158,30 @@ fn start_first_leaves_a_drained_node_without_a_gap() {
 }
 
 #[test]
+fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
+    // Nodes, parallelism; the fewest ready tasks, and the most tasks in service.
+    for (nodes, parallelism, expected) in [(2, 1, (6, 7)), (2, 2, (6, 8)), (2, 0, (6, 9)), (1, 1, (0, 6))] {
+        let mut w = world(nodes);
+        let mut wanted = web(6);
+        wanted.update = Some(UpdateConfig { parallelism, ..UpdateConfig::default() });
+        w.create("web", wanted).unwrap();
+        w.rest(3);
+        w.node("node0", |s| {
+            s.availability = Availability::Drain.into();
+            s.annotations.get_or_insert_default().labels.insert("skep.drain".into(), "start-first".into());
+        });
+        let (mut fewest, mut most) = (6, 6);
+        for _ in 0..60 {
+            w.turn(100, 1);
+            fewest = fewest.min(w.ready("web").len());
+            most = most.max(w.tasks("web").iter().filter(|t| t.in_service()).count());
+        }
+        assert_eq!((fewest, most), expected, "{nodes} nodes, parallelism {parallelism}");
+        assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));
+    }
+}
+
+#[test]
 fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     let mut w = world(2);
     let mut place = spec("container-place", 1);

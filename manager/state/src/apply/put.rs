@@ -94,6 +94,7 @@ impl State {
         self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(Arc::clone(&id)))?;
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|o| o.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
+        new.revision_ns = old.as_ref().filter(|old| old.spec == service.spec).map_or(now.at_ns, |old| old.revision_ns);
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
         (new.spec_version, new.spec_ns) = same_task.map_or((now.index, now.at_ns), |o| (o.spec_version, o.spec_ns));
         // A rollback needs the stored specification.

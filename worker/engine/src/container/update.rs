@@ -50,13 +50,15 @@ impl Update {
 }
 
 impl Engine {
-    /// Changes limits and restart policy, also of a container that runs.
+    /// Changes limits and restart policy, also of a container that runs. The limits of a task end with it, and only its service
+    /// has a restart policy.
     ///
     /// # Errors
     /// A limit that the kernel refuses; then nothing is changed.
     pub async fn update(&self, reference: &str, update: Update) -> Result<()> {
-        let entry = self.find_of_user(reference)?;
+        let entry = if update.restart.is_some() { self.find_of_user(reference)? } else { self.find(reference)? };
         let _lock = entry.lock.lock().await;
+        self.prepare_network_change(&entry)?;
         let record = entry.record();
         if record.auto_remove && update.restart.is_some_and(|policy| policy.condition != 0) {
             let text = "Restart policy cannot be updated because AutoRemove is enabled for the container";

@@ -1,7 +1,8 @@
 //! Networks to which a user connects the running container of a task, in addition to the networks of its service.
 //!
 //! Connecting and disconnecting work as for users' containers. This module only stores the connections, because the container of a
-//! task has no record on disk. They end with the task: its successor has the networks of the service only.
+//! task has no record on disk. They end with the task: its successor has the networks of the service only. The limits of
+//! `docker update` are stored in the same record.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -55,6 +56,13 @@ impl TaskConnections {
         if let Some(stored) = self.lock().get(&container.id) {
             container.networks.extend_from_slice(&stored.networks);
             container.swarm_networks.clone_from(&stored.swarm_networks);
+            // Only `docker update` gives the container of a task a `HostConfig`.
+            if !stored.host_config.is_empty() {
+                container.host_config.clone_from(&stored.host_config);
+                container.resources = stored.resources;
+                container.spec.get_or_insert_default().fine_limits =
+                    stored.spec.as_ref().and_then(|spec| spec.fine_limits.clone());
+            }
         }
     }
 
@@ -64,12 +72,18 @@ impl TaskConnections {
     }
 }
 
-/// Reduces the container of a task to its DNS names and the networks that a user has connected.
+/// Reduces the container of a task to its DNS names, its limits and the networks that a user has connected.
 pub(crate) fn added_by_user(container: &LocalContainer) -> LocalContainer {
     LocalContainer {
         id: container.id.clone(),
         name: container.name.clone(),
-        spec: Some(ContainerSpec { hostname: spec::hostname(container), ..ContainerSpec::default() }),
+        spec: Some(ContainerSpec {
+            hostname: spec::hostname(container),
+            fine_limits: container.spec.as_ref().and_then(|spec| spec.fine_limits.clone()),
+            ..ContainerSpec::default()
+        }),
+        resources: container.resources,
+        host_config: container.host_config.clone(),
         networks: container.networks.iter().filter(|at| is_local(&at.network_id)).cloned().collect(),
         swarm_networks: container.swarm_networks.clone(),
         ..LocalContainer::default()
@@ -84,7 +98,7 @@ pub(crate) fn needs_service_update(container: &LocalContainer, network: &str) ->
 }
 
 impl Engine {
-    /// Call before a user changes the networks of a container, with the container's lock. Refuses a task that does not run.
+    /// Call before a user changes the networks or limits of a container, with the container's lock. Refuses a task that does not run.
     pub(crate) fn prepare_network_change(&self, entry: &ContainerEntry) -> Result<()> {
         let Owner::Task(task_id) = &entry.owner else { return Ok(()) };
         let record = entry.record();

@@ -1,0 +1,4 @@
+ARG IMAGE=busybox
+FROM ${IMAGE}
+ARG THEME
+RUN echo "$THEME" > /theme
