@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
+use super::detach::DetachKeys;
 use super::params::{Params, Path};
 use super::{Api, ApiError, ApiVersion, body, logs};
 
@@ -38,6 +39,8 @@ pub(super) enum AttachTarget {
     Container(Attachment),
     /// The connected streams of a running process.
     Program(UnixStream),
+    /// The client wants earlier output only.
+    Nothing,
 }
 
 impl AttachTarget {
@@ -46,6 +49,7 @@ impl AttachTarget {
         match self {
             Self::Container(mut attachment) => (attachment.stream().await, Some(attachment)),
             Self::Program(stream) => (Some(stream), None),
+            Self::Nothing => (None, None),
         }
     }
 }
@@ -61,28 +65,16 @@ async fn attach(
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    check_detach_keys(params.text("detachKeys"))?;
+    let keys = DetachKeys::parse(params.text("detachKeys"))?;
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let tty = api.local()?.containers.inspect(&name).await?.process.tty;
     let history = history(&api, &name, tty, &params).await?;
     if !params.flag("stream") {
         body::discard(request.into_body()).await;
-        return Ok(([(header::CONTENT_TYPE, media_type(version, tty))], history).into_response());
+        return Ok(connect_client(&api, version, upgrade, AttachTarget::Nothing, tty, None, history));
     }
     let attachment = api.engine()?.attach(&name, requested_streams(&params)).await?;
-    Ok(connect_client(&api, version, upgrade, AttachTarget::Container(attachment), tty, history))
-}
-
-/// Checks a key sequence such as `ctrl-p,q`. Clients detach by themselves.
-pub(super) fn check_detach_keys(keys: &str) -> Result<(), ApiError> {
-    let is_key = |key: &str| match key.strip_prefix("ctrl-") {
-        Some(key) => matches!(key.as_bytes(), [b'a'..=b'z' | b'@' | b'[' | b'\\' | b']' | b'^' | b'_']),
-        None => key.len() == 1,
-    };
-    if keys.is_empty() || keys.split(',').all(is_key) {
-        return Ok(());
-    }
-    Err(ApiError::bad_request(format!("Invalid detach keys ({keys}) provided")))
+    Ok(connect_client(&api, version, upgrade, AttachTarget::Container(attachment), tty, tty.then_some(keys), history))
 }
 
 /// Returns the container's earlier output if the client asks for it with `logs`.
@@ -114,6 +106,7 @@ pub(super) fn connect_client(
     upgrade: Option<OnUpgrade>,
     source: AttachTarget,
     tty: bool,
+    keys: Option<DetachKeys>,
     history: Bytes,
 ) -> Response {
     let media = HeaderValue::from_static(media_type(version, tty));
@@ -137,7 +130,13 @@ pub(super) fn connect_client(
         }
         let (stream, guard) = source.open().await;
         if let Some(stream) = stream {
-            copy_streams(client, stream, guard).await;
+            match keys {
+                Some(keys) => {
+                    let (input, output) = tokio::io::split(client);
+                    copy_streams(tokio::io::join(keys.watch(input), output), stream, guard).await;
+                }
+                None => copy_streams(client, stream, guard).await,
+            }
         } else {
             // Ignored: the client may have disconnected.
             let _ = client.shutdown().await;
@@ -248,15 +247,6 @@ fn take_frame(buffer: &mut BytesMut) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn detach_keys_are_single_characters() {
-        for (keys, valid) in
-            [("", true), ("ctrl-p,ctrl-q", true), ("a,ctrl-@", true), ("ctrl-zz", false), ("ab", false)]
-        {
-            assert_eq!(check_detach_keys(keys).is_ok(), valid, "{keys}");
-        }
-    }
 
     #[test]
     fn frame_headers_are_removed_from_the_output() {

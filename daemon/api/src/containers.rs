@@ -63,14 +63,19 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     }
     filters.known("health", &["starting", "healthy", "unhealthy", "none"])?;
     let limit: usize = params.text("limit").parse().unwrap_or(0);
-    let all = params.flag("all") || limit > 0 || filters.has("status") || filters.has("exited");
+    let all =
+        params.flag("all") || limit > 0 || ["status", "exited", "before", "since"].iter().any(|name| filters.has(name));
     let mut containers = api.containers().await;
     let created = created(&containers, &filters)?;
     let is_task = filters.flag("is-task")?;
     // An image has several names, and containers can be created from its id.
     let mut ancestors = Vec::new();
     for name in filters.get("ancestor") {
-        ancestors.extend(api.backend.images.inspect(name).await.map(|image| image.id));
+        let Ok(base) = api.backend.images.inspect(name).await else { continue };
+        let images = api.backend.images.list().await?.into_iter();
+        let derived =
+            images.filter(|image| image.layers.starts_with(&base.layers) && image.history.starts_with(&base.history));
+        ancestors.extend(derived.map(|image| image.id));
     }
     containers.retain(|c| {
         (all || c.status.state.runs())
@@ -141,8 +146,8 @@ fn matches_filters(container: &Container, filters: &Filters) -> bool {
         // With and without the slash before names in the API.
         && (filters.pattern("name", &container.name) || filters.pattern("name", &format!("/{}", container.name)))
         && filters.exact("status", state_name(container.status.state))
-        && filters.any("exited", |code| code == container.status.exit_code.to_string())
-        && filters.any("network", |wanted| container.networks.iter().any(|n| n.id == wanted || n.name == wanted))
+        && filters.any("exited", |code| container.status.state == ContainerState::Exited && code == container.status.exit_code.to_string())
+        && filters.any("network", |wanted| container.networks.iter().any(|n| n.id.starts_with(wanted) || n.name == wanted))
         && filters.labels("label", &container.labels)
         && filters.exact("health", container.status.health.as_ref().map_or("none", |health| health.status.word()))
         && filters.any("volume", |wanted| {
@@ -279,7 +284,7 @@ fn networks(container: &Container) -> Value {
         }
         let (ipv6, ipv6_length) = network.ipv6_address.split_once('/').unwrap_or_default();
         json!({
-            "IPAMConfig": wanted, "Links": links, "Aliases": network.aliases,
+            "IPAMConfig": wanted, "Links": links, "Aliases": (!network.aliases.is_empty()).then_some(&network.aliases),
             "NetworkID": network.id, "EndpointID": endpoint, "Gateway": network.gateway, "IPAddress": network.address,
             "IPPrefixLen": network.prefix_len, "IPv6Gateway": network.ipv6_gateway, "GlobalIPv6Address": ipv6,
             "GlobalIPv6PrefixLen": ipv6_length.parse::<u8>().unwrap_or(0),

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use skep_engine::ExecConfig;
 use skep_runtime::ExecSpec;
 
-use super::attach::{AttachTarget, check_detach_keys, connect_client};
+use super::attach::{AttachTarget, connect_client};
 use super::body::{JsonBody, OptionalJson};
+use super::detach::DetachKeys;
 use super::params::{Params, Path};
 use super::{Api, ApiError, ApiVersion};
 
@@ -30,7 +31,8 @@ async fn create(
     Path(name): Path,
     JsonBody(body): JsonBody<models::ExecConfig>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    check_detach_keys(body.detach_keys.as_deref().unwrap_or_default())?;
+    let detach_keys = body.detach_keys.unwrap_or_default();
+    DetachKeys::parse(&detach_keys)?;
     if body.cmd.as_ref().is_none_or(Vec::is_empty) {
         return Err(ApiError::bad_request("No exec command specified"));
     }
@@ -41,10 +43,12 @@ async fn create(
         user: body.user.filter(|user| !user.is_empty()),
         tty: body.tty.unwrap_or(false),
         privileged: body.privileged.unwrap_or(false),
+        terminal_size: size(body.console_size),
         ..ExecSpec::default()
     };
     let config = ExecConfig {
         program,
+        detach_keys,
         stdin: body.attach_stdin.unwrap_or(false),
         stdout: body.attach_stdout.unwrap_or(false),
         stderr: body.attach_stderr.unwrap_or(false),
@@ -71,9 +75,11 @@ async fn start(
     let detached = body.detach.unwrap_or(false);
     // Whether the output has frames is what this request says, as with Docker; the program's terminal is that of the first one.
     let raw = body.tty.unwrap_or(false);
+    let config = api.engine()?.inspect_exec(&id).await?.config;
+    let keys = config.program.tty.then(|| DetachKeys::parse(&config.detach_keys)).transpose()?;
     let streams = api.engine()?.start_exec(&id, detached, raw, size(body.console_size)).await?;
     Ok(match streams {
-        Some(stream) => connect_client(&api, version, upgrade, AttachTarget::Program(stream), raw, Bytes::new()),
+        Some(stream) => connect_client(&api, version, upgrade, AttachTarget::Program(stream), raw, keys, Bytes::new()),
         None => StatusCode::OK.into_response(),
     })
 }

@@ -241,9 +241,11 @@ async fn about(
     let (name, action) = path.rsplit_once('/').unwrap_or((&path, ""));
     match action {
         "json" => {
-            let mut image = inspect(&api.backend.images.inspect(name).await?);
+            let found = api.backend.images.inspect(name).await?;
+            let mut image = inspect(&found);
             if version < CONTAINER_UNTIL {
-                (image["Container"], image["ContainerConfig"]) = (json!(""), image["Config"].clone());
+                (image["Container"], image["ContainerConfig"]) = (json!(found.container), image["Config"].clone());
+                image["ContainerConfig"]["Image"] = json!(found.parent);
             }
             Ok(Json(image).into_response())
         }

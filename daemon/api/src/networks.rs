@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bollard_stubs::models::{NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest};
@@ -24,6 +25,7 @@ use super::convert::task_spec::BRIDGE;
 use super::filters::Filters;
 use super::local::{Container, ContainerState};
 use super::params::{Params, Path};
+use super::warning::with_warning;
 use super::{Api, ApiError, clock, events};
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
@@ -75,29 +77,36 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     filters.known("type", &["builtin", "custom"])?;
     filters.known("scope", &["local", "swarm", "global"])?;
     let in_use = match filters.flag("dangling")? {
-        Some(dangling) => Some((dangling, in_use(&api).await?)),
+        Some(dangling) => {
+            let mut used = in_use(&api).await?;
+            let running = api.containers().await.into_iter().filter(|container| container.status.state.runs());
+            used.extend(running.flat_map(|container| container.networks).map(|network| network.id));
+            Some((dangling, used))
+        }
         None => None,
     };
     let networks = all(&api).await?.into_iter().filter(|network| {
-        let wanted = in_use.as_ref().is_none_or(|(dangling, used)| {
-            let swarm = text(network, "Scope") == "swarm" && network["Ingress"] != json!(true);
-            (swarm && !used.contains(text(network, "Id"))) == *dangling
-        });
+        let wanted = in_use
+            .as_ref()
+            .is_none_or(|(dangling, used)| (!is_builtin(network) && !used.contains(text(network, "Id"))) == *dangling);
         wanted && matches_filters(network, &filters)
     });
     Ok(Json(networks.collect()))
 }
 
+fn is_builtin(network: &Value) -> bool {
+    network["Ingress"] == true || matches!(text(network, "Name"), "host" | "none" | "bridge" | "skep-gw")
+}
+
 fn matches_filters(network: &Value, filters: &Filters) -> bool {
     let name = text(network, "Name");
-    let builtin = matches!(name, "host" | "none" | "ingress" | "bridge" | "skep-gw");
     let labels = network["Labels"].as_object().cloned().unwrap_or_default();
     let labels = labels.into_iter().map(|(k, v)| (k, v.as_str().unwrap_or_default().to_owned())).collect();
     filters.prefix("id", text(network, "Id"))
         && filters.pattern("name", name)
         && filters.exact("driver", text(network, "Driver"))
         && filters.exact("scope", text(network, "Scope"))
-        && filters.exact("type", if builtin { "builtin" } else { "custom" })
+        && filters.exact("type", if is_builtin(network) { "builtin" } else { "custom" })
         && filters.labels("label", &labels)
 }
 
@@ -119,7 +128,9 @@ async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) 
         // Clients look for a service's networks with the scope `swarm`, and expect `host` there too.
         let seen = matches!(scope, "" | "local") || network.name == "host";
         if seen && (network.name == reference || network.id() == reference) {
-            return Ok(Json(network.out()));
+            let mut out = network.out();
+            out["Containers"] = on_network(&api.containers().await, &network.id());
+            return Ok(Json(out));
         }
     }
     if let Some(network) = bridge(&api, &reference).filter(|_| matches!(scope, "" | "local")) {
@@ -151,7 +162,10 @@ async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) 
 /// The running containers on a network. A stopped container has released its address.
 fn on_network(containers: &[Container], network_id: &str) -> Value {
     let mut found = Map::new();
-    for container in containers.iter().filter(|container| container.status.state == ContainerState::Running) {
+    for container in containers
+        .iter()
+        .filter(|container| matches!(container.status.state, ContainerState::Running | ContainerState::Paused))
+    {
         for network in container.networks.iter().filter(|n| n.id == network_id) {
             let v4 = if network.address.is_empty() {
                 String::new()
@@ -396,12 +410,13 @@ async fn connect(
     State(api): State<Api>,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkConnectRequest>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Response, ApiError> {
     let settings = local_container::attachment(network.clone(), body.endpoint_config.unwrap_or_default())?;
+    let warning = (!settings.link_local_addresses.is_empty()).then_some("link-local addresses have no effect");
     match api.engine()?.connect(&body.container, &network, settings).await {
         // Docker returns 403 for a network that the container is on already.
         Err(Error::Conflict(text)) => Err(ApiError::new(StatusCode::FORBIDDEN, text)),
-        connected => Ok(connected.map(|()| StatusCode::OK)?),
+        connected => Ok(connected.map(|()| with_warning(StatusCode::OK, warning))?),
     }
 }
 

@@ -32,7 +32,7 @@ struct Machine {
 /// A column of ps: keyword, title, and its value for a process.
 type Column = (&'static str, &'static str, fn(&Process, &Machine) -> String);
 
-const COLUMNS: [Column; 20] = [
+const COLUMNS: &[Column] = &[
     ("user", "USER", |p, m| user(p, m)),
     ("uname", "UID", |p, m| user(p, m)),
     ("uid", "UID", |p, _| p.uid.to_string()),
@@ -46,7 +46,23 @@ const COLUMNS: [Column; 20] = [
     }),
     ("vsz", "VSZ", |p, _| p.memory.virtual_kib.to_string()),
     ("rss", "RSS", |p, _| p.memory.resident_kib.to_string()),
-    ("tty", "TTY", |p, _| terminal(p)),
+    ("tty", "TT", |p, _| terminal(p)),
+    ("gid", "GID", |p, _| p.gid.to_string()),
+    ("pgid", "PGID", |p, _| p.process_group.to_string()),
+    ("sid", "SID", |p, _| p.session.to_string()),
+    ("tpgid", "TPGID", |p, _| p.foreground.to_string()),
+    ("f", "F", |p, _| (p.flags >> 6 & 7).to_string()),
+    ("s", "S", |p, _| p.state.to_string()),
+    ("priority", "PRI", |p, _| p.priority.to_string()),
+    ("pri", "PRI", |p, _| (39 - p.priority).to_string()),
+    ("opri", "PRI", |p, _| (60 + p.priority).to_string()),
+    ("psr", "PSR", |p, _| p.processor.to_string()),
+    ("sz", "SZ", |p, _| (p.memory.virtual_kib / 4).to_string()),
+    // As in ps for values that it does not know.
+    ("addr", "ADDR", |_, _| "-".to_owned()),
+    ("wchan", "WCHAN", |_, _| "-".to_owned()),
+    ("etimes", "ELAPSED", |p, m| m.uptime.saturating_sub(p.started).as_secs().to_string()),
+    ("cmd", "CMD", |p, _| p.command.clone()),
     ("stat", "STAT", |p, _| p.state.to_string()),
     ("stime", "STIME", |p, m| started(p, m)),
     ("start", "START", |p, m| started(p, m)),
@@ -60,43 +76,32 @@ const COLUMNS: [Column; 20] = [
 
 /// Alternative keywords of columns.
 const ALIASES: [(&str, &str); 10] = [
-    ("cmd", "args"),
+    ("cputime", "time"),
     ("command", "args"),
     ("ucmd", "comm"),
     ("%cpu", "pcpu"),
     ("%mem", "pmem"),
     ("euser", "user"),
-    ("s", "stat"),
-    ("state", "stat"),
+    ("pgrp", "pgid"),
+    ("state", "s"),
     ("tt", "tty"),
     ("nice", "ni"),
 ];
 
-/// Columns of `ps -ef`, `ps aux` and plain `ps`: keyword and title.
-const FULL: [(&str, &str); 8] = [
-    ("uname", "UID"),
-    ("pid", "PID"),
-    ("ppid", "PPID"),
-    ("c", "C"),
-    ("stime", "STIME"),
-    ("tty", "TTY"),
-    ("time", "TIME"),
-    ("args", "CMD"),
+/// The formats of ps: whether the options have no dash, the letters that select a format, and its columns. The first match counts.
+const FORMATS: [(bool, &str, &str); 11] = [
+    (true, "u", "user,pid,pcpu,pmem,vsz,rss,tty=TTY,stat,start,time,args"),
+    (true, "j", "ppid,pid,pgid,sid,tty=TTY,tpgid,stat,uid,time,args"),
+    (true, "l", "f,uid,pid,ppid,priority,ni,vsz,rss,wchan,stat,tty=TTY,time,args"),
+    (true, "", "pid,tty=TTY,stat,time,args"),
+    (false, "ly", "s,uid,pid,ppid,c,opri,ni,rss,sz,wchan,tty=TTY,time,comm=CMD"),
+    (false, "lf", "f,s,uname,pid,ppid,c,opri,ni,addr,sz,wchan,stime,tty=TTY,time,cmd"),
+    (false, "l", "f,s,uid,pid,ppid,c,opri,ni,addr,sz,wchan,tty=TTY,time,comm=CMD"),
+    (false, "F", "uname,pid,ppid,c,sz,rss,psr,stime,tty=TTY,time,cmd"),
+    (false, "f", "uname,pid,ppid,c,stime,tty=TTY,time,cmd"),
+    (false, "j", "pid,pgid,sid,tty=TTY,time,comm=CMD"),
+    (false, "", "pid,tty=TTY,time,comm=CMD"),
 ];
-const BSD: [(&str, &str); 11] = [
-    ("user", "USER"),
-    ("pid", "PID"),
-    ("pcpu", "%CPU"),
-    ("pmem", "%MEM"),
-    ("vsz", "VSZ"),
-    ("rss", "RSS"),
-    ("tty", "TTY"),
-    ("stat", "STAT"),
-    ("start", "START"),
-    ("time", "TIME"),
-    ("args", "COMMAND"),
-];
-const SHORT: [(&str, &str); 4] = [("pid", "PID"), ("tty", "TTY"), ("time", "TIME"), ("comm", "CMD")];
 
 fn user(process: &Process, machine: &Machine) -> String {
     machine.users.get(&process.uid).cloned().unwrap_or_else(|| process.uid.to_string())
@@ -139,40 +144,41 @@ fn time(time: Duration, hours: bool) -> String {
 
 /// Parses arguments of ps into columns: keyword and title.
 fn columns(arguments: &str) -> Result<Vec<(String, String)>, String> {
-    let (mut chosen, mut words) = (Vec::new(), arguments.split_whitespace());
-    let mut format: &[(&str, &str)] = if arguments.trim().is_empty() { &FULL } else { &SHORT };
+    let mut words = if arguments.trim().is_empty() { "-ef" } else { arguments }.split_whitespace();
+    let (mut lists, mut letters, mut is_bsd) = (Vec::new(), String::new(), false);
     while let Some(word) = words.next() {
-        let list = match word {
-            "--format" => words.next().ok_or("--format needs a list of columns")?,
-            // Also with flags that select processes, such as `-eo` and `axo`.
-            word if word.trim_start_matches('-').trim_start_matches(['e', 'A', 'a', 'x']) == "o" => {
-                words.next().ok_or("-o needs a list of columns")?
-            }
-            word if word.starts_with("-o") => &word[2..],
-            "-e" | "-A" | "-a" => continue,
-            word if word.starts_with('-') && word.contains('f') => {
-                format = &FULL;
-                continue;
-            }
-            word if !word.starts_with('-') && word.contains('u') => {
-                format = &BSD;
-                continue;
-            }
-            "a" | "x" | "ax" | "-w" | "-ww" => continue,
-            other => return Err(format!("ps: unsupported option {other:?}; use -ef, aux or -o COLUMNS")),
-        };
-        for name in list.split(',').filter(|name| !name.is_empty()) {
-            let (name, title) = name.split_once('=').map_or((name, None), |(name, title)| (name, Some(title)));
-            let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
-            let column = COLUMNS.iter().find(|(keyword, ..)| *keyword == name);
-            let (_, own, _) = column.ok_or_else(|| format!("ps: unknown column {name:?}"))?;
-            chosen.push((name.to_owned(), title.unwrap_or(own).to_owned()));
+        let word = if word == "--format" { "-o" } else { word };
+        let flags = word.strip_prefix('-').unwrap_or(word);
+        let (flags, list) = flags.split_once('o').map_or((flags, None), |(flags, list)| (flags, Some(list)));
+        // ps reads `-aux` as `aux`.
+        let without_dash = !word.starts_with('-') || flags.contains('x');
+        let known = if without_dash { "axwefujl" } else { "AaewHfFjly" };
+        if !flags.chars().all(|flag| known.contains(flag)) {
+            return Err(format!("ps: unsupported option {word:?}; use a format such as -ef, -l or aux, or -o COLUMNS"));
+        }
+        is_bsd |= without_dash;
+        letters.push_str(flags);
+        match list {
+            Some("") => lists.push(words.next().ok_or("-o needs a list of columns")?),
+            list => lists.extend(list),
         }
     }
-    if chosen.is_empty() {
-        chosen = format.iter().map(|(name, title)| ((*name).to_owned(), (*title).to_owned())).collect();
+    if lists.is_empty() {
+        let format =
+            FORMATS.iter().find(|(bsd, needed, _)| *bsd == is_bsd && needed.chars().all(|flag| letters.contains(flag)));
+        lists.extend(format.map(|(.., list)| *list));
     }
-    Ok(chosen)
+    lists.iter().flat_map(|list| list.split(',')).filter(|name| !name.is_empty()).map(column).collect()
+}
+
+/// Parses `KEYWORD[:WIDTH][=TITLE]`.
+fn column(text: &str) -> Result<(String, String), String> {
+    let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
+    let name = name.split(':').next().unwrap_or(name);
+    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
+    let found = COLUMNS.iter().find(|(keyword, ..)| *keyword == name);
+    let (_, own, _) = found.ok_or_else(|| format!("ps: unknown column {name:?}"))?;
+    Ok((name.to_owned(), title.unwrap_or(own).to_owned()))
 }
 
 fn row(process: &Process, machine: &Machine, columns: &[(String, String)]) -> Vec<String> {
@@ -223,7 +229,7 @@ mod tests {
             ("-ef", "UID PID PPID C STIME TTY TIME CMD"),
             ("aux", "USER PID %CPU %MEM VSZ RSS TTY STAT START TIME COMMAND"),
             ("-e", "PID TTY TIME CMD"),
-            ("-o pid,cmd", "PID COMMAND"),
+            ("-o pid,cmd", "PID CMD"),
             ("-eo pid=ID,user", "ID USER"),
             ("axo comm", "COMMAND"),
             ("bad", ""),

@@ -381,6 +381,16 @@ fn with_buildkit(lab: &Lab, config: &Path, context: &Path) -> Result<()> {
         docker(&["buildx", "build", "--no-cache", inner]).err().map(|error| error.to_string()).unwrap_or_default();
     ensure!(refused.contains("secret key: not found"), "{refused}");
 
+    // The result of one target is a context of another one.
+    let bake = context.with_file_name("bake.json");
+    let base = serde_json::json!({ "context": path, "args": { "WHO": "bake" } });
+    let app = serde_json::json!({
+        "context": path, "contexts": { "other": "target:base" }, "dockerfile-inline": "FROM other", "tags": ["baked"],
+    });
+    fs::write(&bake, serde_json::json!({ "target": { "base": base, "app": app } }).to_string())?;
+    docker(&["buildx", "bake", "-f", &bake.to_string_lossy(), "app"])?;
+    check(lab, "baked", "bake")?;
+
     let compose = context.with_file_name("compose.yml");
     let services = format!(
         "services:\n  web:\n    image: composed\n    build:\n      context: {path}\n      args:\n        WHO: compose\n"

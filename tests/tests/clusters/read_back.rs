@@ -1,5 +1,5 @@
-//! Gives every option of `docker create` a value, with Skep and with Docker's own engine, and compares what `inspect` shows
-//! before and after the start: programs read a container, change one value and create it again.
+//! Gives every option of `docker create` and `service create` a value, with Skep and with Docker's own engine, and compares what
+//! `inspect` shows before and after the start: programs read a container, change one value and create it again.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use serde_json::{Map, Value};
-use skep_tests::api;
+use serde_json::{Map, Value, json};
+use skep_tests::{DEADLINE, api, request};
 
 use crate::compatibility::run;
 
 /// Options of `docker create`, and the image with its command. `$DIR`: a directory.
-const CONTAINERS: [(&str, &str); 9] = [
+const CONTAINERS: [(&str, &str); 10] = [
     ("plain", "busybox sleep 100"),
     ("image", "full"),
     ("over", "-e BOTH=own -l kind=own -w /own --expose 82 --stop-signal TERM -v /ownvol full sleep 100"),
@@ -42,11 +42,31 @@ const CONTAINERS: [(&str, &str); 9] = [
          --tmpfs /t:size=1m busybox sleep 100",
     ),
     (
+        "others",
+        "-p 127.0.0.1:8050:80 -p 81/udp -P --cpu-period 50000 --cpu-quota 20000 --sysctl kernel.shm_rmid_forced=1 \
+         --log-driver local --volume-driver local --no-healthcheck --userns host --isolation default busybox sleep 100",
+    ),
+    (
         "resolver",
         "--dns 192.0.2.1 --dns-search s.example --dns-option ndots:2 --add-host h:192.0.2.3 --volumes-from plain:ro \
          busybox sleep 100",
     ),
 ];
+
+/// Options of `docker service create`, and the image with its arguments.
+const SERVICE: &str = "--cap-add NET_ADMIN --cap-drop CHOWN --config src=file,target=/c,uid=1,gid=2,mode=0440 --secret key \
+    --constraint node.role==manager --container-label a=b --dns 192.0.2.1 --dns-option ndots:2 --dns-search s.example \
+    --endpoint-mode dnsrr --entrypoint sleep -e A=1 --group 7 --health-cmd true --health-interval 5s --health-retries 4 \
+    --health-start-period 2s --health-timeout 30s --host h:192.0.2.3 --hostname 'h{{.Task.Slot}}' --init -l c=d \
+    --limit-cpu 0.5 --limit-memory 64m --limit-pids 50 --log-driver json-file --log-opt max-size=1m \
+    --mount type=bind,src=/usr,dst=/b,ro --mount src=vol3,dst=/v,volume-nocopy,volume-label=x=y \
+    --mount type=tmpfs,dst=/t,tmpfs-size=1m --network name=over,alias=other --placement-pref spread=node.labels.zone \
+    -p mode=host,published=8020,target=80 --read-only --replicas 1 --replicas-max-per-node 2 --reserve-cpu 0.1 \
+    --reserve-memory 32m --restart-condition on-failure --restart-delay 1s --restart-max-attempts 3 --restart-window 9s \
+    --rollback-delay 1s --rollback-failure-action continue --rollback-max-failure-ratio 0.1 --rollback-monitor 2s \
+    --rollback-order start-first --rollback-parallelism 2 --stop-grace-period 500ms --sysctl net.core.somaxconn=99 -t \
+    --ulimit nofile=100:200 --update-delay 2s --update-failure-action rollback --update-max-failure-ratio 0.3 \
+    --update-monitor 3s --update-order start-first --update-parallelism 3 -u 1000 -w /bin busybox 1000";
 
 /// Members that differ: Docker 20.10 uses cgroup v1's host namespace, and the peer has no default network.
 const OTHERS: [&str; 4] = ["HostConfig.CgroupnsMode", "HostConfig.KernelMemory", "Config.Image", "HostConfig.Runtime"];
@@ -65,8 +85,13 @@ fn is_empty(value: &Value) -> bool {
 /// The value without empty members, ids and the engines' own directories.
 fn comparable(value: &Value) -> Value {
     let is_id = |text: &str| text.len() >= 12 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_swarm_id = |text: &str| text.len() == 25 && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
     match value {
         Value::String(text) if is_id(text) => "ID".into(),
+        // Ids of the swarm's objects, also at the end of a task's name.
+        Value::String(text) if text.rsplit('.').next().is_some_and(is_swarm_id) => {
+            format!("{}ID", &text[..text.len() - 25]).into()
+        }
         Value::String(text) if text.contains("/volumes/") => "VOLUME".into(),
         Value::Array(items) => items.iter().map(comparable).collect(),
         Value::Object(members) => {
@@ -142,10 +167,52 @@ pub(crate) fn differences(ours: &Path, theirs: &Path, directory: &Path) -> Resul
             let when = if start { "after" } else { "before" };
             all.extend(found.into_iter().map(|found| format!("{name}, {when} the start: {found}")));
         }
+        all.extend(copy_differences(ours, name)?.into_iter().map(|found| format!("a copy of {name}: {found}")));
     }
     let names: Vec<&str> = CONTAINERS.iter().map(|(name, _)| *name).collect();
     both(&format!("docker rm -fv {}; docker volume rm vol1 vol2; docker rmi full", names.join(" ")))?;
     Ok(all)
+}
+
+/// Creates a container from what `inspect` shows of another one. Returns the settings that differ between the two.
+fn copy_differences(socket: &Path, name: &str) -> Result<Vec<String>> {
+    let original = api(socket, &format!("/containers/{name}/json"))?;
+    let mut body = original["Config"].clone();
+    body["HostConfig"] = original["HostConfig"].clone();
+    let (code, answer) =
+        request(UnixStream::connect(socket)?, "POST", "/containers/create?name=copy", Some(&body), DEADLINE)?;
+    ensure!(code == 201, "a copy of {name}: {answer}");
+    let mut found = Vec::new();
+    compare("", &shown(socket, name)?, &shown(socket, "copy")?, &mut found);
+    let (text, code) = run(socket, "docker start copy && docker rm -fv copy")?;
+    ensure!(code == Some(0), "a copy of {name}: {text}");
+    Ok(found)
+}
+
+/// The settings of a service and of its container that differ from those of Docker's engine. Both swarms have the network `over`
+/// and the secret `key`.
+pub(crate) fn service_differences(ours: &Path, theirs: &Path) -> Result<Vec<String>> {
+    let read = |socket: &Path| -> Result<Value> {
+        let create = format!("set -e; echo a | docker config create file -; serve full {SERVICE}; task full");
+        let (text, code) = run(socket, &format!("export DOCKER_API_VERSION=1.41; {create}"))?;
+        ensure!(code == Some(0), "{text}");
+        let mut found = shown(socket, &run(socket, "docker ps -f name=^full --format '{{.Names}}'")?.0)?;
+        found["Spec"] = comparable(&api(socket, "/services/full")?["Spec"]);
+        run(socket, "docker service rm full; await '^0$' sh -c 'docker ps -q | wc -l'")?;
+        Ok(found)
+    };
+    let (mut theirs, mut ours) = (read(theirs)?, read(ours)?);
+    // One engine names these defaults, and the other leaves them empty.
+    for (member, default) in [("Isolation", json!("default")), ("RestartPolicy", json!({ "Name": "no" }))] {
+        for config in [&mut theirs, &mut ours].into_iter().filter_map(|found| found["HostConfig"].as_object_mut()) {
+            config.entry(member).or_insert_with(|| default.clone());
+        }
+    }
+    let mut found = Vec::new();
+    for part in ["Spec", "Path", "Args", "Config", "HostConfig", "Mounts"] {
+        compare(part, &theirs[part], &ours[part], &mut found);
+    }
+    Ok(found)
 }
 
 /// Requests whose values are invalid or exclude each other, and others that clients depend on: method, path and body.

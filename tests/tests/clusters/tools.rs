@@ -1,5 +1,5 @@
-//! Ansible, testcontainers, `docker compose watch` and Traefik with a node, unmodified. `make test-programs` fetches and runs
-//! those that are too large for `make test`.
+//! Ansible, testcontainers, `docker compose watch`, buildx and Traefik with a node, unmodified. `make test-programs` fetches
+//! and runs those that are too large for `make test`.
 
 use std::fs;
 use std::path::Path;
@@ -75,6 +75,29 @@ fn testcontainers_work_for_python_and_node() -> Result<()> {
         let script = scripts.join("with_testcontainers.js");
         let modules = library.join("node_modules");
         run(&cluster.lab, &["node", &script.to_string_lossy(), &context], &[("NODE_PATH", &modules)])?;
+    }
+    cluster.down()
+}
+
+#[test]
+#[ignore = "large packages: make test-programs"]
+fn a_current_buildx_bakes_checks_and_lists_builds() -> Result<()> {
+    let Some(installed) = client("current-buildx") else { return Ok(()) };
+    let (cluster, directory) = node("buildx", Stage::Daemons)?;
+    let directory = directory.path();
+    let app = "FROM other\nCOPY Dockerfile /\n";
+    let app = json!({ "contexts": { "other": "target:base" }, "dockerfile-inline": app, "tags": ["baked"] });
+    fs::write(directory.join("docker-bake.json"), json!({ "target": { "base": {}, "app": app } }).to_string())?;
+    fs::write(directory.join("lint"), "FROM whoami AS Upper\nARG WHO=me\n")?;
+    for (arguments, expected) in [
+        ("bake app && docker inspect baked", r#""built-for": "buildx""#),
+        ("build --check -f lint .; test $? = 1", "StageNameCasing"),
+        ("build --call outline -f lint .", "WHO"),
+        ("history ls", "Completed"),
+    ] {
+        let line = format!("cd {} && {}/docker-buildx {arguments}", directory.display(), installed.display());
+        let printed = run(&cluster.lab, &["sh", "-c", &line], &[("DOCKER_CONFIG", &directory.join("config"))])?;
+        ensure!(printed.contains(expected) && !printed.contains("http2"), "{arguments}: {printed}");
     }
     cluster.down()
 }

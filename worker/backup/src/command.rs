@@ -58,7 +58,7 @@ fn is_named(container: &ContainerInfo, wanted: &str) -> bool {
 pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Result<(), String> {
     let args = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
     let program = ExecSpec { args, ..ExecSpec::default() };
-    let config = ExecConfig { program, stdin: false, stdout: true, stderr: true };
+    let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
     let id = engine.create_exec(container, config).map_err(|error| error.to_string())?;
     let streams = engine.start_exec(&id, false, true, None).await.map_err(|error| error.to_string())?;
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);

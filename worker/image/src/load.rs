@@ -378,6 +378,7 @@ impl Installer<'_, '_> {
             compressed: None,
             in_registry: candidate.origin.in_registry,
             parent: None,
+            container: String::new(),
         };
         write_json(&self.store.record_path(&record.id), &record)
     }

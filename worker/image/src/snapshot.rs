@@ -288,6 +288,7 @@ impl Workspace {
                 compressed: None,
                 in_registry: false,
                 parent: None,
+                container: String::new(),
             };
             write_json(&self.store.record_path(&id), &record)?;
         }

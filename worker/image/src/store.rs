@@ -59,6 +59,8 @@ pub struct Image {
     pub history: Vec<History>,
     /// The image of the container that this one was committed from; empty: none.
     pub parent: String,
+    /// The id of that container.
+    pub container: String,
 }
 
 /// An image that was loaded or imported.
@@ -90,6 +92,9 @@ pub(crate) struct Record {
     /// The image of the container that this one was committed from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parent: Option<Digest>,
+    /// The id of that container.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) container: String,
 }
 
 /// A second manifest of an image, with compressed layers.
@@ -193,12 +198,12 @@ impl Store {
         self.write_references(&references)
     }
 
-    /// Stores the image of the container that an image was committed from.
-    pub fn set_parent(&self, image_id: &str, parent: &str) -> Result<()> {
+    /// Stores the container that an image was committed from, and the image of that container.
+    pub fn set_parent(&self, image_id: &str, parent: &str, container: String) -> Result<()> {
         let _lock = self.lock()?;
         let references = self.references()?;
         let (id, parent) = (self.find(image_id, &references)?.0, self.find(parent, &references)?.0);
-        write_json(&self.record_path(&id), &Record { parent: Some(parent), ..self.record(&id)? })
+        write_json(&self.record_path(&id), &Record { parent: Some(parent), container, ..self.record(&id)? })
     }
 
     /// The unpacked layers of an image: absolute paths of overlayfs lower directories, **base first** (the mount option
@@ -388,6 +393,7 @@ impl Store {
             config: file.config,
             layers: record.layers.iter().map(|layer| layer.diff_id.to_string()).collect(),
             history: file.history,
+            container: record.container.clone(),
             parent: record.parent.as_ref().map(ToString::to_string).unwrap_or_default(),
         })
     }

@@ -275,11 +275,16 @@ impl Runtime {
     /// The future can be dropped and the call repeated, also by another daemon: the signal is sent once, and the first
     /// grace period applies.
     pub async fn stop(&self, id: &str, grace: Duration) -> Result<Exit> {
+        self.stop_with(id, None, grace).await
+    }
+
+    /// Like [`Runtime::stop`]. `signal` replaces the container's stop signal.
+    pub async fn stop_with(&self, id: &str, signal: Option<i32>, grace: Duration) -> Result<Exit> {
         let left = match self.state(id).await? {
             State::Missing => return Err(Error::NotFound(id.into())),
             State::Exited(exit) => return Ok(exit),
             State::Created => None,
-            State::Running { .. } => Some(self.ask_to_stop(id, grace).await?),
+            State::Running { .. } => Some(self.ask_to_stop(id, signal, grace).await?),
         };
         // Paused processes don't handle signals.
         if left.is_some() && self.is_paused(id) {
@@ -298,13 +303,14 @@ impl Runtime {
     }
 
     /// Sends the stop signal unless it was sent before. Returns the rest of the grace period.
-    async fn ask_to_stop(&self, id: &str, grace: Duration) -> Result<Duration> {
+    async fn ask_to_stop(&self, id: &str, signal: Option<i32>, grace: Duration) -> Result<Duration> {
         let path = self.inner.dirs(id).stopped();
         if let Ok(Some(asked)) = read::<AskedToStop>(&path) {
             return Ok(Duration::try_from(asked.kill_at.duration_since(Timestamp::now())).unwrap_or_default());
         }
         // The stop signal is in the record. Without a record the container is killed.
-        let signal = self.inspect(id).await.map_or(libc::SIGKILL, |record| record.stop_signal);
+        let own = self.inspect(id).await.map_or(libc::SIGKILL, |record| record.stop_signal);
+        let signal = signal.unwrap_or(own);
         let note = |noted: io::Result<()>| {
             if let Err(error) = noted {
                 tracing::warn!(container.id = id, error = %error, "the request to stop the container can't be stored");

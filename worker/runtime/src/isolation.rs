@@ -121,6 +121,9 @@ pub(crate) fn hosts(spec: &ContainerSpec) -> String {
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
          ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
     );
+    if !spec.names.base_hosts.is_empty() {
+        out = format!("{}\n", spec.names.base_hosts.trim_end());
+    }
     for (ip, names) in &spec.names.hosts {
         out.push_str(ip);
         out.push('\t');
@@ -136,13 +139,14 @@ pub(crate) fn environment(spec: &ContainerSpec, home: &str) -> Vec<String> {
     let mut out = vec![format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", hostname(spec))];
     out.extend(spec.streams.tty.then(|| "TERM=xterm".to_owned()));
     let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
-    for pair in spec.process.env.iter().filter(|pair| pair.contains('=')) {
+    for pair in &spec.process.env {
         let own = name(pair);
         match out.iter_mut().find(|known| name(known) == own) {
             Some(known) => known.clone_from(pair),
             None => out.push(pair.clone()),
         }
     }
+    out.retain(|pair| pair.contains('='));
     let home = format!("HOME={home}");
     match out.iter_mut().find(|known| name(known) == "HOME") {
         Some(empty) if *empty == "HOME=" => *empty = home,
@@ -158,7 +162,7 @@ pub(crate) fn masked(spec: &ContainerSpec, throttle_counters: Vec<PathBuf>) -> V
     if spec.security.privileged || spec.security.show_system_paths {
         return Vec::new();
     }
-    MASKED.iter().map(PathBuf::from).chain(throttle_counters).collect()
+    with_defaults(MASKED, &spec.security.masked_paths).chain(throttle_counters).collect()
 }
 
 /// The read-only paths.
@@ -166,7 +170,12 @@ pub(crate) fn read_only(spec: &ContainerSpec) -> Vec<PathBuf> {
     if spec.security.privileged || spec.security.show_system_paths {
         return Vec::new();
     }
-    READ_ONLY.iter().map(PathBuf::from).collect()
+    with_defaults(READ_ONLY, &spec.security.read_only_paths).collect()
+}
+
+fn with_defaults(defaults: &[&str], more: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+    let more = more.iter().filter(move |path| !defaults.iter().any(|known| path.starts_with(known)));
+    defaults.iter().map(PathBuf::from).chain(more.cloned())
 }
 
 /// The kernel parameters to set in the container's own namespaces. Fails if a parameter would change the host.

@@ -50,6 +50,7 @@ pub struct ProcessSpec {
     /// Program and arguments; the program is looked up in the `PATH` of `env`.
     pub args: Vec<String>,
     /// `NAME=value`; the last value of a name counts. PATH, HOME, HOSTNAME and (with a terminal) TERM have defaults.
+    /// `NAME` removes a variable.
     pub env: Vec<String>,
     /// Absolute working directory; created if the image doesn't have it. Empty: `/`.
     pub cwd: String,
@@ -90,6 +91,8 @@ pub struct Names {
     pub hostname: String,
     /// NIS domain name.
     pub domainname: String,
+    /// The first lines of /etc/hosts. Empty: those for the loopback and multicast addresses.
+    pub base_hosts: String,
     /// Additional lines of /etc/hosts: address and names.
     pub hosts: Vec<(String, Vec<String>)>,
     /// Content of /etc/resolv.conf.
@@ -164,6 +167,10 @@ pub struct Security {
     pub no_new_privileges: bool,
     /// Whether no path in /proc and /sys is masked or read-only.
     pub show_system_paths: bool,
+    /// Masked paths in addition to the default ones.
+    pub masked_paths: Vec<PathBuf>,
+    /// Read-only paths in addition to the default ones.
+    pub read_only_paths: Vec<PathBuf>,
     /// Capabilities in addition to the default ones, or `ALL`.
     pub cap_add: Vec<String>,
     /// Capabilities to remove, or `ALL`. `cap_add` takes precedence for the capabilities that it names.

@@ -198,7 +198,7 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
     let pruned = api.local()?.builder.prune(keys, limit, until.is_none() && ids.is_empty() && keep == 0).await?;
     events::pruned(&api, "builder", pruned.bytes);
     let keys: Vec<&str> = pruned.keys.iter().map(|key| &key.hex()[..25]).collect();
-    Ok(Json(json!({ "CachesDeleted": keys, "SpaceReclaimed": pruned.bytes })))
+    Ok(Json(json!({ "CachesDeleted": (!keys.is_empty()).then_some(keys), "SpaceReclaimed": pruned.bytes })))
 }
 
 async fn commit(

@@ -37,7 +37,7 @@ pub(super) fn read(params: &Params) -> Result<Options, ApiError> {
         pull: params.flag("pull"),
         network: network(params.text("networkmode"))?,
         allow_host_network: allows_host_network(params.all("allow"))?,
-        hosts: hosts(params.text("extrahosts"))?,
+        hosts: params.all("extrahosts").map(hosts).collect::<Result<Vec<_>, _>>()?.concat(),
         platform: platform(params.text("platform"))?,
         contexts: std::collections::BTreeMap::new(),
         limits: limits(params)?,

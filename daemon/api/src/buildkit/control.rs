@@ -12,15 +12,21 @@ use bollard_buildkit_proto::moby::buildkit::v1::{
     StatusResponse, UpdateBuildHistoryRequest, UpdateBuildHistoryResponse, UsageRecord,
 };
 use bollard_buildkit_proto::pb::Platform;
-use futures::StreamExt;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::history::HistoryEntry;
+use super::session::Session;
 use super::solve::{Build, status};
-use super::{ActiveBuilds, MAX_ACTIVE, SESSION_WAIT, export};
+use super::{ActiveBuilds, MAX_ACTIVE, SESSION_HEADER, SESSION_WAIT, export};
 use crate::Api;
 use crate::backend::BoxStream;
 use crate::build::options::allows_host_network;
+
+/// Bytes that wait to be sent in a session: the default window of HTTP/2.
+const SESSION_BUFFER: usize = 64 << 10;
 
 /// Implements BuildKit's gRPC services for one connection.
 #[derive(Clone)]
@@ -192,8 +198,28 @@ impl Control for Service {
         Ok(Response::new(Box::pin(futures::stream::iter(removed))))
     }
 
-    async fn session(&self, _: Request<Streaming<BytesMessage>>) -> Result<Response<Self::SessionStream>, Status> {
-        unsupported("sessions on this connection; open one on /session")
+    async fn session(
+        &self,
+        request: Request<Streaming<BytesMessage>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let id = request.metadata().get(SESSION_HEADER).and_then(|id| id.to_str().ok()).map(str::to_owned);
+        let id = id.ok_or_else(|| Status::invalid_argument(format!("the header {SESSION_HEADER} is missing")))?;
+        let active = &self.api.buildkit;
+        if active.maps().sessions.len() >= MAX_ACTIVE {
+            let text = format!("{MAX_ACTIVE} build sessions are open; wait until one has ended");
+            return Err(Status::resource_exhausted(text));
+        }
+        // The messages of both directions are the bytes of a connection, like that of `POST /session`.
+        let received = request
+            .into_inner()
+            .map(|message| message.map(|message| Bytes::from(message.data)).map_err(std::io::Error::other));
+        let (writer, sent) = tokio::io::duplex(SESSION_BUFFER);
+        let connection = tokio::io::join(StreamReader::new(received.boxed()), writer);
+        let session = Session::open(connection, active.clone(), id.clone()).await;
+        let session = session.map_err(|error| Status::unavailable(format!("session {id} can't be opened: {error}")))?;
+        active.maps().sessions.insert(id, session);
+        let sent = ReaderStream::new(sent).map_ok(|data| BytesMessage { data: data.into() }).map_err(Status::from);
+        Ok(Response::new(Box::pin(sent)))
     }
 
     async fn info(&self, _: Request<InfoRequest>) -> Result<Response<InfoResponse>, Status> {

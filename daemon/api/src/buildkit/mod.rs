@@ -45,6 +45,8 @@ use solve::Build;
 
 /// HTTP/2 without TLS, the protocol that clients request.
 const H2C: HeaderValue = HeaderValue::from_static("h2c");
+/// The header with the id of a new session.
+const SESSION_HEADER: &str = "x-docker-expose-session-uuid";
 /// How long a call waits for its build or session, which are registered over other connections.
 const SESSION_WAIT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -152,7 +154,7 @@ async fn log(request: Request, next: Next) -> Response {
 }
 
 async fn open_session(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
-    let id = request.headers().get("x-docker-expose-session-uuid").and_then(|id| id.to_str().ok());
+    let id = request.headers().get(SESSION_HEADER).and_then(|id| id.to_str().ok());
     let id = id.filter(|id| !id.is_empty()).map(str::to_owned);
     let id = id.ok_or_else(|| ApiError::bad_request("the header X-Docker-Expose-Session-Uuid is missing"))?;
     if api.buildkit.maps().sessions.len() >= MAX_ACTIVE {

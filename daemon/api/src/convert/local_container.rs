@@ -16,6 +16,8 @@ use super::{Error, container_spec, lossless, map_in, write};
 
 /// Default network of containers.
 const DEFAULT_NETWORK: &str = "bridge";
+/// Masked paths of a container, and read-only ones: each is a mount. Docker masks one path for each processor.
+const MAX_PATHS: usize = 1024;
 
 /// Converts a create request. `name` may be empty.
 ///
@@ -24,7 +26,8 @@ const DEFAULT_NETWORK: &str = "bridge";
 pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<LocalContainer, Error> {
     let mut body = body;
     let mut host = body.host_config.take().unwrap_or_default();
-    let (mode, links) = (host.network_mode.clone().unwrap_or_default(), host.links.take().unwrap_or_default());
+    let mode = host.network_mode.clone().unwrap_or_default();
+    let links: Vec<String> = host.links.iter().flatten().map(|link| link_in(link)).collect();
     // On networks of users, a link is a name on that network.
     let on_default = ["", "default", "none", DEFAULT_NETWORK].contains(&mode.as_str());
     host.links = Some(links.clone()).filter(|links| on_default && !links.is_empty());
@@ -77,6 +80,8 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
         auto_remove: host.auto_remove.take().unwrap_or(false),
         links: host.links.take().unwrap_or_default(),
         spec: Some(spec_in(&mut body, &mut host)?),
+        masked_paths: paths_in("HostConfig.MaskedPaths", host.masked_paths.take())?,
+        read_only_paths: paths_in("HostConfig.ReadonlyPaths", host.readonly_paths.take())?,
         host_config,
         terminal_rows,
         terminal_columns,
@@ -89,6 +94,21 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     }
     unused(&body, host)?;
     Ok(container)
+}
+
+/// A link as `NAME:ALIAS`. Programs also send the form that `inspect` shows, `/NAME:/OWNER/ALIAS`.
+fn link_in(link: &str) -> String {
+    let (name, alias) = link.split_once(':').unwrap_or((link, link));
+    format!("{}:{}", name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias))
+}
+
+/// Masked or read-only paths.
+fn paths_in(field: &str, paths: Option<Vec<String>>) -> Result<Vec<String>, Error> {
+    let paths = paths.unwrap_or_default();
+    if paths.len() > MAX_PATHS || paths.iter().any(|path| !path.starts_with('/')) {
+        return Err(Error::value(field, format!("give at most {MAX_PATHS} paths, and only absolute ones")));
+    }
+    Ok(paths)
 }
 
 /// Sets the Ethernet address that clients before version 1.44 give for the container instead of its first network.
@@ -141,8 +161,8 @@ fn spec_in(body: &mut models::ContainerCreateBody, host: &mut models::HostConfig
     let image = body.image.take().unwrap_or_default();
     container_spec::check_image(&image)?;
     // Docker's convention: an empty list disables masking of system paths, a missing one masks the default paths.
-    let show_system_paths = host.masked_paths.take().is_some_and(|paths| paths.is_empty())
-        && host.readonly_paths.take().is_some_and(|paths| paths.is_empty());
+    let show_system_paths =
+        [&host.masked_paths, &host.readonly_paths].iter().all(|paths| paths.as_ref().is_some_and(Vec::is_empty));
     let dns = v1::DnsConfig {
         nameservers: host.dns.take().unwrap_or_default(),
         search: host.dns_search.take().unwrap_or_default(),
@@ -442,13 +462,16 @@ fn ports_in(bindings: Option<models::PortMap>, exposed: &[String], all: bool) ->
         }
     }
     if all {
-        let published = |port: &PortConfig| ports.iter().any(|p: &PortConfig| p.target_port == port.target_port);
+        let published: BTreeSet<_> = ports.iter().map(|port| (port.target_port, port.protocol)).collect();
         let exposed: BTreeSet<&String> = exposed.iter().collect();
         let more: Vec<_> = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
-        let more: Vec<_> = more.into_iter().filter(|port| !published(port)).collect();
+        let more: Vec<_> =
+            more.into_iter().filter(|port| !published.contains(&(port.target_port, port.protocol))).collect();
         ports.extend(more);
     }
-    ports.sort_by_key(|port| (port.target_port, port.published_port));
+    ports.sort_by_key(|port| (port.target_port, port.protocol, port.published_port));
+    // Both `0.0.0.0` and `::` mean all addresses.
+    ports.dedup_by(|port, other| port.published_port != 0 && port == other);
     Ok(ports)
 }
 
@@ -470,6 +493,7 @@ fn port_in(port: &str, published: &str) -> Result<PortConfig, Error> {
     let protocol = match protocol {
         "tcp" => v1::Protocol::Tcp,
         "udp" => v1::Protocol::Udp,
+        "sctp" => v1::Protocol::Sctp,
         other => {
             return Err(Error::Unsupported { field: "HostConfig.PortBindings".to_owned(), value: other.to_owned() });
         }

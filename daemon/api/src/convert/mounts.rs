@@ -4,6 +4,7 @@ use bollard_stubs::models;
 use skep_common::container::{TmpfsOption, tmpfs_option};
 use skep_proto::v1;
 
+use super::local_container::same_path;
 use super::{Error, container_spec};
 
 /// All mounts of a request.
@@ -13,16 +14,20 @@ pub(super) fn mounts_in(
 ) -> Result<Vec<v1::Mount>, Error> {
     let (binds, driver) = (host.binds.take().unwrap_or_default(), host.volume_driver.take().unwrap_or_default());
     let mut mounts: Vec<v1::Mount> = binds.iter().map(|bind| bind_in(bind, &driver)).collect::<Result<_, _>>()?;
-    for target in body.volumes.take().unwrap_or_default() {
-        if !mounts.iter().any(|mount| mount.target == target) {
-            mounts.push(v1::Mount { r#type: v1::MountType::Volume.into(), target, ..v1::Mount::default() });
-        }
-    }
     for mount in host.mounts.take().unwrap_or_default() {
+        if mount.bind_options.as_ref().is_some_and(|options| options.non_recursive == Some(true)) {
+            let field = "HostConfig.Mounts.BindOptions.NonRecursive".to_owned();
+            return Err(Error::Unsupported { field, value: true.to_string() });
+        }
         mounts.push(container_spec::mount_in(mount)?);
     }
     for (target, options) in host.tmpfs.take().unwrap_or_default() {
         mounts.push(tmpfs_in(target, &options)?);
+    }
+    for target in body.volumes.take().unwrap_or_default() {
+        if !mounts.iter().any(|mount| same_path(&mount.target, &target)) {
+            mounts.push(v1::Mount { r#type: v1::MountType::Volume.into(), target, ..v1::Mount::default() });
+        }
     }
     Ok(mounts)
 }
@@ -32,6 +37,8 @@ fn bind_in(bind: &str, driver: &str) -> Result<v1::Mount, Error> {
     const FIELD: &str = "HostConfig.Binds";
     let mut parts = bind.split(':');
     let (source, target, options) = match (parts.next(), parts.next(), parts.next(), parts.next()) {
+        // An anonymous volume.
+        (Some(target), None, ..) => ("", target, ""),
         (Some(source), Some(target), options, None) => (source, target, options.unwrap_or_default()),
         _ => return Err(Error::value(FIELD, format!("invalid mount {bind:?}: write source:target[:ro]"))),
     };

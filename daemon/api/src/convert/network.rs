@@ -255,6 +255,7 @@ pub fn bridge_in(model: &models::NetworkCreateRequest) -> Result<Option<skep_eng
         driver: driver.to_owned(),
         name: std::mem::take(&mut model.name),
         internal: model.internal.take().unwrap_or(false),
+        attachable: model.attachable.take().unwrap_or(false),
         labels: super::map_in(model.labels.take()),
         options: super::map_in(model.options.take()),
         config_only: model.config_only.take().unwrap_or(false),
@@ -266,6 +267,7 @@ pub fn bridge_in(model: &models::NetworkCreateRequest) -> Result<Option<skep_eng
         return Err(Error::Unsupported { field: format!("Options.{name}"), value: new.options[name].clone() });
     }
     let ipam = model.ipam.take().unwrap_or_default();
+    new.ipam_options = map_in(ipam.options);
     let configs = ipam.config.unwrap_or_default().into_iter();
     let is_v6 = |config: &models::IpamConfig| config.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'));
     let (v6, v4): (Vec<_>, Vec<_>) = configs.partition(is_v6);
@@ -285,7 +287,7 @@ pub fn bridge_in(model: &models::NetworkCreateRequest) -> Result<Option<skep_eng
     }
     (model.enable_ipv4, model.enable_ipv6) = (None, None);
     // These fields have no meaning for a bridge network.
-    (model.driver, model.attachable, model.scope) = (None, None, None);
+    (model.driver, model.scope) = (None, None);
     super::lossless::check(&super::write(&model), &Value::Null)?;
     Ok(Some(new))
 }
@@ -344,8 +346,9 @@ pub fn bridge_out(network: &v1::LocalNetwork) -> Value {
     json!({
         "Name": network.name, "Id": network.id, "Created": rfc3339(network.created_ns), "Scope": "local",
         "Driver": driver, "EnableIPv4": !only,
-        "EnableIPv6": network.ipv6.is_some(), "IPAM": { "Driver": "default", "Options": null, "Config": configs },
-        "Internal": network.internal, "Attachable": false, "Ingress": false,
+        "EnableIPv6": network.ipv6.is_some(),
+        "IPAM": { "Driver": "default", "Options": some_map(&network.ipam_options), "Config": configs },
+        "Internal": network.internal, "Attachable": network.attachable, "Ingress": false,
         "ConfigFrom": { "Network": "" }, "ConfigOnly": network.config_only,
         "Containers": {}, "Options": network.options, "Labels": network.labels,
     })

@@ -221,6 +221,17 @@ fn network(body: &ContainerCreateBody, host: &HostConfig) -> Result<(), Error> {
     let has = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
     let undefined = "can't be used with links. This would result in undefined behavior";
     refuse_if(mode == "host" && has(&host.links), format!("conflicting options: host type networking {undefined}"))?;
+    let endpoint = body.networking_config.as_ref().and_then(|config| config.endpoints_config.as_ref()?.get(mode));
+    let ipam = endpoint.and_then(|endpoint| endpoint.ipam_config.as_ref());
+    let has_address = ipam
+        .iter()
+        .flat_map(|ipam| [&ipam.ipv4_address, &ipam.ipv6_address])
+        .flatten()
+        .any(|address| !address.is_empty());
+    refuse_if(
+        has_address && (["none", "host"].contains(&mode) || mode.starts_with("container:")),
+        "user specified IP address is supported on user defined networks only",
+    )?;
     let Some(other) = mode.strip_prefix("container:") else { return Ok(()) };
     refuse_if(other.is_empty(), "Invalid network mode: invalid container format container:<name|id>")?;
     let is_named = body.hostname.as_ref().is_some_and(|name| !name.is_empty());

@@ -186,6 +186,7 @@ impl Builder {
         let changes = self.0.engine.runtime().writable_layer(&container.id).ok();
         let workspace = self.workspace().await?;
         let guard = workspace.cancel_on_drop();
+        let container_id = container.id.clone();
         let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
         let made = blocking(move || {
             let (_, mut files, document) = workspace.image(&image_id).map_err(|error| failure(&error))?;
@@ -196,7 +197,7 @@ impl Builder {
             let document = document.map_err(Failure::Invalid)?;
             let names: Vec<Reference> = reference.into_iter().collect();
             let made = workspace.create_image(&document, &files, &names).map_err(|error| failure(&error))?;
-            store.set_parent(&made.id, &image_id).map_err(|error| failure(&error))?;
+            store.set_parent(&made.id, &image_id, container_id).map_err(|error| failure(&error))?;
             Ok(made)
         });
         // In a separate task, so that the container is resumed even if the client disconnects.
@@ -205,9 +206,12 @@ impl Builder {
             // Fails if the container does not run or is paused already.
             let paused = commit.pause && engine.pause(&id, true).await.is_ok();
             let made = made.await;
-            if paused {
-                let resumed = engine.pause(&id, false).await;
-                resumed.map_err(|error| Failure::Internal(error.to_string()))?;
+            // The container may have ended just before the pause.
+            if paused
+                && let Err(error) = engine.pause(&id, false).await
+                && engine.runtime().is_paused(&id)
+            {
+                return Err(Failure::Internal(error.to_string()));
             }
             made
         });

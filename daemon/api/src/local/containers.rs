@@ -138,6 +138,11 @@ impl Containers {
         let running = matches!(life.phase, Phase::Running { .. });
         let paused = running && self.engine().runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
+            if let Owner::Task(task_id) = owner
+                && let Some((address, network)) = self.engine().node_address_of_task(task_id, &attachment.network_id)
+            {
+                return Some(local_network(&network, &LocalAttachment { address, ..attachment.clone() }, running));
+            }
             if *owner != Owner::User && !skep_engine::is_local(&attachment.network_id) {
                 return Some(self.network(&TaskNetwork {
                     network_id: attachment.network_id.clone(),

@@ -8,10 +8,11 @@ use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalContainer, LocalNetwork};
 
 use super::{ContainerNetwork, ContainerState, ContainerStatus, NetworkUse};
+use crate::convert::network::predefined_network_id;
 
 /// A network that gives no address.
 pub(super) fn plain_network(name: &str) -> ContainerNetwork {
-    ContainerNetwork { name: name.to_owned(), id: name.to_owned(), ..ContainerNetwork::default() }
+    ContainerNetwork { name: name.to_owned(), id: predefined_network_id(name), ..ContainerNetwork::default() }
 }
 
 /// A container's place on a bridge network; it has an address while it runs.

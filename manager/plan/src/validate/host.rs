@@ -59,10 +59,8 @@ fn check_line(line: &str) -> Result<(), Error> {
     const FIELD: &str = "TaskTemplate.ContainerSpec.Hosts";
     let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
     let address = words.next().unwrap_or_default();
-    if address == "host-gateway" {
-        return Err(invalid(FIELD, format!("`{line}`: host-gateway is not supported, write the address itself")));
-    }
-    if address.parse::<IpAddr>().is_err() {
+    // Each node replaces `host-gateway` with its own address.
+    if address != "host-gateway" && address.parse::<IpAddr>().is_err() {
         return Err(invalid(FIELD, format!("`{line}` does not begin with an IP address: write ADDRESS NAME")));
     }
     let names: Vec<&str> = words.collect();
@@ -141,10 +139,10 @@ mod tests {
 
     #[test]
     fn lines_of_a_hosts_file() {
-        for line in ["1.2.3.4 a", "::1 a b.c", "1.2.3.4\ta"] {
+        for line in ["1.2.3.4 a", "::1 a b.c", "host-gateway a", "1.2.3.4\ta"] {
             assert_eq!(check_line(line), Ok(()), "{line}");
         }
-        for line in ["", "1.2.3.4", "a 1.2.3.4", "1.2.3 a", "1.2.3.4 a\n6.6.6.6 b", "host-gateway a", "1.2.3.4 -a"] {
+        for line in ["", "1.2.3.4", "a 1.2.3.4", "1.2.3 a", "1.2.3.4 a\n6.6.6.6 b", "1.2.3.4 -a"] {
             assert!(check_line(line).is_err(), "{line:?}");
         }
     }

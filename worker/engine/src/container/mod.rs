@@ -17,6 +17,7 @@ mod port_forward;
 pub(crate) mod processes;
 pub(crate) mod processors;
 mod recover;
+mod resolver;
 pub(crate) mod run;
 pub mod spec;
 pub(crate) mod state;
@@ -49,7 +50,7 @@ const MAX_CONTAINERS: usize = 10_000;
 /// What [`Engine::wait`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// The container does not run.
+    /// The container does not run, or its run ends and its restart policy applies.
     NotRunning,
     /// Its next run has ended.
     NextExit,
@@ -240,14 +241,14 @@ impl Engine {
         self.launch(entry).await
     }
 
-    /// Stops a container: its stop signal, and a kill after `grace` (by default the container's own).
+    /// Stops a container: `signal`, and a kill after `grace`. By default both are the container's own.
     ///
     /// # Errors
     /// `Unchanged` if it does not run.
-    pub async fn stop(&self, reference: &str, grace: Option<Duration>) -> Result<()> {
+    pub async fn stop(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let entry = self.find(reference)?;
         let _lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
-        self.end(&entry, grace).await?;
+        self.end(&entry, signal, grace).await?;
         self.emit(&entry.record(), Action::Stop);
         Ok(())
     }
@@ -270,16 +271,16 @@ impl Engine {
     ///
     /// # Errors
     /// Those of [`Engine::start`].
-    pub async fn restart(&self, reference: &str, grace: Option<Duration>) -> Result<()> {
+    pub async fn restart(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let entry = self.find(reference)?;
         if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {
-            return self.stop(reference, grace).await;
+            return self.stop(reference, signal, grace).await;
         }
         let _lock = entry.lock.lock().await;
         let auto_remove = entry.record().auto_remove;
         // This end is not the container's last one.
         self.change(&entry, |record| record.auto_remove = false)?;
-        let ended = self.end(&entry, grace).await;
+        let ended = self.end(&entry, signal, grace).await;
         self.change(&entry, |record| record.auto_remove = auto_remove)?;
         match &ended {
             Ok(()) | Err(Error::Unchanged(_)) => {}
@@ -296,7 +297,7 @@ impl Engine {
     }
 
     /// Ends a container's process. The caller holds the container's lock.
-    async fn end(&self, entry: &Arc<ContainerEntry>, grace: Option<Duration>) -> Result<()> {
+    async fn end(&self, entry: &Arc<ContainerEntry>, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let record = entry.record();
         match entry.phase() {
             Phase::Running { .. } => {}
@@ -308,11 +309,11 @@ impl Engine {
             Phase::Created | Phase::Exited | Phase::Removed => return Err(Error::Unchanged(record.id.clone())),
         }
         self.change(entry, |record| record.wanted = false)?;
-        if let Some(signal) = self.stop_signal(&record.id).await {
+        if let Some(signal) = signal.or(self.stop_signal(&record.id).await) {
             self.emit(&record, Action::Kill { signal });
         }
         let grace = grace.unwrap_or_else(|| spec::grace(&record));
-        let exit = match self.0.runtime.stop(&record.id, grace).await {
+        let exit = match self.0.runtime.stop_with(&record.id, signal, grace).await {
             Ok(exit) => {
                 // It did not end within the grace period.
                 if exit.signal == Some(SIGKILL) && !exit.oom_killed {
@@ -344,7 +345,7 @@ impl Engine {
         if answer == RequestAction::StopFirst {
             let _lock = entry.lock.lock().await;
             if entry.phase() == Phase::Restarting {
-                return self.end(&entry, None).await;
+                return self.end(&entry, None, None).await;
             }
         }
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
@@ -379,9 +380,9 @@ impl Engine {
         let _lock = if force { self.lock_within(&entry, FORCED_LOCK_TIMEOUT).await } else { entry.lock.lock().await };
         match self.answer(&entry, Request::Remove { force })? {
             RequestAction::Proceed | RequestAction::Unchanged => {}
-            RequestAction::StopFirst => self.end(&entry, Some(Duration::ZERO)).await?,
+            RequestAction::StopFirst => self.end(&entry, None, Some(Duration::ZERO)).await?,
             // The managers still want to know how it ended.
-            RequestAction::StopOnly => return self.end(&entry, Some(Duration::ZERO)).await,
+            RequestAction::StopOnly => return self.end(&entry, None, Some(Duration::ZERO)).await,
         }
         // With automatic removal the end has removed it.
         if entry.phase() == Phase::Removed { Ok(()) } else { self.discard(&entry, volumes).await }
@@ -455,7 +456,7 @@ impl Engine {
         let mut life = entry.life.subscribe();
         let ends = life.borrow().ends;
         let met = |life: &RunState| match condition {
-            Condition::NotRunning => !life.phase.is_active(),
+            Condition::NotRunning => !life.phase.is_active() || life.ends > ends,
             Condition::NextExit => life.ends > ends || life.phase == Phase::Removed,
             Condition::Removed => life.phase == Phase::Removed,
         };

@@ -23,6 +23,20 @@ pub struct Process {
     pub parent: i32,
     /// User.
     pub uid: u32,
+    /// Group.
+    pub gid: u32,
+    /// Process group.
+    pub process_group: i32,
+    /// Session.
+    pub session: i32,
+    /// The foreground process group of its terminal; -1: none.
+    pub foreground: i32,
+    /// The kernel's flags.
+    pub flags: i64,
+    /// The kernel's priority: 20 for a niceness of 0.
+    pub priority: i32,
+    /// The processor on which it ran last.
+    pub processor: i32,
     /// `R`, `S`, `D`, `Z`, `T`, …
     pub state: char,
     /// Device number of its terminal; 0: none.
@@ -91,6 +105,13 @@ fn parse(stat: &str, status: &str, command: &[u8]) -> Option<Process> {
         pid: pid.parse().ok()?,
         parent: small(number(1)),
         uid: line("Uid:")?.parse().ok()?,
+        gid: line("Gid:")?.parse().ok()?,
+        process_group: small(number(2)),
+        session: small(number(3)),
+        foreground: small(number(5)),
+        flags: number(6),
+        priority: small(number(15)),
+        processor: small(number(36)),
         state: fields.first()?.chars().next()?,
         terminal: small(number(4)),
         nice: small(number(16)),
@@ -113,11 +134,18 @@ mod tests {
     #[test]
     fn a_process_is_read_whatever_its_name() {
         let stat = "7 (a) b (c) S 1 7 7 34816 7 4194304 1 0 0 0 150 50 0 0 20 5 3 0 12345 2097152 300 1 1 1";
-        let process = parse(stat, "Name:\ta\nUid:\t33\t33\t33\t33\nVmRSS:\t  812 kB\n", b"sh\0-c\0x\0");
+        let process = parse(stat, "Name:\ta\nUid:\t33\t33\t33\t33\nGid:\t34\nVmRSS:\t  812 kB\n", b"sh\0-c\0x\0");
         let expected = Process {
             pid: 7,
             parent: 1,
             uid: 33,
+            gid: 34,
+            process_group: 7,
+            session: 7,
+            foreground: 7,
+            flags: 4_194_304,
+            priority: 20,
+            processor: 0,
             state: 'S',
             terminal: 34816,
             nice: 5,

@@ -11,7 +11,7 @@ use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Exit, Namespace, Namespaces, State};
 
 use crate::container::state::ContainerEntry;
-use crate::container::{log_driver, lost_exit, spec, streams};
+use crate::container::{log_driver, lost_exit, resolver, spec, streams};
 use crate::engine::{Engine, blocking};
 use crate::error::{Error, Result};
 use crate::events::{Action, NetworkAction, emit_volume_events};
@@ -132,13 +132,16 @@ impl Engine {
             dns: &dns,
             named,
             gateway: self.node_address(named),
-            host_resolver,
+            host_resolver: host_resolver.or_else(|| resolver::direct(named, &dns)),
             mounts: self.mounts(container).await?,
             trees,
             namespaces: self.namespaces(container, netns).await?,
             log_server: log_driver::address(container.log_driver.as_ref()).await?,
         };
         let mut made = spec::of_container(container, given)?;
+        if on_host {
+            made.names.base_hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+        }
         if !ids.is_empty() {
             made.labels.push((spec::MOUNTED_LABEL.to_owned(), ids.join(",")));
         }
@@ -170,6 +173,7 @@ impl Engine {
         let first = container.networks.first().and_then(|at| self.0.networks.find(&at.network_id).ok());
         match first {
             Some(network) => network.gateway.split('/').next().unwrap_or_default().to_owned(),
+            None if container.network_mode() == LocalNetworkMode::Host => std::net::Ipv4Addr::LOCALHOST.to_string(),
             None => self.0.network.gateway().map(|gateway| gateway.to_string()).unwrap_or_default(),
         }
     }

@@ -70,7 +70,7 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
     })
 }
 
-/// The image's variables, replaced by those of the specification; a `NAME` without a value removes one.
+/// The image's variables, replaced by those of the specification; the runtime removes a `NAME` without a value.
 fn environment(image: &[String], spec: &[String]) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     let mut values: BTreeMap<String, Option<String>> = BTreeMap::new();
@@ -85,7 +85,13 @@ fn environment(image: &[String], spec: &[String]) -> Vec<String> {
         }
         values.insert(name.to_owned(), value);
     }
-    names.into_iter().filter_map(|n| values.get(&n).cloned().flatten().map(|v| format!("{n}={v}"))).collect()
+    names
+        .into_iter()
+        .map(|name| match values.remove(&name).flatten() {
+            Some(value) => format!("{name}={value}"),
+            None => name,
+        })
+        .collect()
 }
 
 /// `/etc/resolv.conf`: the node's resolver inside the container's namespace, which knows the container's networks and
@@ -392,6 +398,7 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
         names: Names {
             hostname,
             domainname: wanted.domainname.clone(),
+            base_hosts: String::new(),
             hosts: hosts(&named, &given.gateway).chain(own).collect(),
             resolv_conf: given.host_resolver.unwrap_or_else(|| resolv_conf(&named, given.dns)),
         },
@@ -408,7 +415,7 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
                 _ => u64::try_from(wanted.shm_size_bytes).ok().filter(|size| *size > 0),
             },
         },
-        security: security(&wanted),
+        security: security(record, &wanted),
         resources: Resources {
             cgroup_parent: cgroup_parent(&wanted.cgroup_parent)?,
             ..resources(&record.resources.unwrap_or_default(), &wanted.fine_limits.clone().unwrap_or_default())?
@@ -424,7 +431,7 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
     })
 }
 
-fn security(wanted: &v1::ContainerSpec) -> Security {
+fn security(record: &v1::LocalContainer, wanted: &v1::ContainerSpec) -> Security {
     let device = |device: &v1::Device| Device {
         source: PathBuf::from(&device.source),
         target: PathBuf::from(if device.target.is_empty() { &device.source } else { &device.target }),
@@ -434,6 +441,8 @@ fn security(wanted: &v1::ContainerSpec) -> Security {
         privileged: wanted.privileged,
         no_new_privileges: wanted.privileges.as_ref().is_some_and(|privileges| privileges.no_new_privileges),
         show_system_paths: wanted.show_system_paths,
+        masked_paths: record.masked_paths.iter().map(PathBuf::from).collect(),
+        read_only_paths: record.read_only_paths.iter().map(PathBuf::from).collect(),
         cap_add: wanted.capability_add.clone(),
         cap_drop: wanted.capability_drop.clone(),
         seccomp: seccomp(wanted),
@@ -448,7 +457,8 @@ fn security(wanted: &v1::ContainerSpec) -> Security {
 /// How long the process may take to end after the stop signal.
 pub(crate) fn grace(record: &v1::LocalContainer) -> Duration {
     let own = record.spec.as_ref().and_then(|spec| spec.stop_grace_period_ns);
-    skep_proto::time::duration(own.unwrap_or(DEFAULT_GRACE_NS))
+    // A negative time means no limit.
+    u64::try_from(own.unwrap_or(DEFAULT_GRACE_NS)).map_or(Duration::MAX, Duration::from_nanos)
 }
 
 /// The container's host name: the given one, or the first twelve digits of its id.

@@ -29,8 +29,10 @@ pub(crate) fn attach(
     networks: &Networks,
 ) -> Result<Attached> {
     let mut record = record.clone();
+    let wanted = wanted_ports(&record).to_vec();
+    let last_run = std::mem::replace(&mut record.ports, wanted);
     publish_at(&mut record, networks)?;
-    record.ports = publish(local, publisher, &record)?;
+    record.ports = publish(local, publisher, &record, &last_run)?;
     check_families(&record, networks)?;
     for (link, attachment) in (0..).zip(&mut record.networks) {
         attachment.link = link;
@@ -39,6 +41,16 @@ pub(crate) fn attach(
     }
     restore(local, &record, networks)?;
     Ok((record.networks, record.ports))
+}
+
+/// The ports of a container as its user gave them.
+pub(crate) fn wanted_ports(record: &LocalContainer) -> &[PortConfig] {
+    if record.wanted_ports.is_empty() { &record.ports } else { &record.wanted_ports }
+}
+
+/// Whether the node chooses the published port.
+pub(crate) fn is_dynamic(port: &PortConfig) -> bool {
+    port.published_port == 0 || port.last_port > port.published_port
 }
 
 /// Ports without an address are published where the container's networks say.
@@ -208,14 +220,22 @@ pub(crate) fn forget_unused(local: &mut Local) {
 type Holder = (Option<IpAddr>, String);
 
 /// The ports of a container with those filled in that it leaves open.
-fn publish(local: &Local, publisher: Publisher<'_>, record: &LocalContainer) -> Result<Vec<PortConfig>> {
+/// A port of its `last_run` is used again if it is free.
+fn publish(
+    local: &Local,
+    publisher: Publisher<'_>,
+    record: &LocalContainer,
+    last_run: &[PortConfig],
+) -> Result<Vec<PortConfig>> {
     let mut taken: BTreeMap<(Protocol, u16), Vec<Holder>> = BTreeMap::new();
     for (sandbox, address, port) in local.ports() {
         taken.entry((port.protocol, port.published)).or_default().push((address, owner(sandbox)));
     }
     let mut ports = Vec::new();
     // Ports that the user chose come first: a free one could otherwise take their number.
-    let (open, chosen): (Vec<_>, Vec<_>) = record.ports.iter().partition(|port| port.published_port == 0);
+    let (open, chosen): (Vec<_>, Vec<_>) = record.ports.iter().partition(|port| is_dynamic(port));
+    let last_run: BTreeMap<_, _> =
+        last_run.iter().map(|port| ((port.protocol, port.target_port), port.published_port)).collect();
     for port in chosen.into_iter().chain(open) {
         let (protocol, address) = (protocol(port.protocol()), bound_to(port)?);
         // Two containers may have the same port on different addresses.
@@ -226,13 +246,15 @@ fn publish(local: &Local, publisher: Publisher<'_>, record: &LocalContainer) -> 
             other.or_else(|| publisher(protocol, published))
         };
         let last = u16::try_from(port.last_port).unwrap_or_default();
+        let free = |range: std::ops::RangeInclusive<u16>| {
+            let former = last_run.get(&(port.protocol, port.target_port)).and_then(|port| u16::try_from(*port).ok());
+            let mut candidates = former.filter(|port| range.contains(port)).into_iter().chain(range.clone());
+            let found = candidates.find(|candidate| owner(*candidate).is_none());
+            found.ok_or_else(|| Error::Conflict(format!("no port from {} to {} is free", range.start(), range.end())))
+        };
         let published = match u16::try_from(port.published_port) {
-            Ok(first) if first != 0 && last > first => (first..=last)
-                .find(|candidate| owner(*candidate).is_none())
-                .ok_or_else(|| Error::Conflict(format!("no port from {first} to {last} is free")))?,
-            Ok(0) => DYNAMIC.clone().find(|candidate| owner(*candidate).is_none()).ok_or_else(|| {
-                Error::Conflict(format!("no port from {} to {} is free", DYNAMIC.start(), DYNAMIC.end()))
-            })?,
+            Ok(0) => free(DYNAMIC)?,
+            Ok(first) if last > first => free(first..=last)?,
             Ok(published) => match owner(published) {
                 None => published,
                 Some(owner) => {

@@ -48,6 +48,10 @@ pub struct NewNetwork {
     pub config_from: String,
     /// Whether its containers have no way out.
     pub internal: bool,
+    /// Only shown: containers can join any network of their node.
+    pub attachable: bool,
+    /// Options of the address allocator. Only shown.
+    pub ipam_options: BTreeMap<String, String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,
     /// Options of the driver, as they were given.
@@ -210,6 +214,8 @@ impl Networks {
             created_ns: replaced.map_or_else(|| unix_ns(SystemTime::now()), |replaced| replaced.created_ns),
             gateway: gateway.to_string(),
             internal: new.internal,
+            attachable: new.attachable,
+            ipam_options: new.ipam_options,
             isolated: !bridge_options::connected(&new.options)?,
             mtu: bridge_options::mtu(&new.options)?.unwrap_or(MTU),
             labels: new.labels,

@@ -1,5 +1,6 @@
 //! Containers of users on the bridge networks of their node.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -30,8 +31,19 @@ impl Engine {
     pub(crate) async fn join_networks(&self, entry: &Arc<ContainerEntry>) -> Result<PathBuf> {
         let record = entry.record();
         let network = &self.0.network;
-        let ports: Vec<_> = record.ports.iter().filter_map(attach::host_port).collect();
-        check_own(ports.iter().filter_map(|(address, _)| *address))?;
+        let wanted = attach::wanted_ports(&record).to_vec();
+        check_own(wanted.iter().filter_map(|port| port.host_address.parse().ok()))?;
+        let ports: Vec<_> =
+            wanted.iter().filter(|port| !attach::is_dynamic(port)).filter_map(attach::host_port).collect();
+        let mut listening = BTreeSet::new();
+        if ports.len() < wanted.len() {
+            listening = blocking(listeners::all).await?;
+            // Fixed ports are checked below, with their addresses.
+            for (_, port) in &ports {
+                listening.remove(&(port.protocol, port.published));
+            }
+            self.change(entry, |record| record.wanted_ports = wanted)?;
+        }
         let ports = ports.into_iter().map(|(address, port)| (address, port.protocol, port.published));
         if let Some(taken) = blocking(move || listeners::taken_at(ports)).await?.first() {
             return Err(Error::Conflict(format!("address already in use: {taken}")));
@@ -43,8 +55,13 @@ impl Engine {
         }
         self.join_swarm_networks(entry).await?;
         let record = entry.record();
-        let attached =
-            network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks))?;
+        let attached = network.set_local(|local, publisher| {
+            let owner = |protocol, port| {
+                let process = listening.contains(&(protocol, port)).then(|| "a process".to_owned());
+                process.or_else(|| publisher(protocol, port))
+            };
+            attach::attach(local, &owner, &record, &self.0.networks)
+        })?;
         self.change(entry, |record| (record.networks, record.ports) = attached)?;
         let path = network.driver().open_sandbox(&record.id).await;
         let path = path.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
@@ -81,6 +98,9 @@ impl Engine {
                 }
             };
             return Err(Error::Invalid(text.to_owned()));
+        }
+        if entry.phase().is_running() {
+            self.use_node_resolver(&record).await?;
         }
         let network = match found {
             Err(Error::NotFound { .. }) if self.0.network.managers().is_some() => {

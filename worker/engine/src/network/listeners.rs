@@ -148,6 +148,11 @@ pub fn taken(ports: impl IntoIterator<Item = (Protocol, u16)>) -> Vec<String> {
     taken_at(ports.into_iter().map(|(protocol, port)| (None, protocol, port)))
 }
 
+/// All ports that are listened on. Reads files: not for async threads.
+pub(crate) fn all() -> BTreeSet<(Protocol, u16)> {
+    Listeners::read().0.into_keys().collect()
+}
+
 /// The same for ports of one address each; `None` = of all.
 pub(crate) fn taken_at(ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol, u16)>) -> Vec<String> {
     let said = |((protocol, port), holder)| {

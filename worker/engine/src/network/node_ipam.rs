@@ -65,6 +65,14 @@ impl Engine {
         Ok(())
     }
 
+    /// The address that this node has given to a task on a network, and the node's configuration of that network.
+    pub fn node_address_of_task(&self, task_id: &str, network_id: &str) -> Option<(String, LocalNetwork)> {
+        let networks = self.0.networks.tasks.by_task().get(task_id)?.networks.clone();
+        let at = networks.into_iter().find(|at| at.network_id == network_id)?;
+        let (_, network) = of_node(&self.0.networks, &at).ok()?;
+        Some((at.address, network))
+    }
+
     /// The task's network namespace is gone.
     pub(crate) fn leave_node_networks(&self, task_id: &str) {
         let tasks = &self.0.networks.tasks;

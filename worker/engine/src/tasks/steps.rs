@@ -160,6 +160,11 @@ impl NodeSteps {
         let files = self.agent.files(&task.task_id).await.map_err(rejected)?;
         let netns = if is_on_host_network(task) { HOST_NETWORK.into() } else { self.sandbox_path(&task.task_id) };
         let mut container = task.container.clone();
+        for at in &mut container.networks {
+            if let Some((address, _)) = self.engine.node_address_of_task(&task.task_id, &at.network_id) {
+                at.address = address;
+            }
+        }
         let wanted = container.spec.get_or_insert_default();
         wanted.mounts = volumes::all_mounts(&container.id, wanted, &image.config.volumes);
         self.engine.create_volumes(&container.id, wanted.mounts.clone()).await.map_err(failure)?;

@@ -471,7 +471,9 @@ fn protect_paths(root: &Root, masked: &[PathBuf], read_only: &[PathBuf]) -> Resu
     let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
     for path in read_only {
         let Some(place) = find(path)? else { continue };
-        let tree = open_tree(&place, "", clone).map_err(io_error(path))?;
+        // Volumes below a read-only path stay visible.
+        let flags = if path.starts_with("/proc") { clone } else { clone | OpenTreeFlags::AT_RECURSIVE };
+        let tree = open_tree(&place, "", flags).map_err(io_error(path))?;
         set_attributes(&tree, libc::MOUNT_ATTR_RDONLY, 0, false).map_err(io_error(path))?;
         attach(&tree, &place, path)?;
     }

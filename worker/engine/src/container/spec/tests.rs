@@ -38,6 +38,7 @@ fn image() -> Image {
         layers: Vec::new(),
         history: Vec::new(),
         parent: String::new(),
+        container: String::new(),
     }
 }
 
@@ -109,7 +110,7 @@ fn command_and_arguments_replace_those_of_the_image() {
 #[test]
 fn variables_of_the_specification_replace_and_remove_those_of_the_image() {
     let env = environment(&words(&["A=1", "B=2"]), &words(&["B=3", "A", "C=x=y"]));
-    assert_eq!(env[1..], ["B=3", "C=x=y"]);
+    assert_eq!(env[1..], ["A", "B=3", "C=x=y"]);
     assert!(env[0].starts_with("PATH="));
 }
 
