@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{HeaderMap, HeaderValue, header};
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Map, Value};
 
@@ -66,15 +66,9 @@ pub(super) fn read<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -
 
 /// Prefixes the parser's message with the path of the field.
 fn with_path(path: Option<&String>, error: &serde_json::Error) -> String {
-    let why = error.to_string();
-    // Do not show the names of Rust types to clients.
-    let why = match why.split_once(", expected struct ") {
-        Some((found, _)) => format!("{found}, expected an object"),
-        None => why,
-    };
     match path {
-        Some(path) if !path.is_empty() => format!("{path}: {why}"),
-        _ => why,
+        Some(path) if !path.is_empty() => format!("{path}: {error}"),
+        _ => error.to_string(),
     }
 }
 
@@ -101,59 +95,66 @@ impl Reader<'_> {
         self
     }
 
-    /// Selects the members of an object that match `fields`, and renames them. An exact match has precedence.
-    fn fields(
-        mut members: Map<String, Value>,
-        fields: &'static [&'static str],
-        mut unknown: impl FnMut(&str),
-    ) -> Vec<(&'static str, Value)> {
-        let exact = fields.iter().filter_map(|field| Some((*field, members.remove(*field)?)));
-        let mut found: Vec<(&'static str, Value)> = exact.collect();
+    /// Records that this value is invalid, unless a value inside it is.
+    fn fail(&self) {
+        self.failed.get_or_init(|| self.path.clone());
+    }
+
+    fn items(&self, items: Vec<Value>) -> impl Iterator<Item = Self> {
+        items.into_iter().enumerate().map(|(n, value)| Self { value, path: format!("{}[{n}]", self.path), ..*self })
+    }
+
+    fn members(&self, members: Map<String, Value>) -> impl Iterator<Item = (String, Self)> {
+        members.into_iter().map(|(name, value)| {
+            let path = member_path(&self.path, &name);
+            (name, Self { value, path, ..*self })
+        })
+    }
+
+    /// Takes the members of this object that match `fields`, and renames them. An exact match has precedence.
+    fn known_members(&mut self, fields: &[&str]) -> Result<Map<String, Value>, serde_json::Error> {
+        let no_object = |found| Err(serde_json::Error::invalid_type(Unexpected::Other(found), &"an object"));
+        let mut members = match self.value.take() {
+            Value::Object(members) => members,
+            Value::Null => Map::new(),
+            Value::Bool(_) => return no_object("boolean"),
+            Value::Number(_) => return no_object("number"),
+            Value::String(_) => return no_object("string"),
+            Value::Array(_) => return no_object("list"),
+        };
+        let mut known: Map<String, Value> = fields.iter().filter_map(|field| members.remove_entry(*field)).collect();
         for (name, value) in members {
             match fields.iter().find(|field| field.eq_ignore_ascii_case(&name)) {
-                Some(field) if !found.iter().any(|(other, _)| other == field) => found.push((field, value)),
-                Some(_) => {}
-                None => unknown(&name),
+                Some(field) => _ = known.entry(*field).or_insert(value),
+                None => self.ignored.add(&member_path(&self.path, &name)),
             }
         }
-        found
+        Ok(known)
     }
 }
 
+// These methods are compiled for each type of the API, so they leave all other work to the methods above.
 impl<'de> Deserializer<'de> for Reader<'_> {
     type Error = serde_json::Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
-        let Self { value, path, ignored, failed } = self;
-        let read = match value {
-            Value::Array(items) => {
-                let item = |(n, value)| Reader { value, path: format!("{path}[{n}]"), ignored, failed };
-                SeqDeserializer::new(items.into_iter().enumerate().map(item)).deserialize_any(visitor)
-            }
-            Value::Object(members) => {
-                let member = |(name, value): (String, Value)| {
-                    let path = member_path(&path, &name);
-                    (name, Reader { value, path, ignored, failed })
-                };
-                MapDeserializer::new(members.into_iter().map(member)).deserialize_any(visitor)
-            }
+    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Self::Error> {
+        let read = match self.value.take() {
+            Value::Array(items) => SeqDeserializer::new(self.items(items)).deserialize_any(visitor),
+            Value::Object(members) => visitor.visit_map(MapDeserializer::new(self.members(members))),
             scalar => scalar.deserialize_any(visitor),
         };
-        read.inspect_err(|_| _ = failed.set(path))
+        read.inspect_err(|_| self.fail())
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
-        self,
+        mut self,
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Self::Error> {
-        let mut reader = self.null_as(Value::Object(Map::new()));
-        let Value::Object(members) = &mut reader.value else { return reader.deserialize_any(visitor) };
-        let members =
-            Self::fields(std::mem::take(members), fields, |name| reader.ignored.add(&member_path(&reader.path, name)));
-        reader.value = members.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        reader.deserialize_any(visitor)
+        let read =
+            self.known_members(fields).and_then(|known| visitor.visit_map(MapDeserializer::new(self.members(known))));
+        read.inspect_err(|_| self.fail())
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
@@ -252,7 +253,9 @@ mod tests {
     fn an_error_names_the_field() {
         let wrong = json!({ "mode": { "replicated": { "replicas": "many" } } });
         assert!(read_service(wrong).unwrap_err().starts_with("Mode.Replicated.Replicas: "));
-        assert!(read_service(json!({ "Mode": [] })).unwrap_err().contains("expected an object"));
+        for wrong in [json!([]), json!([{}, null, null, null]), json!("global")] {
+            assert!(read_service(json!({ "Mode": wrong })).unwrap_err().contains("expected an object"));
+        }
         for wrong in [json!([]), json!("x"), json!(1)] {
             assert!(read_service(wrong).unwrap_err().contains("a JSON object"));
         }
