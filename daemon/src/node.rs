@@ -157,7 +157,8 @@ impl Node {
     /// Starts the member again if this node is in a swarm. If that fails, `info` shows the error, and the node can still leave.
     pub(crate) async fn resume(&self) {
         let _guard = self.changes.exclusive.lock().await;
-        self.resume_with(None).await;
+        self.resume_with(seal::take_over(&self.config.run_dir).filter(|_| seal::is_locked(&self.config.data_dir)))
+            .await;
     }
 
     async fn resume_with(&self, key: Option<seal::Key>) {

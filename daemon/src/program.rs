@@ -26,6 +26,8 @@ use crate::node::Node;
 
 /// Size limit of a program in bytes: one that was built without optimisation and with debug information.
 const MAX_BYTES: u64 = 1 << 30;
+/// The longest pause in an upload. A sender that was cut off must not block the next upgrade.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 /// How long the new program may take to print its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a manager may take to apply all acknowledged changes before it counts as behind.
@@ -75,6 +77,7 @@ impl ProgramFile {
     pub(crate) async fn wait_for_replacement(&self) -> &Path {
         self.replaced.notified().await;
         tokio::time::sleep(RESPONSE_TIME).await;
+        self.node.hand_over_key();
         &self.path
     }
 
@@ -96,22 +99,26 @@ impl ProgramFile {
         let _guard = self.replacing.try_lock().map_err(|_| {
             Failure::Conflict("the program of this node is being replaced by another request; wait for it".to_owned())
         })?;
-        let candidate = with_suffix(&self.path, CANDIDATE);
-        let installed = async {
-            receive(&candidate, &digest, upload).await?;
-            let new = ask_version(&candidate).await.map_err(Failure::Invalid)?;
-            let cluster = self.manager().await.map_or(0, |manager| manager.cluster_wire_version);
-            check::compatible(&new, &version(), cluster).map_err(Failure::Invalid)?;
-            let path = self.path.clone();
-            let candidate = candidate.clone();
-            blocking(move || swap(&path, &candidate, &digest)).await?;
-            Ok(new)
-        };
-        let installed: Result<ProgramVersion, Failure> = installed.await;
-        let _ = std::fs::remove_file(&candidate);
-        let new = installed?;
+        let candidate = Candidate(with_suffix(&self.path, CANDIDATE));
+        receive(&candidate.0, &digest, upload).await?;
+        let new = ask_version(&candidate.0).await.map_err(Failure::Invalid)?;
+        let cluster = self.manager().await.map_or(0, |manager| manager.cluster_wire_version);
+        check::compatible(&new, &version(), cluster).map_err(Failure::Invalid)?;
+        // No await from here on: if the client goes away, a replaced program must still start.
+        tokio::task::block_in_place(|| swap(&self.path, &candidate.0, &digest))
+            .map_err(|error| Failure::Internal(format!("{} can't be replaced: {error}", self.path.display())))?;
+        self.replaced.notify_one();
         tracing::info!(path = %self.path.display(), version = %new, "the program was replaced; the daemon restarts");
         Ok(())
+    }
+}
+
+/// The file of a program that is not installed yet. It is removed also when the request is cancelled.
+struct Candidate(PathBuf);
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
     }
 }
 
@@ -138,9 +145,7 @@ impl Program for ProgramFile {
                 let text = "this node does not let others replace its program (allow-upgrade = false in its settings)";
                 return Err(Failure::Conflict(text.to_owned()));
             }
-            self.install(digest, upload).await?;
-            self.replaced.notify_one();
-            Ok(())
+            self.install(digest, upload).await
         })
     }
 }
@@ -165,7 +170,9 @@ async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(),
     let failed = |error: io::Error| Failure::Internal(format!("{} can't be written: {error}", path.display()));
     let mut file = File::create(path).map_err(failed)?;
     let (mut hash, mut bytes) = (Context::new(&SHA256), 0);
-    while let Some(part) = upload.next().await {
+    let stalled =
+        |_| Failure::Invalid(format!("no part of the program arrived for {} s; try again", UPLOAD_PAUSE.as_secs()));
+    while let Some(part) = tokio::time::timeout(UPLOAD_PAUSE, upload.next()).await.map_err(stalled)? {
         let part =
             part.map_err(|error| Failure::Invalid(format!("the program was not received completely: {error}")))?;
         bytes += part.len() as u64;
@@ -239,4 +246,17 @@ fn finish(hash: Context) -> String {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Failure> {
     let done = tokio::task::spawn_blocking(work).await.map_err(|error| Failure::Internal(error.to_string()))?;
     done.map_err(|error| Failure::Internal(format!("the program file can't be read or written: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_that_stalls_is_given_up() -> anyhow::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let received = receive(file.path(), &digest_of(file.path())?, Box::pin(futures::stream::pending())).await;
+        assert!(matches!(received, Err(Failure::Invalid(text)) if text.contains("no part of the program")));
+        Ok(())
+    }
 }

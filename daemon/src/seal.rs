@@ -7,7 +7,8 @@
 //! When autolock ends, the file first gets the node's key without encryption. So a daemon that stops while it decrypts the secrets
 //! needs no unlock key, which the swarm does not have any more.
 
-use std::io;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -19,6 +20,10 @@ use skep_common::file::replace_durably;
 const MAGIC: &[u8] = b"skep-sealed-1\n";
 /// The first bytes of a node's key that is not encrypted.
 const OPEN: &[u8] = b"skep-open-1\n";
+/// The file in the run directory that has the node's key during the restart of an upgrade.
+const HANDOVER: &str = "autolock-key";
+/// The type of a tmpfs in the result of `statfs`.
+const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
 /// The node's key for its secrets on disk. Without a key, they are stored unencrypted. Clones share the key.
 #[derive(Clone, Default)]
@@ -119,9 +124,36 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Leaves the node's key for the next daemon. Refuses a directory that is not in memory: the key must not be on a disk.
+pub(crate) fn hand_over(run_dir: &Path, node_key: &Key) -> io::Result<()> {
+    if rustix::fs::statfs(run_dir)?.f_type != TMPFS {
+        return Err(io::Error::other(format!("{} is not on a tmpfs", run_dir.display())));
+    }
+    std::fs::File::options().write(true).create_new(true).mode(0o600).open(run_dir.join(HANDOVER))?.write_all(node_key)
+}
+
+/// Reads and removes the key that the last daemon has left.
+pub(crate) fn take_over(run_dir: &Path) -> Option<Key> {
+    let path = run_dir.join(HANDOVER);
+    let key = std::fs::read(&path).ok()?;
+    std::fs::remove_file(path).ok()?;
+    key.try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_is_handed_over_once_and_in_memory_only() -> anyhow::Result<()> {
+        let memory = tempfile::tempdir_in("/dev/shm")?;
+        hand_over(memory.path(), &[1; 32])?;
+        assert_eq!([take_over(memory.path()), take_over(memory.path())], [Some([1; 32]), None]);
+        assert!(
+            hand_over(Path::new("/proc"), &[1; 32]).is_err_and(|error| error.to_string().contains("not on a tmpfs"))
+        );
+        Ok(())
+    }
 
     #[test]
     fn secrets_are_read_with_the_right_key_only() -> anyhow::Result<()> {

@@ -30,6 +30,11 @@ const PART: usize = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long managers may take to become ready for the next step.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the upload to one node may take: the program through a slow line.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(900);
+/// A daemon that got a new program stops within this time. If it answers later, a broken upload has not reached it.
+const RESTART_TIME: Duration = Duration::from_secs(30);
+const REPEAT: &str = "run `skep upgrade` again afterwards: it continues with the nodes that are left";
 /// States of a task that has ended.
 const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
 
@@ -81,8 +86,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
             }
             Next::Wait(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
             Next::Wait(reason) | Next::Stop(reason) => {
-                let hint = "run `skep upgrade` again afterwards: it continues with the nodes that are left";
-                return Err(Hinted::new(format!("the upgrade has stopped: {reason}"), hint).into());
+                return Err(Hinted::new(format!("the upgrade has stopped: {reason}"), REPEAT).into());
             }
         }
         members = read_again(client, until).await?;
@@ -100,7 +104,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         let hint = "run `skep upgrade` again when they are back, or remove them with `skep node rm` if they are gone";
         return Err(Hinted::new(message, hint).into());
     }
-    line(format!("All nodes have the program; {} were upgraded", replaced.len()))
+    let current = members.iter().filter(|member| member.state(&targets) == State::Current).count();
+    line(format!("{current} of {} nodes have the program; {} got it now", members.len(), replaced.len()))
 }
 
 fn is_named(member: &Member, name: &str) -> bool {
@@ -195,14 +200,16 @@ async fn replace(client: &Client, member: &Member, programs: &[Program], timeout
     let bytes = program.bytes.clone();
     let parts = parts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + PART))));
     let query = [("digest", program.digest.as_str()), ("filters", &of_node(&member.id))];
-    match client.upload("/program", &query, stream::iter(parts)).await {
+    let upload = tokio::time::timeout(UPLOAD_TIMEOUT, client.upload("/program", &query, stream::iter(parts))).await;
+    let broken = match upload.context("the upload took too long").flatten() {
         Err(error) if error.is::<ErrorResponse>() => {
             let message = format!("the upgrade has stopped at {}: {}", member.name, error_text(&error));
-            return Err(Hinted::new(message, "the node goes on with the program that it has").into());
+            return Err(Hinted::new(message, REPEAT).into());
         }
         // The node may have restarted before the response arrived.
-        _ => {}
-    }
+        upload => upload.err(),
+    };
+    let sent = Instant::now();
     let mut missing;
     loop {
         match returned(client, member, &program.digest, &tasks).await {
@@ -212,17 +219,26 @@ async fn replace(client: &Client, member: &Member, programs: &[Program], timeout
             }
             Err(error) => missing = error_text(&error),
         }
-        if begun.elapsed() > timeout {
+        // The advice below would be wrong: `.previous` is still the program from before the last upgrade.
+        if let Some(error) = &broken
+            && sent.elapsed() > RESTART_TIME.min(timeout)
+            && facts(client, &member.id).await.is_ok_and(|now| now.digest == before.digest)
+        {
+            let message =
+                format!("the upgrade has stopped: {} did not get the program: {}", member.name, error_text(error));
+            return Err(Hinted::new(message, REPEAT).into());
+        }
+        if sent.elapsed() > timeout {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let (name, path) = (&member.name, &before.path);
     let message =
-        format!("the upgrade has stopped: {name} did not come back within {}: {missing}", timeout.as_secs_f64());
+        format!("the upgrade has stopped: {name} did not come back within {} s: {missing}", timeout.as_secs_f64());
     let hint = format!(
         "the log of its daemon shows why. To go back to the old program, run on {name}: mv {path}.previous {path} && \
-         systemctl restart skep"
+         systemctl reset-failed skep && systemctl restart skep"
     );
     Err(Hinted::new(message, hint).into())
 }

@@ -30,6 +30,14 @@ impl Node {
         error.map_or(Ok(()), |error| Err(Failure::Internal(error)))
     }
 
+    /// Lets the next daemon start without the unlock key. For the restart of an upgrade only.
+    pub(crate) fn hand_over_key(&self) {
+        let Some(key) = self.member().and_then(|member| member.identity().seal().key()) else { return };
+        if let Err(error) = seal::hand_over(&self.config.run_dir, &key) {
+            tracing::warn!(%error, "this manager will be locked after its restart");
+        }
+    }
+
     pub(super) fn is_locked(&self) -> bool {
         self.locked.load(Ordering::Acquire)
     }
