@@ -60,3 +60,28 @@ fn the_root_ca_is_rotated_on_all_nodes_without_an_interruption() -> Result<()> {
     join(&token(asked)?)?;
     cluster.down()
 }
+
+#[test]
+fn a_manager_joins_during_a_rotation_with_a_new_token() -> Result<()> {
+    let cluster = Cluster::up("ca-join", 3, 1)?;
+    let skep = |node: &str, line: &str| cluster.skep(node, &line.split_whitespace().collect::<Vec<_>>());
+    let manager = cluster.lab.address("n1")?;
+    skep("n3", "swarm leave")?;
+    skep("n1", "node rm --force n3")?;
+    // The rotation waits for this node.
+    cluster.lab.kill_daemon("n2")?;
+    let (old_root, old_token) = (skep("n1", "swarm ca")?, skep("n1", "swarm join-token --quiet manager")?);
+    skep("n1", "swarm ca --rotate --detach")?;
+    let token = skep("n1", "swarm join-token --quiet --rotate manager")?;
+    ensure!(skep("n3", &format!("swarm join --token {old_token} {manager}")).is_err(), "the old token is valid");
+    skep("n3", &format!("swarm join --token {token} {manager}"))?;
+    ensure!(skep("n1", "swarm ca")? == old_root, "the rotation has ended without a node");
+    cluster.lab.restart("n2")?;
+    eventually("the end of the rotation", || {
+        ensure!(skep("n3", "swarm ca")? != old_root, "the old root");
+        let states = skep("n3", "node ls --format {{.Status}}-{{.TLSStatus}}")?;
+        ensure!(states.matches("Ready-Ready").count() == 3, "{states}");
+        Ok(())
+    })?;
+    cluster.down()
+}
