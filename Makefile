@@ -39,10 +39,11 @@ TEST_CLIENTS   := $(OUT)/test-clients
 PYTHON_SDK     := 7.1.0
 DOCKERODE      := 5.0.1
 BUILDX         := 0.13.1+ds1-3
-# Larger ones, for `make test-programs`. Traefik comes from conda-forge.
+# Larger ones, for `make test-programs`. Traefik and buildx come from conda-forge.
 ANSIBLE             := 12.3.0
 TESTCONTAINERS      := 4.15.0
 TESTCONTAINERS_NODE := 10.28.0
+CURRENT_BUILDX      := 0.34.1
 TRAEFIK             := 3.7.1
 COMPOSE        := 2.26.1-4
 
@@ -66,7 +67,7 @@ FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-m
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
 	-C llvm-args=-sanitizer-coverage-trace-compares
 
-.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz verify bench bench-net install uninstall clean
+.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz verify bench bench-net install uninstall clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -246,21 +247,26 @@ test-upgrade: setup-test ## replace the nodes of a cluster of an earlier version
 test-vm: setup-test compile-tests ## run the tests that need virtual machines alone (root)
 	"$(CARGO)" test --locked -p skep-tests --test clusters machines:: -- --nocapture
 
-test-install: setup-test ## install, upgrade and remove Skep in a Debian with systemd (root)
+test-install: setup-test ## install, upgrade and remove Skep in three virtual machines with Debian (root)
 	$(call install-missing,debootstrap)
-	$(MAKE) release PROFILE=dev ARCHS="$(ARCH)" FORMATS="archive deb"
+	$(MAKE) release PROFILE=dev ARCHS="$(ARCH)"
 	"$(CARGO)" build --locked -p skep-whoami -p skep-image
 	$(call pack-demo-image,$(TESTED),$(TESTED)/whoami.tar)
 	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" "$(TESTED)/whoami.tar"
+
+test-migration: setup-test compile-tests ## take over a Docker Swarm of five nodes in both ways, and count the failed requests (root)
+	tests/migrate/run.sh at-once "$(TESTED)" "$(TEST_CLIENTS)/postgresql/root"
+	tests/migrate/run.sh node-by-node "$(TESTED)" "$(TEST_CLIENTS)/postgresql/root"
 
 test-dockerfiles: setup-test compile-tests ## build real Dockerfiles beside Docker's own engine, with packages from the network (root)
 	$(call install-missing,debootstrap)
 	"$(CARGO)" test --locked -p skep-tests --test clusters dockerfiles:: -- --ignored --nocapture
 
-test-programs: setup-test compile-tests ## run Ansible, testcontainers and Traefik with a node (root)
+test-programs: setup-test compile-tests ## run Ansible, testcontainers, buildx and Traefik with a node (root)
 	$(call fetch-client,ansible,$(ANSIBLE),python3 -m pip install --target . ansible==$(ANSIBLE) docker==$(PYTHON_SDK) jsondiff pyyaml)
 	$(call fetch-client,testcontainers-python,$(TESTCONTAINERS),python3 -m pip install --target . testcontainers==$(TESTCONTAINERS))
 	$(call fetch-client,testcontainers-node,$(TESTCONTAINERS_NODE),npm install --prefix . --ignore-scripts --no-audit testcontainers@$(TESTCONTAINERS_NODE))
+	$(call fetch-client,current-buildx,$(CURRENT_BUILDX),micromamba create -y -p "$$PWD/all" -c conda-forge docker-buildx=$(CURRENT_BUILDX) && cp all/bin/docker-buildx . && rm -rf all)
 	$(call fetch-client,traefik,$(TRAEFIK),micromamba create -y -p "$$PWD/all" -c conda-forge traefik=$(TRAEFIK) && mkdir bin && mv all/bin/traefik bin/ && rm -rf all)
 	"$(CARGO)" test --locked -p skep-tests --test clusters tools:: -- --include-ignored --nocapture
 

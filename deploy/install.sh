@@ -3,6 +3,7 @@
 #
 # It writes only below /usr/local, /etc/skep and /var/lib/skep, and asks before it changes anything.
 set -eu
+umask 022
 
 # Address of the directory with the files of a release. A release has its own address here.
 releases=${SKEP_RELEASES:-}
@@ -14,6 +15,8 @@ settings=/etc/skep/skep.toml
 # The settings file as this version brings it. A file that differs from it was changed by somebody.
 original=$prefix/share/doc/skep/skep.toml
 data=/var/lib/skep
+# The errors of `skep doctor` that Docker's engine causes. Its VXLAN port belongs to the kernel, not to a process.
+of_docker='used by dockerd|port 4789/udp|through (docker|br-)'
 
 usage() {
     cat <<END
@@ -103,7 +106,7 @@ get_release() {
         fail "$name has another checksum than SHA256SUMS says: it is damaged, or not from this release"
     tar -xzf "$files/$name" -C "$files"
     new=$files/${name%.tar.gz}
-    "$new/bin/skep" --version >/dev/null || fail "the program in $name does not run on this machine"
+    "$new/bin/skep" --version >/dev/null || fail "the program in $name does not run here; if $files is mounted with noexec, set TMPDIR"
     version=$("$new/bin/skep" --version | cut -d ' ' -f 2)
 }
 
@@ -116,6 +119,12 @@ list_files() {
 check_machine() {
     if found=$("$new/bin/skep" doctor); then possible=yes; else possible=no; fi
     say "$found" | awk '/^[^ ]/ { is_problem = /^(warning|error)/ } is_problem'
+    # Skep is installed beside Docker before it takes over.
+    errors=$(say "$found" | grep '^error' || true)
+    if [ -n "$errors" ] && ! say "$errors" | grep -Evq "$of_docker" && has dockerd; then
+        say "Docker's engine uses these ports or addresses. They are free after: skep migrate"
+        possible=yes
+    fi
     [ "$possible" = yes ] || [ "$force" = yes ] || fail "this machine can't be a node yet; --force installs Skep anyway"
 }
 
@@ -178,6 +187,7 @@ start_daemon() {
     journalctl --unit skep.service --lines 10 --output cat >&2 || true
     [ -n "$old" ] || fail "the daemon did not start; the lines above say why"
     mv -f "$files/old" "$program"
+    systemctl reset-failed skep.service || true
     systemctl restart skep.service || true
     fail "the new daemon did not start, so Skep $old is in place again; the lines above say why"
 }
@@ -207,8 +217,8 @@ remove() {
     if [ -e "$prefix/share/doc/skep/files" ]; then
         while IFS= read -r file; do rm -f "$prefix/$file"; done < "$prefix/share/doc/skep/files"
     fi
-    # `skep node add` installs these two only.
-    rm -f "$program" "$unit"
+    # `skep node add` installs the first two only, and `skep upgrade` adds the others.
+    rm -f "$program" "$unit" "$program.previous" "$program.new"
     rm -rf "$prefix/share/doc/skep"
     if has_systemd; then systemctl daemon-reload; fi
     if [ "$action" = purge ]; then rm -rf "$data" /etc/skep /run/skep; fi

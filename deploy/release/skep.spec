@@ -41,6 +41,8 @@ if [ "$1" -eq 0 ]; then
     if [ -d /run/systemd/system ]; then systemctl disable --now skep.service || :; fi
     # Without the program, nothing could control the containers and networks any more.
     skep halt || :
+    # Files of `skep upgrade`.
+    rm -f /usr/bin/skep.previous /usr/bin/skep.new
 fi
 
 %postun

@@ -1,90 +1,102 @@
 #!/bin/sh
-# What run.sh runs in the Debian, as root.
+# What run.sh runs on the first machine, as root: the commands of docs/install.md and docs/swarm-backup.md.
 set -eu
 cd /root/release
-export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
-unset NOTIFY_SOCKET INVOCATION_ID
+
+fail() {
+    echo "FAILED: $*"
+    journalctl --unit skep --lines 30 --output cat
+    exit 1
+}
 
 run() {
     printf '\n# %s\n' "$*"
-    "$@" 2>&1 || { echo "FAILED with $?: $*"; exit 1; }
+    begun=$(date +%s)
+    # The path of the program changes with the kind of installation.
+    hash -r
+    "$@" 2>&1 || fail "exit status $? of $*"
+    echo "($(($(date +%s) - begun)) s)"
 }
 
 # Fails if anything of Skep is on the machine.
 nothing_is_left() {
-    left=$(find /etc /usr /var/lib /run /sys/class/net -name '*skep*'; pgrep -ax skep || true; nft list tables | grep skep || true)
-    [ -z "$left" ] || { echo "FAILED, left behind: $left"; exit 1; }
+    left=$(
+        find /etc /usr /var/lib /run /sys/class/net -name '*skep*' -o -lname '*skep*'
+        pgrep -a skep || true
+        nft list tables | grep skep || true
+    )
+    [ -z "$left" ] || fail "left behind: $left"
     printf '\nnothing of Skep is left\n'
 }
 
-pid() {
-    skep inspect --format '{{.State.Pid}}' web
+# Runs a command, and fails if that restarts a container.
+keeps_containers() {
+    before=$(pgrep -x whoami) || fail "no container runs"
+    run "$@"
+    [ "$(pgrep -x whoami)" = "$before" ] || fail "a container was restarted"
 }
 
-echo "== the installation script"
-run sh install.sh --yes .
-run systemctl is-active skep
-run docker version
-run skep load --input whoami.tar
-run skep swarm init --advertise-addr 127.0.0.1
-run skep run --detach --name web --restart always --publish 8080:80 whoami
-before=$(pid)
-run sh install.sh --yes .
-[ "$(pid)" = "$before" ] || { echo "FAILED: the container was restarted"; exit 1; }
-echo "the container still has process $before"
-run sh install.sh --remove --yes
-[ -d /var/lib/skep ] && ! pgrep -x skep
-run sh install.sh --yes --no-docker .
-run skep node ls
-run skep ps
-run sh install.sh --purge --yes
-nothing_is_left
+start_container() {
+    run skep load --input whoami.tar
+    run skep run --detach --name web --restart always --publish 8080:80 whoami
+}
 
-echo
+all_nodes_answer() {
+    for n in 1 2 3; do curl --fail --silent --show-error --max-time 60 --output /dev/null "http://192.0.2.$n:8080/" || return; done
+}
+
 echo "== the Debian package"
-run dpkg --install ./skep_*.deb
+run dpkg --install ./skep_*_amd64.deb
+start_container
+keeps_containers dpkg --install ./skep_*_amd64.deb
 run systemctl is-active skep
-run skep load --input whoami.tar
-run skep run --detach --name web whoami
-before=$(pid)
-run dpkg --install ./skep_*.deb
-[ "$(pid)" = "$before" ] || { echo "FAILED: the container was restarted"; exit 1; }
-echo "the container still has process $before"
 run dpkg --purge skep
 nothing_is_left
 
-echo
-echo "== over ssh, from a manager in a network namespace"
-tar -xzf skep-*-linux-x86_64.tar.gz
-new=$(echo "$PWD"/skep-*-linux-x86_64/bin/skep)
-ip netns add manager
-ip link add to-manager type veth peer name eth0 netns manager
-ip address add 192.0.2.2/24 dev to-manager
-ip link set to-manager up
-ip -n manager address add 192.0.2.1/24 dev eth0
-ip -n manager link set eth0 up
-ip -n manager link set lo up
-printf 'docker-paths = "none"\n' > manager.toml
-ip netns exec manager "$new" daemon --config manager.toml --data-dir /srv/manager --run-dir /srv/run --cgroup-parent manager \
-    > manager.log 2>&1 &
-export SKEP_HOST=unix:///srv/run/skep.sock
-tries=0
-until "$new" version > /dev/null 2>&1; do tries=$((tries + 1)); [ $tries -lt 600 ]; sleep 0.2; done
-run "$new" swarm init --advertise-addr 192.0.2.1
-mkdir -p /root/.ssh
-ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519
-cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys
-run ip netns exec manager "$new" node add --ssh-option StrictHostKeyChecking=accept-new root@192.0.2.2
-run ip netns exec manager "$new" node add root@192.0.2.2
-run "$new" node ls
-run systemctl is-active skep
+printf '\n== the RPM\n'
+# The database of rpm is empty in Debian, so it lacks /bin/sh.
+run rpm --install --nodeps ./skep-*.x86_64.rpm
+start_container
+run rpm --erase skep
+run rm -r /var/lib/skep /run/skep
+nothing_is_left
 
-echo
-echo "== another program for both nodes: the daemon of one is a service of systemd, that of the other is not"
-cp "$new" other
-echo other >> other
-run "$new" upgrade --to other
-run "$new" upgrade --to other --plan
-[ "$("$new" upgrade --to other --plan | grep -c 'has the program')" = 2 ]
-run systemctl is-active skep
+printf '\n== the installation script, from a web server\n'
+openssl req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout /root/key.pem -out /root/certificate.pem 2> /dev/null
+openssl s_server -quiet -WWW -accept 127.0.0.1:443 -key /root/key.pem -cert /root/certificate.pem > /dev/null 2>&1 &
+until ss -Hltn 'sport = 443' | grep -q .; do sleep 1; done
+run env CURL_CA_BUNDLE=/root/certificate.pem sh install.sh --yes https://localhost
+kill $!
+run docker version
+run skep doctor
+
+printf '\n== a swarm of three\n'
+run skep swarm init
+run skep node add --manager root@192.0.2.2 root@192.0.2.3
+run skep node add --manager root@192.0.2.2
+run skep load --input whoami.tar
+run skep service create --quiet --name web --mode global --publish 8080:80 whoami
+run all_nodes_answer
+keeps_containers sh install.sh --yes .
+
+printf '\n== an upgrade, with locked managers\n'
+run skep swarm update --autolock=true
+{ cat /usr/local/bin/skep; echo other; } > other
+keeps_containers skep upgrade --to other
+run all_nodes_answer
+
+printf '\n== the only manager is lost and restored\n'
+run skep node demote m2 m3
+until [ "$(skep node ls --format '{{.ManagerStatus}}' | grep -c '[a-z]')" = 1 ]; do sleep 1; done
+export SKEP_BACKUP_PASSWORD='of this test'
+run skep swarm backup swarm.backup
+run sh install.sh --remove --yes
+[ -d /var/lib/skep ] || fail "the data was removed"
+run sh install.sh --purge --yes
+nothing_is_left
+run sh install.sh --yes .
+run skep swarm restore swarm.backup
+run skep service create --quiet --name later --constraint node.hostname==m3 whoami
+run skep node ls
+run all_nodes_answer
 echo "everything works"

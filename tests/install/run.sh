@@ -1,68 +1,75 @@
 #!/bin/sh
-# Installs, upgrades and removes Skep in a Debian with systemd: with the installation script, as a package, and over ssh.
-# `make test-install` calls it after it has made the packages. Prints each command with its output.
+# Starts three virtual machines with Debian and systemd, and runs machine.sh on the first one. `make test-install` calls it after it
+# has made the packages. Prints each command with its output and duration.
 #
-# The Debian is in namespaces of its own, with control groups below `skep-install`. Nothing outside of $2 is changed.
+# The machines are in a network namespace of their own, and end with this script. Nothing outside of $2 is changed.
 #
 # $1: the directory with the release. $2: a directory for the Debian. $3: the archive of whoami.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 dist=$1 work=$2 whoami=$3
-root=$work/root
-cgroup=skep-install
+machines="1 2 3"
 
-if [ ! -e "$work/debian.tar" ]; then
-    echo "fetching Debian"
+# Makes the disk from which all machines boot. Each one gets its address by its name.
+make_debian() {
+    root=$work/root
     rm -rf "$root"
     mkdir -p "$work"
-    debootstrap --variant=minbase --include=systemd,systemd-sysv,dbus,iproute2,kmod,openssh-server,procps,nftables \
-        bookworm "$root" > "$work/debootstrap.log"
-    rm -rf "$root/var/cache/apt/archives" "$root/var/lib/apt/lists"
-    tar -C "$root" -cf "$work/debian.tar.new" .
-    mv "$work/debian.tar.new" "$work/debian.tar"
-fi
-rm -rf "$root"
-mkdir -p "$root"
-tar -C "$root" -xf "$work/debian.tar"
-mkdir "$root/root/release"
-cp "$dist"/* "$whoami" "$here/machine.sh" "$root/root/release"
-echo debian > "$root/etc/hostname"
-cat > "$root/etc/systemd/system/test.service" <<END
-[Unit]
-After=network.target ssh.service
-[Service]
-Type=oneshot
-ExecStart=/bin/sh /root/release/machine.sh
-ExecStopPost=/bin/systemctl --no-block exit
-StandardOutput=file:/root/output
-StandardError=file:/root/output
-Environment=HOME=/root
-END
-mkdir -p "$root/etc/systemd/system/multi-user.target.wants"
-ln -s /etc/systemd/system/test.service "$root/etc/systemd/system/multi-user.target.wants/test.service"
-
-# All hierarchies of control groups, but cpuset, whose groups need settings before they take a process.
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-    hierarchies=/sys/fs/cgroup
-else
-    hierarchies=$(find /sys/fs/cgroup -mindepth 1 -maxdepth 1 -type d ! -name cpuset)
-fi
-remove_cgroups() {
-    for hierarchy in $hierarchies; do
-        find "$hierarchy/$cgroup" -depth -type d -exec rmdir {} + 2>/dev/null || true
+    packages=linux-image-cloud-amd64,systemd-sysv,udev,dbus,iproute2,openssh-server,procps,nftables,curl,openssl,rpm
+    unshare --mount debootstrap --variant=minbase --include=$packages bookworm "$root" > "$work/debootstrap.log"
+    rm -rf "$root/var/cache/apt/archives" "$root/var/lib/apt/lists" "$root/etc/hostname"
+    : > "$root/etc/machine-id"
+    : > "$root/etc/resolv.conf"
+    for n in $machines; do
+        printf '[Match]\nName=eth0\nHost=m%s\n[Network]\nAddress=192.0.2.%s/24\nGateway=192.0.2.254\n' "$n" "$n" \
+            > "$root/etc/systemd/network/m$n.network"
     done
+    chroot "$root" systemctl --quiet enable systemd-networkd
+    mkdir -p "$root/root/.ssh"
+    ssh-keygen -q -t ed25519 -N '' -f "$root/root/.ssh/id_ed25519"
+    cp "$root/root/.ssh/id_ed25519.pub" "$root/root/.ssh/authorized_keys"
+    echo 'StrictHostKeyChecking accept-new' > "$root/root/.ssh/config"
+    cp "$root/root/.ssh/id_ed25519" "$root/vmlinuz" "$root/initrd.img" "$work"
+    mkfs.ext4 -q -F -d "$root" "$work/disk.new" 16G
+    mv "$work/disk.new" "$work/disk"
+    rm -rf "$root"
 }
-trap remove_cgroups EXIT
-for hierarchy in $hierarchies; do mkdir -p "$hierarchy/$cgroup"; done
 
-# shellcheck disable=SC2016 # the variables are those of the inner shells
-timeout --foreground "${LIMIT:-900}" sh -c '
-    for hierarchy in $3; do echo $$ > "$hierarchy/$2/cgroup.procs"; done
-    exec unshare --fork --kill-child --pid --mount --net --uts --ipc --cgroup sh "$4" "$1"
-' sh "$root" "$cgroup" "$hierarchies" "$here/boot.sh" < /dev/null > "$work/console" 2>&1 || true
-cat "$root/root/output"
-if ! grep -q '^everything works' "$root/root/output"; then
-    echo "the test failed; the console of the Debian is in $work/console" >&2
-    exit 1
+if [ $$ != 1 ]; then
+    [ "$(uname -m)" = x86_64 ] || { echo "this test needs an x86-64 machine" >&2; exit 1; }
+    if [ ! -e "$work/disk" ]; then echo "fetching Debian"; make_debian; fi
+    exec timeout --foreground --signal KILL "${LIMIT:-3600}" unshare --fork --kill-child --pid --net "$0" "$@"
 fi
-rm -rf "$root"
+trap 'exit 1' INT TERM
+
+emulator="qemu-system-x86_64 -nodefaults -display none -no-reboot -m 1536"
+# Some hosts have /dev/kvm and can't run a kernel with it. A kernel that runs panics here, because it has no disk.
+accelerator=tcg
+# shellcheck disable=SC2086 # several words
+if timeout 10 $emulator -accel kvm -kernel "$work/vmlinuz" -append 'console=ttyS0 panic=-1' -serial stdio < /dev/null 2>&1 |
+    grep -q 'Kernel panic'; then accelerator=kvm; fi
+echo "starting the machines with $accelerator; their consoles are in $work"
+ip link add switch up type bridge
+ip address add 192.0.2.254/24 dev switch
+for n in $machines; do
+    ip tuntap add "tap$n" mode tap
+    ip link set "tap$n" master switch up
+    # shellcheck disable=SC2086 # several words
+    TMPDIR=$work setsid $emulator -accel $accelerator -kernel "$work/vmlinuz" -initrd "$work/initrd.img" \
+        -append "root=/dev/vda rw console=ttyS0 quiet mitigations=off no_timer_check net.ifnames=0 systemd.hostname=m$n" \
+        -drive "file=$work/disk,format=raw,if=virtio,snapshot=on" -serial "file:$work/console-$n" -device virtio-rng-pci \
+        -netdev "tap,id=lan,ifname=tap$n,script=no,downscript=no" -device "virtio-net-pci,netdev=lan,mac=02:00:00:00:00:0$n" &
+done
+
+# Runs the command $2 on the machine with the number $1.
+on() {
+    ssh -F /dev/null -i "$work/id_ed25519" -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR \
+        -o BatchMode=yes -o ConnectTimeout=60 "root@192.0.2.$1" "$2"
+}
+for n in $machines; do
+    until on "$n" true 2> /dev/null; do sleep 2; done
+done
+tar -C "$dist" -c . | on 1 'mkdir release && tar -C release -x'
+on 1 'cat > release/whoami.tar' < "$whoami"
+on 1 'cat > machine.sh' < "$here/machine.sh"
+on 1 'sh machine.sh'

@@ -131,7 +131,9 @@ fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Resu
     }
     if !facts.is_running {
         if !facts.has_systemd {
-            let hint = format!("start the daemon there yourself ({PROGRAM} daemon), and repeat this command");
+            let hint = format!(
+                "install Skep there with install.sh, start its daemon ({PROGRAM} daemon), and repeat this command"
+            );
             return Err(Hinted::new("the machine has no systemd", hint));
         }
         steps.push(Step::Start);

@@ -8,6 +8,10 @@ use anyhow::{Context, Result, ensure};
 use skep_deploy::lab::layout::OUTSIDE;
 use skep_tests::{Cluster, client, eventually, program};
 
+/// A Perl program that leaves a process on the port of managers.
+const LISTEN: &str =
+    "$port = IO::Socket::INET->new(LocalPort => 2377, Listen => 1, ReuseAddr => 1) or die; fork or sleep";
+
 /// A release of the tested program, and the keys for ssh.
 struct Release {
     directory: tempfile::TempDir,
@@ -104,9 +108,22 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
         Ok(())
     })?;
 
-    // Everything is removed, also what runs.
+    // Everything is removed, also what runs and what `skep upgrade` keeps.
+    shell("touch /usr/local/bin/skep.previous")?;
     shell(&format!("{install} --purge --yes"))?;
     nothing_is_left(&shell)?;
+
+    // A used port prevents the installation, unless it is that of a Docker Swarm, which Skep can take over.
+    for (name, expected) in [("other", "can't be a node yet"), ("dockerd", "give --yes")] {
+        let server = format!("/usr/local/sbin/{name}");
+        shell(&format!(
+            "cp $(command -v perl) {server} && {server} -MIO::Socket::INET -e '{LISTEN}' > /dev/null 2>&1"
+        ))?;
+        let said = shell(&format!("{install} {dist}; [ $? = 1 ]"))?;
+        ensure!(said.contains("port 2377/tcp") && said.contains(expected), "{said}");
+        shell(r"kill $(ss -Hltnp sport = 2377 | sed 's/.*pid=\([0-9]*\).*/\1/')")?;
+        eventually("a free port", || shell("! ss -Hltn sport = 2377 | grep ."))?;
+    }
 
     // The package is a first installation, which starts the daemon. Changed settings are kept by an upgrade.
     let package = release.package()?;
@@ -116,6 +133,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
     shell("[ -s /usr/share/man/man1/skep-service-create.1.gz ] && echo '# mine' >> /etc/skep/skep.toml")?;
     dpkg(&format!("--install {package}"))?;
     shell("grep -q '# mine' /etc/skep/skep.toml && skep info")?;
+    shell("touch /usr/bin/skep.previous")?;
     dpkg("--remove skep")?;
     shell("[ -e /etc/skep/skep.toml ] && [ -d /var/lib/skep ]")?;
     dpkg("--purge skep")?;

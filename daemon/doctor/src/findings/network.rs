@@ -16,7 +16,7 @@ pub(super) fn ports(used: &[UsedPort], settings: &Settings) -> Vec<Finding> {
         let purpose = wanted.map_or("", |(_, _, purpose)| *purpose);
         let (program, advice) = match &used.program {
             Some((name, pid)) if name == "dockerd" => {
-                let advice = "Docker is in a swarm here. Let it leave: docker swarm leave --force";
+                let advice = "Docker is in a swarm here. To take that swarm over, begin with: skep migrate --check";
                 (format!("{name}, process {pid}"), advice)
             }
             Some((name, pid)) => (format!("{name}, process {pid}"), "Stop that program, or let it use another port."),

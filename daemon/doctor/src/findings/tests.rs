@@ -126,7 +126,7 @@ fn each_problem_has_one_finding() -> Result<()> {
             "ports",
             Error,
             "port 2377/tcp, for managers, is used by dockerd, process 7",
-            "docker swarm leave",
+            "skep migrate",
         ),
         row(port(Some(("nginx", 7))), "ports", Error, "used by nginx", "Stop that program"),
         row(port(None), "ports", Error, "used by another program", "ss -tulpn"),
