@@ -130,10 +130,11 @@ mod tests {
 
     #[test]
     fn force_new_cluster_is_suggested_once_and_only_if_managers_are_lost() {
-        let lost = raft::Error::NoQuorum { reachable: 1, needed: 2, voters: 3 };
+        let lost = raft::Error::NoQuorum { reachable: 1, needed: 2, voters: 3, lost: true };
+        let slow = raft::Error::NoQuorum { reachable: 1, needed: 2, voters: 3, lost: false };
         let unknown =
             raft::Error::OutcomeUnknown { waited: std::time::Duration::from_secs(1), reason: lost.to_string() };
-        for (error, advised) in [(raft::Error::NotLeader { leader: None }, 0), (lost, 1), (unknown, 1)] {
+        for (error, advised) in [(raft::Error::NotLeader { leader: None }, 0), (slow, 0), (lost, 1), (unknown, 1)] {
             let status = raft(error);
             assert_eq!(status.message().matches("force-new-cluster").count(), advised, "{}", status.message());
         }

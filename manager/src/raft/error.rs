@@ -10,6 +10,8 @@ use super::types::TypeConfig;
 /// Advice if there is no quorum. `skep` replaces the name of the command by its own.
 const NO_QUORUM_ADVICE: &str = "nothing can be changed until more managers run again; if they are lost, run \
                                 \"docker swarm init --force-new-cluster\" on a remaining manager: it keeps all services";
+/// Advice if enough managers accept connections.
+const SLOW_ADVICE: &str = "other managers run but do not answer; check their load, disks and logs, and try again";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +27,7 @@ pub enum Error {
         leader: Option<Leader>,
     },
     /// Too few managers are reachable. Nothing was changed.
-    #[error("{reachable} of {voters} managers are reachable and {needed} are needed: {NO_QUORUM_ADVICE}")]
+    #[error("{reachable} of {voters} managers are reachable and {needed} are needed: {}", if *lost { NO_QUORUM_ADVICE } else { SLOW_ADVICE })]
     NoQuorum {
         /// Number of reachable voters, including this node.
         reachable: usize,
@@ -33,6 +35,8 @@ pub enum Error {
         needed: usize,
         /// Number of all voters.
         voters: usize,
+        /// So many voters are known to be down that the others are no quorum.
+        lost: bool,
     },
     /// Other managers do not know this node as a manager, and no leader is known.
     #[error(

@@ -256,7 +256,8 @@ impl Inner {
         if reachable >= needed || voters.is_empty() {
             return Ok(());
         }
-        Err(Error::NoQuorum { reachable, needed, voters: voters.len() })
+        let lost = voters.iter().filter(|id| is_up(id) || !self.is_down(**id)).count() < needed;
+        Err(Error::NoQuorum { reachable, needed, voters: voters.len(), lost })
     }
 
     /// Whether another manager's port did not accept a connection at the last probe.

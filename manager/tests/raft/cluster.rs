@@ -168,7 +168,7 @@ async fn a_disconnected_leader_stops_leading_and_explains_errors() {
     let refused = cluster.raft(old).propose(put("lost", "1"), SECOND).await.unwrap_err();
     assert!(asked.elapsed() < SECOND * 2);
     eprintln!("isolated leader: {refused}");
-    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3 }), "{refused:?}");
+    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3, .. }), "{refused:?}");
     assert!(cluster.raft(old).read_barrier(SECOND).await.is_err(), "a read from this manager could be stale");
 
     let new = cluster.ids().find(|id| *id != old && cluster.leads(*id)).unwrap();
@@ -298,7 +298,7 @@ async fn force_new_cluster_recovers_from_a_lost_quorum() {
     cluster.restart(survivor).await;
     let refused = cluster.raft(survivor).propose(put("no", "quorum"), SECOND).await.unwrap_err();
     eprintln!("without a quorum: {refused}");
-    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3 }), "{refused:?}");
+    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3, .. }), "{refused:?}");
     cluster.kill(survivor).await;
     cluster.force(survivor).await;
     assert_eq!(cluster.raft(survivor).members().len(), 1);
@@ -417,7 +417,7 @@ async fn calls_of_a_removed_manager_are_refused() {
     let last = cluster.running().find(|id| *id != 4).unwrap();
     until("the loss shows", || cluster.raft(last).leadership().borrow().leader.is_none()).await;
     let refused = cluster.raft(last).propose(put("no", "v"), 2 * SECOND).await.unwrap_err();
-    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3 }), "{refused:?}");
+    assert!(matches!(refused, Error::NoQuorum { reachable: 1, needed: 2, voters: 3, .. }), "{refused:?}");
     assert!(!cluster.leads(4) && !cluster.leads(last));
     cluster.stop().await;
 }
