@@ -16,6 +16,9 @@ pub(crate) enum Error {
          version again"
     )]
     Newer { dir: PathBuf, found: u32, known: u32 },
+    /// The file contains no number.
+    #[error("{path} is damaged; remove it, and start the newest version of Skep that has run on this node")]
+    Damaged { path: PathBuf },
     /// The file can't be read or written.
     #[error("{path} can't be used")]
     Io {
@@ -29,8 +32,8 @@ pub(crate) enum Error {
 pub(crate) fn check(dir: &Path, known: u32) -> Result<(), Error> {
     let path = dir.join(FILE);
     let io = |source| Error::Io { path: path.clone(), source };
-    let found = match std::fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse().map_err(|error| io(std::io::Error::other(error)))?,
+    let found = match std::fs::read(&path) {
+        Ok(text) => String::from_utf8_lossy(&text).trim().parse().map_err(|_| Error::Damaged { path: path.clone() })?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
         Err(error) => return Err(io(error)),
     };
@@ -53,6 +56,8 @@ mod tests {
         for (known, is_accepted) in [(1, true), (2, true), (2, true), (1, false), (3, true)] {
             assert_eq!(check(dir.path(), known).is_ok(), is_accepted, "{known}");
         }
+        std::fs::write(dir.path().join(FILE), "")?;
+        assert!(matches!(check(dir.path(), 3), Err(Error::Damaged { .. })));
         Ok(())
     }
 }

@@ -28,8 +28,9 @@ pub async fn remove_leftovers(engine: &Engine) {
         if let Err(error) = runtime.stop(&id, GRACE).await {
             tracing::debug!(container.id = id, error = %error, "the container can't be stopped; killing it");
         }
-        if let Err(error) = runtime.remove(&id).await {
-            tracing::warn!(container.id = id, error = %error, "the container can't be removed");
+        match runtime.remove(&id).await {
+            Ok(()) => engine.forget_volumes(&id, false).await,
+            Err(error) => tracing::warn!(container.id = id, error = %error, "the container can't be removed"),
         }
     };
     futures::future::join_all(containers.into_iter().map(remove)).await;

@@ -26,6 +26,10 @@ fn a_locked_manager_needs_the_unlock_key_after_a_restart() -> Result<()> {
     let cluster = Cluster::up("autolock", 2, 2)?;
     cluster.web(2)?;
     cluster.wait_for_tasks("n1", "web", 2)?;
+    let create =
+        "service create --detach --name db --constraint node.hostname==n1 --mount source=data,target=/data whoami";
+    cluster.skep("n1", &create.split(' ').collect::<Vec<_>>())?;
+    cluster.wait_for_tasks("n1", "db", 1)?;
     let web = format!("{}:8080", cluster.lab.address("n1")?).parse()?;
     let answers = || cluster.lab.ask(OUTSIDE, web, REQUEST_TIMEOUT).map(drop);
     eventually("an answer", answers)?;
@@ -59,6 +63,8 @@ fn a_locked_manager_needs_the_unlock_key_after_a_restart() -> Result<()> {
     restart()?;
     state("locked")?;
     answers()?;
+    let refused = cluster.skep("n1", &["volume", "rm", "data"]).expect_err("a task has the volume").to_string();
+    ensure!(refused.contains("volume is in use"), "{refused}");
     let refused = cluster.skep("n1", &["service", "ls"]).expect_err("a locked manager shows services").to_string();
     ensure!(refused.contains("needs to be unlocked"), "{refused}");
     let refused =

@@ -169,7 +169,7 @@ impl Volumes {
     pub(crate) fn exchange(&self, name: &str, user: &str, replacement: &Path) -> Result<()> {
         let table = self.table();
         if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
-            return Err(Error::Conflict(format!("volume {name} is in use by {other}, which has just started")));
+            return Err(Error::Conflict(format!("volume {name} is in use by {other}, which is running")));
         }
         renameat_with(CWD, replacement, CWD, self.mountpoint(name), RenameFlags::EXCHANGE)
             .map_err(|error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error))
@@ -347,8 +347,23 @@ impl Engine {
         Ok(())
     }
 
+    /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
+    /// manager is locked or its identity is damaged.
+    pub(crate) async fn recover_task_volumes(&self) {
+        let runtime = &self.0.runtime;
+        for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {
+            let Ok(record) = runtime.inspect(&id).await else { continue };
+            let Some((_, names)) = record.labels.iter().find(|(name, _)| name == VOLUMES_LABEL) else { continue };
+            let names: BTreeSet<String> = names.split(',').map(str::to_owned).collect();
+            if matches!(runtime.state(&id).await, Ok(skep_runtime::State::Running { .. })) {
+                self.0.volumes.table().running.insert(id.clone(), names.clone());
+            }
+            self.0.volumes.register_use(&id, names);
+        }
+    }
+
     /// Notes that a container was removed. `anonymous`: its anonymous volumes are removed too.
-    pub(crate) async fn forget_volumes(&self, container: &str, anonymous: bool) {
+    pub async fn forget_volumes(&self, container: &str, anonymous: bool) {
         for name in self.0.volumes.forget(container) {
             let volume = self.0.volumes.find(&name).ok();
             if anonymous

@@ -1,5 +1,6 @@
 //! Daemons that get little processor time, as on a busy machine.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -28,8 +29,13 @@ fn starve(lab: &Lab, ended: &AtomicBool) {
 
 /// The number of leader elections, according to the daemons' logs.
 fn count_elections(cluster: &Cluster) -> Result<usize> {
-    let logs = cluster.lab.nodes().into_iter().map(|node| std::fs::read_to_string(cluster.lab.log(&node)));
-    logs.map(|log| Ok(log?.matches("leadership begins").count())).sum()
+    let mut terms = BTreeSet::new();
+    for node in cluster.lab.nodes() {
+        let log = std::fs::read_to_string(cluster.lab.log(&node))?;
+        // A leader whose lease has expired begins again in the same term.
+        terms.extend(log.lines().filter_map(|line| Some(line.split_once("leadership begins")?.1.to_owned())));
+    }
+    Ok(terms.len())
 }
 
 /// Creates services for 20 seconds, each through another manager. Returns the durations in milliseconds.

@@ -33,6 +33,7 @@ impl Engine {
             tracing::error!(%error, "network namespaces of running containers can't be mounted");
         }
         self.restore_lost().await;
+        self.recover_task_volumes().await;
         let mut local = Local::default();
         let (mut running, mut ended) = (Vec::new(), Vec::new());
         for (entry, state) in self.states().await {

@@ -201,7 +201,11 @@ impl Steps for NodeSteps {
                 process = Process { pid: *pid, started_ns: started_at.map_or(0, timestamp_ns) };
                 Container::Running
             }
-            State::Exited(exit) => Container::Exited(ended(exit.clone())),
+            State::Exited(exit) => {
+                // It may have ended between the start of the daemon and that of the worker.
+                self.engine.0.volumes.ended(&id);
+                Container::Exited(ended(exit.clone()))
+            }
             State::Missing => Container::Absent,
         };
         match Namespace::open(&self.sandbox_path(task_id)) {
