@@ -215,6 +215,10 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
     let mut cause: Option<String> = None;
     let found = client.get(&format!("/services/{}", escape(id)), &[]).await?;
     let name = found.text("Spec.Name");
+    // With these settings, the managers complete an update although its tasks fail.
+    let policy = found.at(if operation == Operation::Rollback { "Spec.RollbackConfig" } else { "Spec.UpdateConfig" });
+    let is_tolerant = policy.text("FailureAction") == "continue" || policy["MaxFailureRatio"].as_f64() > Some(0.0);
+    let mut is_monitored = false;
     let since = match operation {
         Operation::Rebalance => jiff::Timestamp::now().to_string(),
         _ => found.text("UpdatedAt").to_owned(),
@@ -263,6 +267,7 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
                 converged_since = None;
                 // The managers decide when an update has failed.
                 let decides = matches!(progress.text("UpdateStatus.State"), "updating" | "rollback_started");
+                is_monitored |= decides && !is_tolerant;
                 let may_fail = !decides && (has_run || running == 0 || tasks.iter().any(|task| !task.error.is_empty()));
                 if may_fail && checked.elapsed() >= FAILURE_CHECK_INTERVAL {
                     checked = Instant::now();
@@ -302,7 +307,9 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
                     return show(&completion(completed));
                 }
                 // The managers have already monitored the tasks of an update.
-                if update_finished || stable >= monitor || matches!(operation, Operation::Start | Operation::Readiness)
+                if (update_finished && is_monitored)
+                    || stable >= monitor
+                    || matches!(operation, Operation::Start | Operation::Readiness)
                 {
                     return show("Service converged");
                 }

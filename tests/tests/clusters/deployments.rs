@@ -70,6 +70,10 @@ fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
     load.more(100)?;
     let (sent, failed) = load.stop();
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {failed:?}", failed.len());
+    // The managers complete this update, but it has failed.
+    let tolerant = "service update --quiet --update-failure-action continue --update-monitor 30s --args=--broken web";
+    let tolerated = run(&socket, &tolerant.split(' ').collect::<Vec<_>>())?;
+    ensure!(tolerated.0 == 1 && tolerated.1.contains("fails again and again"), "{tolerated:?}");
     let history = api(&socket, "/services/web/history")?;
     let newest = history[0]["ChangedBy"].as_str().unwrap_or_default().to_owned();
     ensure!(newest.starts_with("root@"), "the author of a specification is missing: {newest:?}");
