@@ -286,6 +286,11 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
     line(format!(" Name: {}", info.text("Name")))?;
     line(format!(" ID: {}", info.text("ID")))?;
     line(format!(" Skep Root Dir: {}", info.text("DockerRootDir")))?;
+    for entry in info.list("DriverStatus") {
+        if entry[0] == "Docker's paths" {
+            line(format!(" Docker's paths: {}", entry[1].as_str().unwrap_or_default()))?;
+        }
+    }
     for warning in info.list("Warnings") {
         output::note(warning.as_str().unwrap_or_default());
     }

@@ -26,11 +26,31 @@ use super::{Api, ApiError, ApiVersion, body, logs};
 
 /// How long a client may keep writing after the process has ended. Closing earlier could cut off the last output.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The SDK for Python loses output that arrives before it has read the headers of the response. Docker needs about this time to start
+/// a process, which hides that.
+const PYTHON_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of one frame of a container's output, in bytes.
 const MAX_FRAME: usize = 1 << 20;
 
 pub(super) fn routes() -> Router<Api> {
     Router::new().route("/containers/{id}/attach", post(attach)).route("/containers/{id}/attach/ws", get(websocket))
+}
+
+/// A client's request to use its connection for the streams of a process.
+pub(super) struct Upgrade {
+    connection: OnUpgrade,
+    is_python: bool,
+}
+
+impl Upgrade {
+    pub(super) fn take(request: &mut Request) -> Option<Self> {
+        let agent = request.headers().get(header::USER_AGENT);
+        // Ansible contains a copy of the SDK.
+        let is_python = agent.is_some_and(|agent| {
+            ["docker-sdk-python", "ansible"].iter().any(|name| agent.as_bytes().starts_with(name.as_bytes()))
+        });
+        Some(Self { connection: request.extensions_mut().remove()?, is_python })
+    }
 }
 
 /// The process whose streams are attached.
@@ -66,7 +86,7 @@ async fn attach(
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let keys = DetachKeys::parse(params.text("detachKeys"))?;
-    let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    let upgrade = Upgrade::take(&mut request);
     let tty = api.local()?.containers.inspect(&name).await?.process.tty;
     let history = history(&api, &name, tty, &params).await?;
     if !params.flag("stream") {
@@ -103,7 +123,7 @@ fn media_type(version: ApiVersion, tty: bool) -> &'static str {
 pub(super) fn connect_client(
     api: &Api,
     version: ApiVersion,
-    upgrade: Option<OnUpgrade>,
+    upgrade: Option<Upgrade>,
     source: AttachTarget,
     tty: bool,
     keys: Option<DetachKeys>,
@@ -123,7 +143,10 @@ pub(super) fn connect_client(
         return ([(header::CONTENT_TYPE, media)], Body::from_stream(all)).into_response();
     };
     tokio::spawn(ending.run_until_cancelled_owned(async move {
-        let Ok(connection) = upgrade.await else { return };
+        let Ok(connection) = upgrade.connection.await else { return };
+        if upgrade.is_python {
+            tokio::time::sleep(PYTHON_DELAY).await;
+        }
         let mut client = TokioIo::new(connection);
         if !history.is_empty() && client.write_all(&history).await.is_err() {
             return;

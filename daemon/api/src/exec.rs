@@ -7,12 +7,11 @@ use axum::{Json, Router};
 use bollard_stubs::models;
 use bytes::Bytes;
 use http::StatusCode;
-use hyper::upgrade::OnUpgrade;
 use serde_json::{Value, json};
 use skep_engine::ExecConfig;
 use skep_runtime::ExecSpec;
 
-use super::attach::{AttachTarget, connect_client};
+use super::attach::{AttachTarget, Upgrade, connect_client};
 use super::body::{JsonBody, OptionalJson};
 use super::detach::DetachKeys;
 use super::params::{Params, Path};
@@ -69,7 +68,7 @@ async fn start(
     Path(id): Path,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    let upgrade = Upgrade::take(&mut request);
     let OptionalJson(body) = OptionalJson::<models::ExecStartConfig>::from_request(request, &()).await?;
     let body = body.unwrap_or_default();
     let detached = body.detach.unwrap_or(false);

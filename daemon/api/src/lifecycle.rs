@@ -47,6 +47,7 @@ async fn create(
     JsonBody(mut given): JsonBody<Value>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let mac = given.as_object_mut().and_then(|members| members.remove("MacAddress"));
+    local_container::texts_to_lists(&mut given);
     let mut body: ContainerCreateBody = body::convert(given, &ignored)?;
     refusals::check(&body)?;
     let mut warnings = refusals::warnings(&body);
@@ -72,6 +73,11 @@ async fn create(
     // If the image is missing, `create` below returns the error.
     if let Ok(image) = api.backend.images.inspect(body.image.as_deref().unwrap_or_default()).await {
         body.exposed_ports.get_or_insert_default().extend(image.config.exposed_ports);
+        // An empty list removes the image's entry point, but not its command.
+        if body.entrypoint.as_ref().is_some_and(Vec::is_empty) {
+            body.entrypoint = Some(vec![String::new()]);
+            body.cmd = body.cmd.take().filter(|cmd| !cmd.is_empty()).or(image.config.cmd);
+        }
     }
     let mut inherited = Vec::new();
     for other in &others {
@@ -107,6 +113,13 @@ async fn create(
     // The other container may get another name.
     if let Ok(other) = api.engine()?.inspect(&container.network_container) {
         container.network_container.clone_from(&other.record.id);
+    }
+    for mode in container.spec.iter_mut().flat_map(|spec| [&mut spec.pid_mode, &mut spec.ipc_mode]) {
+        if let Some(name) = mode.strip_prefix("container:")
+            && let Ok(other) = api.engine()?.inspect(name)
+        {
+            *mode = format!("container:{}", other.record.id);
+        }
     }
     for link in container.links.iter().chain(container.networks.iter().flat_map(|network| &network.links)) {
         let name = link.split(':').next().unwrap_or_default();

@@ -233,6 +233,25 @@ fn assert_no_listener(path: &Path) -> Result<()> {
 }
 
 #[test]
+fn containers_can_mount_the_paths_of_docker() -> Result<()> {
+    let directories = Directories::new()?;
+    let root = directories.path("root").display().to_string();
+    std::fs::write(directories.settings(), format!("docker-paths = {root:?}\n"))?;
+    let cluster = Cluster::staged("paths", 1, 1, Stage::Machines)?;
+    let mut daemon = Daemon::start(&cluster, &directories, "first")?;
+    let (socket, volumes) = (format!("{root}/var/run/docker.sock"), format!("{root}/var/lib/docker/volumes"));
+    let info = directories.skep(&["info"])?;
+    assert!(info.contains(&socket) && info.contains(&volumes), "{info}");
+    directories.skep(&["image", "import", &shell_archive()?.path().to_string_lossy(), "busybox"])?;
+    let run = format!("run --rm --network none -v data:/data -v {socket}:/socket -v {volumes}:/volumes busybox sh -c");
+    let script = "touch /data/file && test -e /volumes/data/_data/file && test -S /socket";
+    directories.skep(&run.split(' ').chain([script]).collect::<Vec<_>>())?;
+    daemon.stop("-TERM")?;
+    assert!(!Path::new(&socket).is_symlink() && !Path::new(&volumes).is_symlink());
+    cluster.down()
+}
+
+#[test]
 fn a_daemon_notifies_systemd_logs_and_handles_signals() -> Result<()> {
     let directories = Directories::new()?;
     let cluster = Cluster::staged("daemon", 1, 1, Stage::Machines)?;

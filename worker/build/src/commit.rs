@@ -1,28 +1,17 @@
 //! Creates the configuration of an image from a container (`docker commit`). Pure.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
+use serde_json::{Map, Value};
 use skep_image::Digest;
 
-use crate::dockerfile::{CommandLine, Dockerfile, Instruction};
+use crate::dockerfile::{Dockerfile, Instruction};
 use crate::image::Image;
 
-/// Settings of a container that differ from its image, and changes for the new image.
+/// Settings of a container, and changes for the new image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// Entry point of the container; empty = that of its image.
-    pub entrypoint: Vec<String>,
-    /// Arguments.
-    pub args: Vec<String>,
-    /// Environment variables, `NAME=value`.
-    pub env: Vec<String>,
-    /// Working directory.
-    pub dir: String,
-    /// User.
-    pub user: String,
-    /// Labels.
-    pub labels: BTreeMap<String, String>,
+    /// Members of the image's `config` that are replaced, such as `Cmd`. Those of `Env` are added.
+    pub settings: Map<String, Value>,
     /// Dockerfile instructions that change the configuration.
     pub changes: Vec<String>,
     /// Author of the image.
@@ -37,39 +26,26 @@ pub struct Commit {
 /// # Errors
 /// A change is invalid.
 pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timestamp) -> Result<Vec<u8>, String> {
-    let mut image =
-        Image::parse(document).map_err(|error| format!("the image of the container is malformed: {error}"))?;
+    let mut document: Map<String, Value> = serde_json::from_slice(document)
+        .map_err(|error| format!("the image of the container is malformed: {error}"))?;
+    let mut config = document.get("config").and_then(Value::as_object).cloned().unwrap_or_default();
+    config.extend(commit.settings.clone().into_iter().filter(|(name, _)| name != "Env"));
+    document.insert("config".to_owned(), config.into());
+    let image = Image::parse(Value::from(document).to_string().as_bytes());
+    let mut image = image.map_err(|error| format!("invalid configuration of the image: {error}"))?;
     let new_layer = layers.len() > image.layers();
-    let exec = |args: &Vec<String>| CommandLine::Exec(args.clone());
-    let mut instructions = Vec::new();
-    let pair = |entry: &String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-    instructions.push(Instruction::Env(commit.env.iter().filter_map(pair).collect()));
-    if !commit.labels.is_empty() {
-        instructions.push(Instruction::Label(commit.labels.clone().into_iter().collect()));
-    }
-    if !commit.entrypoint.is_empty() {
-        instructions.push(Instruction::Entrypoint(exec(&commit.entrypoint)));
-    }
-    if !commit.args.is_empty() {
-        instructions.push(Instruction::Cmd(exec(&commit.args)));
-    }
-    if !commit.user.is_empty() {
-        instructions.push(Instruction::User(commit.user.clone()));
-    }
-    if !commit.dir.is_empty() {
-        instructions.push(Instruction::Workdir(commit.dir.clone()));
-    }
-    let own = instructions.len();
+    let texts = |name: &str| {
+        commit.settings.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
+    };
+    let pair = |entry: &str| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let mut instructions = vec![Instruction::Env(texts("Env").filter_map(pair).collect())];
     for change in &commit.changes {
         let step = Dockerfile::parse_step(change).map_err(|why| format!("change {change:?}: {why}"))?;
         let lookup = |name: &str| image.env(name);
         instructions.push(step.instruction.expand('\\', &lookup).map_err(|why| format!("change {change:?}: {why}"))?);
     }
     let steps = image.steps();
-    for (number, instruction) in instructions.iter().enumerate() {
-        if number == own {
-            image.inherit_cmd();
-        }
+    for instruction in &instructions {
         match instruction {
             Instruction::Workdir(path) => {
                 let path = image.absolute(path);
@@ -87,7 +63,7 @@ pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timest
     }
     // Add one step for all changes.
     image.truncate_history(steps);
-    let command = commit.entrypoint.iter().chain(&commit.args).cloned().collect::<Vec<_>>().join(" ");
+    let command = texts("Entrypoint").chain(texts("Cmd")).collect::<Vec<_>>().join(" ");
     image.add_commit(command, &commit.comment, &commit.author, now, new_layer);
     image.finish(layers, now, None).map_err(|error| error.to_string())
 }
@@ -95,16 +71,13 @@ pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timest
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use serde_json::Value;
-
     use super::*;
 
     #[test]
     fn the_configuration_has_the_settings_of_the_container_and_the_changes() {
         let base = br#"{"os":"linux","architecture":"amd64","config":{"Env":["A=1"],"Cmd":["sh"],"User":"app"},"history":[{"created_by":"x"}]}"#;
         let own = Commit {
-            args: vec!["run".to_owned(), "it".to_owned()],
-            env: vec!["B=2".to_owned()],
+            settings: serde_json::from_str(r#"{"Cmd":["run","it"],"Env":["B=2"]}"#).unwrap(),
             changes: vec!["ENV C=$A".to_owned(), "EXPOSE 80".to_owned(), "WORKDIR /w".to_owned()],
             comment: "done".to_owned(),
             ..Commit::default()

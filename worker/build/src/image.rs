@@ -249,11 +249,6 @@ impl Image {
         by
     }
 
-    /// Marks the command as inherited: a new entry point removes it.
-    pub(crate) fn inherit_cmd(&mut self) {
-        self.config.own_cmd = false;
-    }
-
     fn set_entrypoint(&mut self, command: &CommandLine) -> String {
         let args = self.command(command);
         let by = format!("ENTRYPOINT {}", quoted(&args));

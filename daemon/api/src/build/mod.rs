@@ -30,6 +30,9 @@ use super::{Api, ApiError, clock, events};
 use client::{Client, StoredCredentials};
 use transcript::Transcript;
 
+/// Bytes of the configuration in a request to commit: it becomes part of a document that each node reads as a whole.
+const MAX_CONFIG: usize = 1 << 20;
+
 pub(super) fn routes() -> Router<Api> {
     Router::new()
         .route("/build", post(build))
@@ -206,9 +209,14 @@ async fn commit(
     params: Params,
     request: Request,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    super::body::discard(request.into_body()).await;
+    let invalid =
+        |error: &dyn std::fmt::Display| ApiError::bad_request(format!("invalid configuration of the image: {error}"));
+    let body = axum::body::to_bytes(request.into_body(), MAX_CONFIG).await.map_err(|error| invalid(&error))?;
+    let config =
+        if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).map_err(|error| invalid(&error))? };
     let (repository, tag) = (params.text("repo"), params.text("tag"));
     let commit = Commit {
+        config,
         container: params.text("container").to_owned(),
         reference: if tag.is_empty() { repository.to_owned() } else { format!("{repository}:{tag}") },
         author: params.text("author").to_owned(),

@@ -73,6 +73,10 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
         "Image": spec.image, "WorkingDir": first(&spec.dir, &image.working_dir),
         "Entrypoint": list(entrypoint.unwrap_or_default()), "OnBuild": null, "Labels": labels,
     });
+    // With `null`, a copy of the container would get the entry point of the image.
+    if spec.command == [""] {
+        config["Entrypoint"] = json!([]);
+    }
     let stop_signal = first(&spec.stop_signal, image.stop_signal.as_deref().unwrap_or_default());
     let stop_timeout = spec.stop_grace_period_ns.map(|grace| grace / 1_000_000_000);
     let members = [
@@ -90,6 +94,32 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
         config.insert("Volumes".to_owned(), set(volumes));
     }
     config
+}
+
+/// The settings for an image that is committed from a container: the container's `config`, and those that a request has `given`.
+pub(crate) fn committed(mut config: Value, given: &Value) -> Map<String, Value> {
+    let mut settings = Map::new();
+    for name in [
+        "Cmd",
+        "Entrypoint",
+        "Env",
+        "ExposedPorts",
+        "Healthcheck",
+        "Labels",
+        "StopSignal",
+        "User",
+        "Volumes",
+        "WorkingDir",
+    ] {
+        let value = match (config[name].take(), &given[name]) {
+            (Value::Object(own), Value::Object(more)) => Value::Object(own.into_iter().chain(more.clone()).collect()),
+            (Value::Array(own), Value::Array(more)) if name == "Env" => own.into_iter().chain(more.clone()).collect(),
+            (own, given) if given.is_null() || given == "" => own,
+            (_, given) => given.clone(),
+        };
+        settings.insert(name.to_owned(), value);
+    }
+    settings
 }
 
 /// The health check: values that the container does not set are those of its image.

@@ -96,6 +96,15 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     Ok(container)
 }
 
+/// Docker accepts a single string for some lists of a create request.
+pub(crate) fn texts_to_lists(request: &mut serde_json::Value) {
+    for path in ["/Cmd", "/Entrypoint", "/Shell", "/HostConfig/CapAdd", "/HostConfig/CapDrop"] {
+        if let Some(value) = request.pointer_mut(path).filter(|value| value.is_string()) {
+            *value = vec![value.take()].into();
+        }
+    }
+}
+
 /// A link as `NAME:ALIAS`. Programs also send the form that `inspect` shows, `/NAME:/OWNER/ALIAS`.
 fn link_in(link: &str) -> String {
     let (name, alias) = link.split_once(':').unwrap_or((link, link));
@@ -134,6 +143,8 @@ fn only_shown(body: &mut models::ContainerCreateBody) -> String {
         attach_stdout: body.attach_stdout.take(),
         attach_stderr: body.attach_stderr.take(),
         shell: body.shell.take(),
+        args_escaped: body.args_escaped.take(),
+        on_build: body.on_build.take(),
         volumes: body.volumes.clone(),
         network_disabled: body.network_disabled,
         ..models::ContainerCreateBody::default()
@@ -145,6 +156,7 @@ fn only_shown(body: &mut models::ContainerCreateBody) -> String {
 pub(super) fn unused(body: &models::ContainerCreateBody, mut host: models::HostConfig) -> Result<(), Error> {
     // These fields concern the client only, or have no meaning in Skep.
     (host.container_id_file, host.annotations) = (None, None);
+    (host.cpu_count, host.cpu_percent) = (None, None);
     // `refusals::warnings` names it.
     host.oom_kill_disable = None;
     host.isolation = host.isolation.filter(|isolation| *isolation != models::HostConfigIsolationEnum::DEFAULT);

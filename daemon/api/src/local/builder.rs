@@ -23,6 +23,7 @@ use super::git;
 use super::images::failure;
 use crate::backend::{Event, Failure, Scope, Upload};
 use crate::build::client::Client;
+use crate::convert::inspect;
 use crate::pipe;
 
 /// A received build context.
@@ -63,6 +64,8 @@ pub(crate) struct Commit {
     pub(crate) comment: String,
     /// Changes to the image's configuration as Dockerfile instructions.
     pub(crate) changes: Vec<String>,
+    /// Settings that replace those of the container, in the form of its `Config`.
+    pub(crate) config: serde_json::Value,
     /// Whether the container is paused during the commit.
     pub(crate) pause: bool,
 }
@@ -169,14 +172,10 @@ impl Builder {
         let found = self.0.engine.inspect(&commit.container);
         let container =
             found.map_err(|_| Failure::NotFound(format!("No such container: {}", commit.container)))?.record;
-        let spec = container.spec.clone().unwrap_or_default();
+        let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
+        let image = blocking(move || store.resolve(&image_id).map_err(|error| failure(&error))).await?;
         let wanted = skep_build::Commit {
-            entrypoint: spec.command,
-            args: spec.args,
-            env: spec.env,
-            dir: spec.dir,
-            user: spec.user,
-            labels: spec.labels,
+            settings: inspect::committed(inspect::config(&container, &image.config, ""), &commit.config),
             changes: commit.changes,
             author: commit.author,
             comment: commit.comment.clone(),

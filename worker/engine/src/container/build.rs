@@ -137,7 +137,14 @@ impl Engine {
     }
 
     /// The container in which a step runs.
-    fn step_spec(&self, id: &str, step: BuildStep, netns: Option<PathBuf>) -> skep_runtime::ContainerSpec {
+    fn step_spec(&self, id: &str, mut step: BuildStep, netns: Option<PathBuf>) -> skep_runtime::ContainerSpec {
+        let bridge = self.0.networks.find(if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge });
+        let bridge = bridge.ok().filter(|_| step.network == LocalNetworkMode::Bridge);
+        let node = bridge.as_ref().and_then(|bridge| bridge.gateway.split('/').next()).unwrap_or("127.0.0.1");
+        for (address, _) in step.hosts.iter_mut().filter(|(address, _)| address == spec::HOST_GATEWAY) {
+            node.clone_into(address);
+        }
+
         let resolv_conf = match step.network {
             LocalNetworkMode::Host => std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
             _ => spec::resolv_conf(&ContainerSpec::default(), &self.0.dns.borrow()),

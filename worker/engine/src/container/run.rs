@@ -76,7 +76,7 @@ impl Engine {
         };
         let record = entry.record();
         let mut wanted = self.runtime_spec(&record, &self.image(&record.image_id).await?, netns).await?;
-        self.add_links(&record, &mut wanted).await?;
+        self.add_links(&record, &mut wanted)?;
         let failed = |e: skep_runtime::Error| failure("failed to create the container", e);
         match self.0.runtime.state(&id).await.map_err(failed)? {
             State::Missing => self.0.runtime.create(&wanted).await.map_err(failed)?,

@@ -33,7 +33,7 @@ pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 const DEFAULT_GRACE_NS: i64 = 10_000_000_000;
 
 /// Stands for the address of the node among additional hosts.
-const HOST_GATEWAY: &str = "host-gateway";
+pub(super) const HOST_GATEWAY: &str = "host-gateway";
 
 /// The process of a container: its specification, with the image's values where it has none.
 ///

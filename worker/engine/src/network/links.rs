@@ -6,6 +6,7 @@ use skep_proto::v1::LocalContainer;
 use crate::DEFAULT_NETWORK;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::network::attach::protocol;
 
 /// Another container as this one knows it.
 struct Linked<'a> {
@@ -19,11 +20,7 @@ struct Linked<'a> {
 
 impl Engine {
     /// Adds the containers that one is linked to, which have to run.
-    pub(crate) async fn add_links(
-        &self,
-        container: &LocalContainer,
-        wanted: &mut skep_runtime::ContainerSpec,
-    ) -> Result<()> {
+    pub(crate) fn add_links(&self, container: &LocalContainer, wanted: &mut skep_runtime::ContainerSpec) -> Result<()> {
         for at in &container.networks {
             for (name, alias) in at.links.iter().filter_map(|link| link.split_once(':')) {
                 let Ok(other) = self.find(name).map(|entry| entry.record()) else { continue };
@@ -38,9 +35,10 @@ impl Engine {
         }
         for link in &container.links {
             let (name, alias) = link.split_once(':').unwrap_or((link, link));
-            let other = self.find(name)?.record();
+            let other = self.find(name)?;
+            let (runs, other) = (other.phase().is_running(), other.record());
             let of_both = |own: &&skep_proto::v1::LocalAttachment| {
-                !own.address.is_empty() && container.networks.iter().any(|at| at.network_id == own.network_id)
+                runs && !own.address.is_empty() && container.networks.iter().any(|at| at.network_id == own.network_id)
             };
             let Some(at) = other.networks.iter().find(of_both) else {
                 let why = "it does not run, or has no network in common with this container";
@@ -51,9 +49,10 @@ impl Engine {
             names.dedup();
             wanted.names.hosts.push((at.address.clone(), names));
             if self.0.networks.find(DEFAULT_NETWORK).is_ok_and(|default| default.id == at.network_id) {
-                let image = self.image(&other.image_id).await?;
-                let exposed = image.config.exposed_ports.iter().filter_map(|port| port.split_once('/'));
-                let mut ports: Vec<_> = exposed.filter_map(|(port, kind)| Some((port.parse().ok()?, kind))).collect();
+                let exposed = other.exposed_ports.iter();
+                let mut ports: Vec<_> = exposed
+                    .filter_map(|port| Some((u16::try_from(port.target_port).ok()?, protocol(port.protocol()).name())))
+                    .collect();
                 ports.sort_unstable();
                 let env = other.spec.as_ref().map_or(&[][..], |spec| &spec.env);
                 let linked = Linked { alias, address: &at.address, ports, env };
