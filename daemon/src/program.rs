@@ -21,6 +21,7 @@ use skep_api::backend::{Failure, Upload};
 use skep_api::{ManagerFacts, Program, ProgramFacts, ProgramVersion};
 use skep_image::Digest;
 use tokio::sync::{Mutex, Notify, OnceCell};
+use tokio::task::spawn_blocking;
 
 use crate::node::Node;
 
@@ -82,7 +83,8 @@ impl ProgramFile {
     }
 
     async fn running(&self) -> Result<&Digest, Failure> {
-        self.digest.get_or_try_init(|| blocking(|| digest_of(Path::new("/proc/self/exe")))).await
+        let read = || digest_of(Path::new("/proc/self/exe"));
+        self.digest.get_or_try_init(move || async move { spawn_blocking(read).await?.map_err(file_failure) }).await
     }
 
     async fn manager(&self) -> Option<ManagerFacts> {
@@ -186,7 +188,7 @@ async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(),
         return Err(Failure::Invalid("the program has changed on its way to this node; try again".to_owned()));
     }
     file.set_permissions(Permissions::from_mode(0o755)).map_err(failed)?;
-    blocking(move || file.sync_all()).await
+    spawn_blocking(move || file.sync_all()).await?.map_err(file_failure)
 }
 
 /// Runs the program to read its version.
@@ -243,9 +245,8 @@ fn finish(hash: Context) -> String {
     format!("sha256:{hex}")
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(|error| Failure::Internal(error.to_string()))?;
-    done.map_err(|error| Failure::Internal(format!("the program file can't be read or written: {error}")))
+fn file_failure(error: io::Error) -> Failure {
+    Failure::Internal(format!("the program file can't be read or written: {error}"))
 }
 
 #[cfg(test)]

@@ -18,11 +18,12 @@ use skep_net_plan::{
     CalledAddress, Family, FdbKey, Flush, IpvlanMode, Link, LinkKind, MacvlanMode, NamespaceId, Op, PlannedNamespace,
     PolicyRule, PortFlags, Route, RouteKey, Sharing, Step,
 };
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
 use crate::firewall;
-use crate::open_namespace::{OpenNamespace, blocking};
+use crate::open_namespace::OpenNamespace;
 use crate::{bridges, vlan};
 
 /// Open namespaces.
@@ -440,7 +441,7 @@ async fn flush_in(netns: &OpenNamespace, flushes: &[Flush]) -> Result<()> {
         }
         Ok(())
     };
-    Ok(blocking(work).await??)
+    Ok(spawn_blocking(work).await??)
 }
 
 fn filter(flush: &Flush) -> Filter {

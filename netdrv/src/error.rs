@@ -92,7 +92,7 @@ pub enum Error {
     },
     /// A helper thread panicked or was cancelled.
     #[error("a helper thread of the network driver ended unexpectedly")]
-    Lost,
+    Lost(#[from] tokio::task::JoinError),
     /// The driver was stopped, or doesn't answer before the deadline.
     #[error("the network driver does not answer; it was stopped or is stuck")]
     Stopped,

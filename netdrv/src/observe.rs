@@ -10,10 +10,11 @@ use skep_net_plan::{
     Family, FdbKey, NamespaceId, ObservedLink, ObservedLinkKind, ObservedState, ObservedTable, PolicyRule, PortFlags,
     Route, RouteKey,
 };
+use tokio::task::spawn_blocking;
 
 use crate::error::Result;
 use crate::firewall::content::{Content, Contents, read_comment};
-use crate::open_namespace::{OpenNamespace, blocking};
+use crate::open_namespace::OpenNamespace;
 use crate::{bridges, firewall};
 
 /// nftables tables, by family and name.
@@ -166,7 +167,7 @@ async fn sysctls(netns: &OpenNamespace, cached: Option<&ObservedState>) -> Resul
             set.iter().filter_map(read).collect()
         })
     };
-    Ok(blocking(read).await??)
+    Ok(spawn_blocking(read).await??)
 }
 
 /// Skep's tables: the cached ones if the generation is unchanged, otherwise read from the kernel.

@@ -13,6 +13,7 @@ use skep_net_kernel::link::{self, Handle, Link};
 use skep_net_kernel::nft::{self, Batch};
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::{Family, VirtualServiceChange, VirtualServices};
+use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
 use crate::firewall::content::Contents;
@@ -53,11 +54,6 @@ pub(crate) struct OpenNamespace {
     pub(crate) generation: Option<u32>,
     /// Tables that were read but not compared with the planned ones yet.
     pub(crate) unverified: Contents,
-}
-
-/// Runs blocking work on a helper thread.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| Error::Lost)
 }
 
 impl OpenNamespace {
@@ -134,7 +130,7 @@ impl OpenNamespace {
     ) -> Result<T> {
         let nft = self.nft.clone();
         // A panic leaves the socket in the same state as an error.
-        let result = blocking(move || work(&mut nft.lock().unwrap_or_else(PoisonError::into_inner))).await?;
+        let result = spawn_blocking(move || work(&mut nft.lock().unwrap_or_else(PoisonError::into_inner))).await?;
         Ok(result?)
     }
 
@@ -157,7 +153,7 @@ impl OpenNamespace {
             return Ok(VirtualServices::new());
         }
         let namespace = self.namespace.clone();
-        let found = blocking(move || ipvs::Socket::open(&namespace)?.services()).await??;
+        let found = spawn_blocking(move || ipvs::Socket::open(&namespace)?.services()).await??;
         let family = |service: &ipvs::Service| if service.v6 { Family::Ip6 } else { Family::Ip };
         Ok(found.into_iter().map(|(service, to)| ((family(&service), service.mark), to)).collect())
     }
@@ -173,7 +169,7 @@ impl OpenNamespace {
                 socket.change(service, held.as_ref(), wanted.as_ref())
             })
         };
-        Ok(blocking(change).await??)
+        Ok(spawn_blocking(change).await??)
     }
 
     /// Writes sysctls. Skips those of IPv6 and bridges if this kernel doesn't have them.
@@ -196,6 +192,6 @@ impl OpenNamespace {
                 }
             }
         };
-        Ok(blocking(write).await??)
+        Ok(spawn_blocking(write).await??)
     }
 }

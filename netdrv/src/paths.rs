@@ -14,10 +14,10 @@ use skep_net_kernel::ns::Namespace;
 use skep_net_kernel::path::largest_answered;
 use skep_net_plan::{Desired, Network, Overlay};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::Result;
-use crate::open_namespace::blocking;
 use crate::pins::Pins;
 
 /// Delay of the first measurement after the set of nodes changed, because more changes may follow.
@@ -113,12 +113,14 @@ async fn measure(pins: &Pins, due: &[(Path, (String, Ipv4Addr))]) -> BTreeMap<Pa
 
 async fn measure_on(pins: &Pins, network: &str, addresses: Vec<Ipv4Addr>) -> Result<BTreeMap<Ipv4Addr, MeasuredMtu>> {
     let path = pins.balancer(network)?;
-    let balancer = blocking(move || Namespace::open(&path)).await??;
+    let balancer = spawn_blocking(move || Namespace::open(&path)).await??;
     let bridge = Handle::open(&balancer)?.link("br0").await?;
     let full = u16::try_from(bridge.mtu).unwrap_or(u16::MAX);
     let ask = async |addresses: Vec<Ipv4Addr>, sizes: Vec<u16>| {
         let balancer = balancer.clone();
-        Ok::<_, crate::Error>(blocking(move || largest_answered(&balancer, &addresses, &sizes, ANSWER_TIMEOUT)).await??)
+        Ok::<_, crate::Error>(
+            spawn_blocking(move || largest_answered(&balancer, &addresses, &sizes, ANSWER_TIMEOUT)).await??,
+        )
     };
     let first = ask(addresses, vec![SMALL_PACKET, full]).await?;
     let (wide, others): (BTreeMap<_, _>, BTreeMap<_, _>) = first.into_iter().partition(|(_, size)| *size == full);

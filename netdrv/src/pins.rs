@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::join_all;
 use skep_net_kernel::link::{Handle, absent_is_fine};
 use skep_net_kernel::ns::{self, Namespace};
+use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
-use crate::open_namespace::{OpenNamespace, blocking};
+use crate::open_namespace::OpenNamespace;
 
 /// The directories of one driver.
 #[derive(Debug, Clone)]
@@ -118,7 +119,7 @@ pub(crate) struct Opened {
 
 /// Opens the namespace at `path`, or creates it.
 pub(crate) async fn open_or_create(path: PathBuf) -> Result<Opened> {
-    let (netns, made) = blocking(move || match Namespace::open(&path) {
+    let (netns, made) = spawn_blocking(move || match Namespace::open(&path) {
         Ok(found) => Ok((OpenNamespace::open(found)?, false)),
         Err(ns::Error::NotFound { .. } | ns::Error::NotANamespace { .. }) => {
             let (namespace, sockets) = Namespace::create_with(&path, OpenNamespace::sockets)?;
@@ -138,7 +139,7 @@ pub(crate) async fn remove(path: PathBuf, netns: Option<OpenNamespace>) -> Resul
         Some(netns) => Some(netns),
         None => {
             let path = path.clone();
-            blocking(move || Namespace::open(&path)).await?.ok().map(OpenNamespace::open).transpose()?
+            spawn_blocking(move || Namespace::open(&path)).await?.ok().map(OpenNamespace::open).transpose()?
         }
     };
     let runtime = tokio::runtime::Handle::current();
@@ -149,7 +150,7 @@ pub(crate) async fn remove(path: PathBuf, netns: Option<OpenNamespace>) -> Resul
         }
         Ok(ns::delete(&path)?)
     };
-    blocking(remove).await?
+    spawn_blocking(remove).await?
 }
 
 async fn remove_links(handle: &Handle) -> Result<()> {

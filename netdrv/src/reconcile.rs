@@ -19,6 +19,7 @@ use skep_net_plan::{
     ObservedState, Op, Planner, Slots, Step, diff, outer_size,
 };
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use flushes::Flushes;
 use leases::UnreadSandboxes;
@@ -28,7 +29,7 @@ use crate::apply::{self, Failure, OpenNamespaces};
 use crate::dns::{DnsData, Resolver, Upstream};
 use crate::error::{Error, Result};
 use crate::gateway::Leases;
-use crate::open_namespace::{OpenNamespace, blocking};
+use crate::open_namespace::OpenNamespace;
 use crate::paths::{self, NarrowPaths};
 use crate::pins::{self, Opened, Opening, Pins};
 use crate::status::{SandboxState, Status};
@@ -278,7 +279,7 @@ impl Reconciler {
         let mut failures = Vec::new();
         let pins = self.sandboxes.pins.clone();
         let (sandboxes, balancers) =
-            blocking(move || Ok::<_, Error>((pins.open_sandboxes()?, pins.open_balancers()?))).await??;
+            spawn_blocking(move || Ok::<_, Error>((pins.open_sandboxes()?, pins.open_balancers()?))).await??;
         let known = self.desired.generation > 0;
         let desired = self.desired.clone();
         let overlays: BTreeSet<&String> =
@@ -327,7 +328,7 @@ impl Reconciler {
         let netns = match namespace {
             // `open_sandbox` creates the namespace and passes it to the loop.
             NamespaceId::Sandbox(id) if self.sandboxes.opening.contains(id) => return Ok(()),
-            NamespaceId::Sandbox(id) => match blocking(move || Namespace::open(&path)).await? {
+            NamespaceId::Sandbox(id) => match spawn_blocking(move || Namespace::open(&path)).await? {
                 Ok(namespace) => OpenNamespace::open(namespace)?,
                 Err(ns::Error::NotFound { .. } | ns::Error::NotANamespace { .. }) => {
                     self.addresses.unread_sandboxes.forget(id);

@@ -78,6 +78,12 @@ impl From<skep_engine::Error> for Failure {
     }
 }
 
+impl From<tokio::task::JoinError> for Failure {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Internal(format!("a background task panicked or was cancelled: {error}"))
+    }
+}
+
 /// Everything that the API needs from one node.
 #[derive(Clone)]
 pub struct Backend {

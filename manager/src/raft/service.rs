@@ -24,6 +24,7 @@ use super::anchor::LogPosition;
 use super::error::Error;
 use super::failure_detector::WHILE_LEADING_KEY;
 use super::network::SUPERSEDED_KEY;
+use super::offload::offload;
 use super::snapshot::{CHUNK_BYTES, FrameWriter, Snapshot, SnapshotData, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::{Authorizer, Inner, codec};
@@ -254,7 +255,7 @@ impl raft_server::Raft for Service {
             .try_acquire()
             .map_err(|_| Status::aborted("this manager receives another snapshot; try again later"))?;
         let snapshots = Arc::clone(&self.inner.snapshots);
-        let writer = blocking(move || snapshots.writer(&meta)).await?;
+        let writer = offload(move || snapshots.writer(&meta)).await.flatten().map_err(not_stored)?;
         let file = receive(&mut chunks, writer).await?;
         let snapshot = Snapshot { meta: file.meta.clone(), snapshot: SnapshotData(file) };
         let response = self.inner.core.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
@@ -363,9 +364,12 @@ async fn receive(
                 if data.len() > CHUNK_BYTES || bytes > MAX_SNAPSHOT_BYTES {
                     return Err(Status::out_of_range("the snapshot or a chunk of it is too large"));
                 }
-                writer = blocking(move || writer.write_all(&data).map(|()| writer)).await?;
+                writer =
+                    offload(move || writer.write_all(&data).map(|()| writer)).await.flatten().map_err(not_stored)?;
             }
-            Some(Kind::End(end)) if end.bytes == bytes => return blocking(move || writer.finish()).await,
+            Some(Kind::End(end)) if end.bytes == bytes => {
+                return offload(move || writer.finish()).await.flatten().map_err(not_stored);
+            }
             Some(_) | None => return Err(Status::data_loss("the snapshot ended early")),
         }
     }
@@ -378,9 +382,8 @@ async fn next(chunks: &mut Streaming<v1::RaftSnapshotChunk>) -> Result<Option<Ki
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<T, Status> {
-    let done = super::offload::offload(work).await.map_err(|e| Status::internal(e.to_string()))?;
-    done.map_err(|e| Status::internal(format!("the snapshot could not be stored: {e}")))
+fn not_stored(error: std::io::Error) -> Status {
+    Status::internal(format!("the snapshot could not be stored: {error}"))
 }
 
 #[cfg(test)]

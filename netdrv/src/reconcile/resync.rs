@@ -8,6 +8,7 @@ use std::sync::Arc;
 use skep_net_plan::{
     Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, confines_others, slots_of,
 };
+use tokio::task::spawn_blocking;
 
 use super::Reconciler;
 use crate::apply::Failure;
@@ -15,7 +16,6 @@ use crate::error::{Error, Result};
 use crate::firewall::content;
 use crate::gateway::Leases;
 use crate::observe::observe;
-use crate::open_namespace::blocking;
 
 /// A scheduled resync reads at least 8 namespaces, or a quarter of all. So it covers a full node in four rounds, and an
 /// idle node costs little.
@@ -161,7 +161,7 @@ impl Reconciler {
             None => {
                 let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
                 let namespace = node.namespace.clone();
-                blocking(move || namespace.sysctl("net/ipv4/ip_forward")).await?? == "1"
+                spawn_blocking(move || namespace.sysctl("net/ipv4/ip_forward")).await?? == "1"
             }
         };
         self.kernel.router = Some(router);
@@ -173,7 +173,7 @@ impl Reconciler {
         let Some(node) = self.open_namespaces.get_mut(&NamespaceId::Host) else { return Err(Error::Stopped) };
         let namespace = node.namespace.clone();
         // Without br_netfilter, this sysctl doesn't exist.
-        let setting = blocking(move || namespace.sysctl("net/bridge/bridge-nf-call-iptables")).await?;
+        let setting = spawn_blocking(move || namespace.sysctl("net/bridge/bridge-nf-call-iptables")).await?;
         if !setting.is_ok_and(|value| value == "1") {
             return Ok(false);
         }

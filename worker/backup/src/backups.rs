@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use skep_engine::{Engine, Error, NewVolume, Result};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -188,7 +188,8 @@ impl Backups {
     /// The repository can't be read.
     pub async fn snapshots(&self, volume: &str, plan: &Plan, secrets: Option<Secrets>) -> Result<Vec<(Id, Snapshot)>> {
         let (location, hostname, stop) = (location(plan, secrets)?, self.0.hostname.clone(), self.0.stop.child_token());
-        let mut found = blocking(move || Repository::open(&location, &hostname, false, stop)?.snapshots()).await??;
+        let list = move || Repository::open(&location, &hostname, false, stop)?.snapshots();
+        let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
         found.retain(|(_, snapshot)| snapshot.is_of(volume));
         Ok(found)
     }
@@ -351,8 +352,8 @@ impl Backups {
             let Summary { size, added, .. } = summary;
             Ok(Run { snapshot: id.to_string(), error: error.unwrap_or_default(), size, added, ..Run::default() })
         };
-        let failed = |error: Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
-        blocking(work).await?.map_err(failed)
+        let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
+        spawn_blocking(work).await?.map_err(failed)
     }
 
     async fn restore_snapshot(
@@ -364,12 +365,12 @@ impl Backups {
         context: Context,
     ) -> Result<Restored> {
         let hostname = self.0.hostname.clone();
-        let open = move || {
+        let open = move || -> std::io::Result<_> {
             let repository = Repository::open(&location, &hostname, false, context.stop)?;
             let (id, snapshot) = repository.find(&choice.volume, &choice.id)?;
             Ok((repository, id, snapshot))
         };
-        let (mut repository, id, snapshot) = blocking(open).await??;
+        let (mut repository, id, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
         self.0.engine.create_volume(NewVolume { name: volume.to_owned(), ..NewVolume::default() }).await?;
         let content = self.0.engine.volume_content(volume).await?;
         let work = move || {
@@ -379,9 +380,9 @@ impl Backups {
             let summary = content.replace(force, |path| {
                 repository.restore(&snapshot, path, &mut progress).map_err(|error| failed(&error))
             });
-            Ok(summary.map(|summary| Restored { id, snapshot, summary }))
+            summary.map(|summary| Restored { id, snapshot, summary })
         };
-        blocking(work).await??
+        spawn_blocking(work).await?
     }
 }
 
@@ -389,13 +390,6 @@ impl Backups {
 fn is_within(target: &Path, directory: &Path) -> bool {
     let existing = target.ancestors().filter(|path| path.is_absolute()).find_map(|path| path.canonicalize().ok());
     existing.zip(directory.canonicalize().ok()).is_some_and(|(existing, directory)| existing.starts_with(directory))
-}
-
-/// Runs blocking code. The outer error is that of the code.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> Result<Result<T>> {
-    let done = tokio::task::spawn_blocking(work).await;
-    let done = done.map_err(|error| Error::Failed(format!("a background task panicked or was cancelled: {error}")))?;
-    Ok(done.map_err(|error| failed(&error)))
 }
 
 fn failed(error: &std::io::Error) -> Error {

@@ -127,7 +127,8 @@ pub(crate) fn merge(
     merged.map_err(|error| format!("the layers can't be mounted: {error}"))
 }
 
-/// Runs blocking work on another thread.
+/// Runs blocking work on another thread. Unlike with `spawn_blocking`, the work starts only when it is awaited: a step that is
+/// found in the cache drops its work unstarted.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

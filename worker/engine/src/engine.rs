@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::container::state::{ContainerEntry, RunState};
 use crate::container::{exec, health};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::events::Observer;
 use crate::network::attach;
 use crate::network::bridges::Networks;
@@ -171,10 +171,4 @@ impl Engine {
         }
         self.0.network.stop().await;
     }
-}
-
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|e| Error::failed("a background task panicked or was cancelled", &e))
 }

@@ -39,6 +39,12 @@ pub enum Error {
     Failed(String),
 }
 
+impl From<tokio::task::JoinError> for Error {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::failed("a background task panicked or was cancelled", &error)
+    }
+}
+
 impl Error {
     pub(crate) fn container(name: &str) -> Self {
         Self::NotFound { kind: "container", name: name.to_owned() }

@@ -5,7 +5,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::engine::{Engine, blocking};
+use tokio::task::spawn_blocking;
+
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::new_id;
 
@@ -38,7 +40,7 @@ impl Engine {
             content.path = content.engine.0.volumes.open_for(&content.user, &content.volume)?;
             Ok(content)
         };
-        blocking(open).await?
+        spawn_blocking(open).await?
     }
 
     /// Sets the labels of a volume.
@@ -47,7 +49,7 @@ impl Engine {
     /// The volume does not exist, or its record can't be written.
     pub async fn set_volume_labels(&self, name: &str, labels: BTreeMap<String, String>) -> Result<()> {
         let (engine, name) = (self.clone(), name.to_owned());
-        blocking(move || engine.0.volumes.change(&name, |volume| volume.labels = labels)).await?
+        spawn_blocking(move || engine.0.volumes.change(&name, |volume| volume.labels = labels)).await?
     }
 }
 

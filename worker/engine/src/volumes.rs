@@ -10,8 +10,9 @@ use sha2::{Digest as _, Sha256};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
+use tokio::task::spawn_blocking;
 
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::VolumeAction;
 use crate::names;
@@ -320,7 +321,7 @@ impl Engine {
             new.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
         }
         let engine = self.clone();
-        let (volume, created) = blocking(move || engine.0.volumes.create(new)).await??;
+        let (volume, created) = spawn_blocking(move || engine.0.volumes.create(new)).await??;
         if created {
             self.0.observer.volume(&volume.name, VolumeAction::Create);
         }
@@ -333,7 +334,7 @@ impl Engine {
     /// `Conflict` if a container has it.
     pub async fn remove_volume(&self, name: &str) -> Result<()> {
         let (engine, owned) = (self.clone(), name.to_owned());
-        blocking(move || engine.0.volumes.remove(&owned)).await??;
+        spawn_blocking(move || engine.0.volumes.remove(&owned)).await??;
         self.0.observer.volume(name, VolumeAction::Destroy);
         Ok(())
     }

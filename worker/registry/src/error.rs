@@ -102,6 +102,12 @@ pub enum Error {
     Image(#[from] skep_image::Error),
 }
 
+impl From<tokio::task::JoinError> for Error {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::Image(skep_image::Error::Archive { why: format!("the transfer was ended: {error}"), source: None })
+    }
+}
+
 /// The innermost cause. The outer causes of an HTTP error only repeat the address.
 pub(crate) fn innermost(error: &dyn std::error::Error) -> String {
     let mut cause = error;

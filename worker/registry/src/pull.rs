@@ -8,13 +8,14 @@ use http::{Method, header};
 use serde::Deserialize;
 use skep_image::{Descriptor, Digest, Fetched, Index, Limits, Platform, Reference, Source};
 use tokio::sync::{Semaphore, oneshot};
+use tokio::task::spawn_blocking;
 
 use crate::credentials::Credentials;
 use crate::endpoint;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::session::{Access, Session};
-use crate::transfer::{Origin, blocking, joined, short};
+use crate::transfer::{Origin, short};
 use crate::{Registries, transfer};
 
 /// Number of layers that are fetched at the same time.
@@ -169,13 +170,13 @@ impl Registries {
         let RemoteImage { origin, image, .. } = found;
         let limits = Limits::default();
         let store = transfer::shared(self);
-        let (present, before, image) = blocking(move || {
+        let (present, before, image) = spawn_blocking(move || {
             store.sweep_downloads()?;
             let names = image.references.first().or(image.pinned.first()).map(ToString::to_string);
             let before = names.and_then(|name| store.resolve(&name).ok()).map(|image| image.id);
-            Ok((store.present(&image, &Limits::default())?, before, image))
+            Ok::<_, Error>((store.present(&image, &Limits::default())?, before, image))
         })
-        .await?;
+        .await??;
         let mut expected = HashMap::new();
         let mut missing = Vec::new();
         for (layer, present) in image.layers(&limits)?.into_iter().zip(present) {
@@ -191,15 +192,15 @@ impl Registries {
         }
         let store = transfer::shared(self);
         let source = ExpectedLayers { layers: expected, unpacking: None, progress: progress.clone() };
-        let install = tokio::task::spawn_blocking(move || {
+        let install = spawn_blocking(move || {
             let mut source = source;
-            Ok(store.install_fetched(&image, &mut source, &limits)?)
+            store.install_fetched(&image, &mut source, &limits)
         });
         let fetched = self.fetch_all(origin.as_ref(), missing, progress).await;
         // If a layer failed, its sender was dropped, so the installation ends with an error.
-        let loaded = joined(install.await);
+        let loaded = install.await;
         fetched?;
-        let id = loaded?.id;
+        let id = loaded??.id;
         Ok(Pulled { newer: before.as_ref() != Some(&id), id })
     }
 

@@ -8,13 +8,14 @@ use http::{Method, StatusCode, header};
 use reqwest::{Body, Url};
 use skep_image::{Descriptor, Digest, Reference, Store};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
 use crate::progress::{Progress, Pushed};
 use crate::session::{Access, Session};
-use crate::transfer::{blocking, shared, short};
+use crate::transfer::{shared, short};
 use crate::{Registries, retry};
 
 /// Number of blobs that are sent at the same time.
@@ -28,7 +29,7 @@ impl Registries {
     pub async fn push(&self, name: &Reference, credentials: &Credentials, progress: &Progress) -> Result<Digest> {
         let name = name.clone().without_digest().or_latest();
         let (store, wanted) = (shared(self), name.to_string());
-        let image = blocking(move || Ok(store.portable(&wanted)?)).await?;
+        let image = spawn_blocking(move || store.portable(&wanted)).await??;
         for layer in &image.layers {
             progress.status(short(&layer.digest), "Preparing").await;
         }
@@ -50,7 +51,7 @@ impl Registries {
         let size = image.manifest.len();
         progress.pushed(Pushed { tag: tag.to_owned(), digest: image.digest.to_string(), size }).await;
         let (store, id, pushed) = (shared(self), image.id, image.digest.clone());
-        blocking(move || Ok(store.pushed(&id, &name, &pushed)?)).await?;
+        spawn_blocking(move || store.pushed(&id, &name, &pushed)).await??;
         Ok(image.digest)
     }
 
@@ -114,7 +115,7 @@ fn read_blob(
 ) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + 'static {
     let (chunks, stream) = mpsc::channel(QUEUE);
     let (store, blob, progress) = (Arc::clone(store), blob.clone(), progress.clone());
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let mut reader = match store.open_blob(&blob.digest) {
             Ok(reader) => reader,
             Err(error) => return drop(chunks.blocking_send(Err(std::io::Error::other(error)))),

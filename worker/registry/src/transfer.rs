@@ -87,7 +87,7 @@ impl Registries {
 
     async fn start_download(&self, blob: &Descriptor) -> Result<Download> {
         let (store, blob) = (Arc::clone(&self.store), blob.clone());
-        blocking(move || Ok(store.download(&blob.digest, blob.size, &Limits::default())?)).await
+        spawn_blocking(move || Ok(store.download(&blob.digest, blob.size, &Limits::default())?)).await?
     }
 }
 
@@ -101,13 +101,13 @@ async fn transfer(origin: &dyn Origin, blob: &Descriptor, download: Download, pr
         let (begins, stream) = origin.blob(&blob.digest, from).await?;
         if begins != from {
             resumed = false;
-            written = blocking(move || written.restart().map(|()| written).map_err(Error::from)).await?;
+            written = spawn_blocking(move || written.restart().map(|()| written)).await??;
         }
         written = receive(origin, blob, written, stream, progress).await?;
     }
     progress.status(id, "Verifying Checksum").await;
     let registry = origin.name().to_owned();
-    blocking(move || {
+    spawn_blocking(move || {
         written.finish().map_err(|error| match error {
             skep_image::Error::DigestMismatch { expected, actual, .. } => {
                 Error::Corrupt { registry, expected, actual, resumed }
@@ -115,7 +115,7 @@ async fn transfer(origin: &dyn Origin, blob: &Descriptor, download: Download, pr
             other => other.into(),
         })
     })
-    .await?;
+    .await??;
     progress.status(id, "Download complete").await;
     Ok(())
 }
@@ -155,7 +155,7 @@ async fn receive(
         }
     }
     drop(chunks);
-    let written = joined(writer.await)?;
+    let written = writer.await??;
     match broken {
         Some(error) => Err(error),
         None if written.written() < blob.size => {
@@ -170,18 +170,6 @@ fn write(mut download: Download, mut chunks: mpsc::Receiver<Bytes>) -> Result<Do
         download.write(&chunk)?;
     }
     Ok(download)
-}
-
-/// Runs blocking work on the store.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    joined(spawn_blocking(work).await)
-}
-
-pub(crate) fn joined<T>(result: Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
-    result.unwrap_or_else(|error| {
-        let why = format!("the transfer was ended: {error}");
-        Err(skep_image::Error::Archive { why, source: None }.into())
-    })
 }
 
 /// The short form of a digest for messages.

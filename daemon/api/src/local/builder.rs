@@ -16,6 +16,7 @@ use skep_proto::time::unix_ns;
 use skep_proto::v1::{self, LocalNetworkMode};
 use skep_registry::Progress as Transfer;
 use skep_runtime::{InjectedFile, Mount, Resources, Stream, Tree};
+use tokio::task::spawn_blocking;
 
 use super::Node;
 use super::download::download;
@@ -74,27 +75,22 @@ pub(crate) struct Commit {
 #[derive(Clone)]
 pub(crate) struct Builder(pub(super) Arc<Node>);
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Failure::Internal(format!("the builder failed: {error}"))))
-}
-
 impl Builder {
     /// Creates a directory for the files of a build.
     pub(crate) async fn workspace(&self) -> Result<Arc<Workspace>, Failure> {
         let store = Arc::clone(&self.0.store);
-        blocking(move || store.workspace().map(Arc::new).map_err(|error| failure(&error))).await
+        spawn_blocking(move || store.workspace().map(Arc::new).map_err(|error| failure(&error))).await?
     }
 
     /// Receives a build context: a tar archive, possibly compressed. `dockerfile` is a path in it.
     pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, Failure> {
         let (store, reader) = (Arc::clone(&self.0.store), pipe::reader(context));
-        blocking(move || {
+        spawn_blocking(move || {
             let workspace = store.workspace().map_err(|error| failure(&error))?;
             let directory = extract(&workspace, reader)?;
             prepared(Arc::new(workspace), directory, &dockerfile)
         })
-        .await
+        .await?
     }
 
     /// Fetches a build context from an address: a Git repository, an archive, or a single Dockerfile. `client`
@@ -107,7 +103,7 @@ impl Builder {
     ) -> Result<BuildContext, Failure> {
         let workspace = self.workspace().await?;
         let (directory, is_whole) = fetch(&workspace, url, client).await?;
-        blocking(move || {
+        spawn_blocking(move || {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
             }
@@ -115,7 +111,7 @@ impl Builder {
             let directory = workspace.directory().map_err(|error| failure(&error))?;
             Ok(BuildContext { workspace, directory, dockerfile: text })
         })
-        .await
+        .await?
     }
 
     /// Fetches the files of an address into a directory of the workspace.
@@ -149,19 +145,20 @@ impl Builder {
     /// The file system of an image, for sending single files.
     pub(crate) async fn files(&self, id: String) -> Result<Outgoing, Failure> {
         let store = Arc::clone(&self.0.store);
-        blocking(move || open(&store, &id).map(|(root, workspace)| Outgoing::new(root, workspace))).await
+        spawn_blocking(move || open(&store, &id).map(|(root, workspace)| Outgoing::new(root, workspace))).await?
     }
 
     /// The file system of an image as a tar archive.
     pub(crate) async fn archive(&self, id: String) -> Result<Upload, Failure> {
         let store = Arc::clone(&self.0.store);
-        let (root, workspace) = blocking(move || open(&store, &id)).await?;
-        Ok(pipe::download(|writer| {
-            blocking(move || {
+        let (root, workspace) = spawn_blocking(move || open(&store, &id)).await??;
+        Ok(pipe::download(|writer| async move {
+            spawn_blocking(move || {
                 let packed = skep_image::pack_files(&root, (0, 0), writer);
                 drop(workspace);
                 packed.map_err(|error| Failure::Internal(error.to_string()))
             })
+            .await?
         }))
     }
 
@@ -173,7 +170,7 @@ impl Builder {
         let container =
             found.map_err(|_| Failure::NotFound(format!("No such container: {}", commit.container)))?.record;
         let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let image = blocking(move || store.resolve(&image_id).map_err(|error| failure(&error))).await?;
+        let image = spawn_blocking(move || store.resolve(&image_id).map_err(|error| failure(&error))).await??;
         let wanted = skep_build::Commit {
             settings: inspect::committed(inspect::config(&container, &image.config, ""), &commit.config),
             changes: commit.changes,
@@ -187,7 +184,7 @@ impl Builder {
         let guard = workspace.cancel_on_drop();
         let container_id = container.id.clone();
         let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let made = blocking(move || {
+        let create = move || -> Result<_, Failure> {
             let (_, mut files, document) = workspace.image(&image_id).map_err(|error| failure(&error))?;
             if let Some(changes) = changes {
                 files = workspace.copy_layer(&files, &changes).map_err(|error| failure(&error))?;
@@ -198,13 +195,13 @@ impl Builder {
             let made = workspace.create_image(&document, &files, &names).map_err(|error| failure(&error))?;
             store.set_parent(&made.id, &image_id, container_id).map_err(|error| failure(&error))?;
             Ok(made)
-        });
+        };
         // In a separate task, so that the container is resumed even if the client disconnects.
         let (engine, id) = (self.0.engine.clone(), container.id.clone());
         let made = tokio::spawn(async move {
             // Fails if the container does not run or is paused already.
             let paused = commit.pause && engine.pause(&id, true).await.is_ok();
-            let made = made.await;
+            let made = spawn_blocking(create).await.map_err(Failure::from).flatten();
             // The container may have ended just before the pause.
             if paused
                 && let Err(error) = engine.pause(&id, false).await
@@ -242,21 +239,21 @@ impl Builder {
     /// Entries of the build cache.
     pub(crate) async fn cache(&self) -> Result<Vec<CacheItem>, Failure> {
         let store = Arc::clone(&self.0.store);
-        blocking(move || store.cache().map_err(|error| failure(&error))).await
+        spawn_blocking(move || store.cache().map_err(|error| failure(&error))).await?
     }
 
     /// Removes the given entries of the build cache, then the oldest others until at most `keep` bytes are left. `all`: also
     /// removes the directories of cache mounts.
     pub(crate) async fn prune(&self, keys: Vec<String>, keep: u64, all: bool) -> Result<Pruned, Failure> {
         let store = Arc::clone(&self.0.store);
-        blocking(move || {
+        spawn_blocking(move || {
             let keys: Vec<Digest> = keys.iter().filter_map(|key| Digest::parse(key).ok()).collect();
             if all {
                 store.prune_cache_mounts().map_err(|error| failure(&error))?;
             }
             store.prune_cache(|item| keys.contains(&item.key), keep).map_err(|error| failure(&error))
         })
-        .await
+        .await?
     }
 }
 
@@ -291,12 +288,12 @@ async fn fetch(workspace: &Arc<Workspace>, url: &str, client: &dyn Client) -> Re
     let path = directory.join(SINGLE_FILE);
     download(url, &path).await.map_err(Failure::Invalid)?;
     let workspace = Arc::clone(workspace);
-    blocking(move || {
+    spawn_blocking(move || {
         let file = std::fs::File::open(&path).map_err(|error| Failure::Internal(error.to_string()))?;
         let is_archive = skep_image::is_archive(&file).map_err(|error| Failure::Internal(error.to_string()))?;
         if is_archive { Ok((extract(&workspace, file)?, true)) } else { Ok((directory, false)) }
     })
-    .await
+    .await?
 }
 
 async fn checkout(

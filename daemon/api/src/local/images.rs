@@ -46,10 +46,7 @@ impl Images {
         work: impl FnOnce(&Store) -> skep_image::Result<T> + Send + 'static,
     ) -> Result<T, Failure> {
         let store = Arc::clone(&self.store);
-        match tokio::task::spawn_blocking(move || work(&store)).await {
-            Ok(done) => done.map_err(|e| failure(&e)),
-            Err(error) => Err(Failure::Internal(format!("the image store failed: {error}"))),
-        }
+        tokio::task::spawn_blocking(move || work(&store)).await?.map_err(|error| failure(&error))
     }
 
     /// All images. One that came here for a task has the name that its service uses, unless that name means another image here.

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use skep_proto::v1::{ContainerSpec, LocalAttachment, LocalContainer, LocalNetworkMode};
 use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tree};
+use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
 use crate::container::run::HOST_NETWORK;
 use crate::container::spec;
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
 use crate::new_id;
@@ -129,7 +130,7 @@ impl Engine {
         let exit = runtime.wait(&id).await.map_err(failed)?;
         if exit.code == 0 {
             let (layer, changes) = (runtime.writable_layer(&id).map_err(failed)?, changes.to_owned());
-            let moved = blocking(move || std::fs::rename(layer, changes)).await?;
+            let moved = spawn_blocking(move || std::fs::rename(layer, changes)).await?;
             moved.map_err(|e| Error::failed("the files of the build step can't be kept", &e))?;
         }
         cleanup.run().await?;

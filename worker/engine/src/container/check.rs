@@ -7,9 +7,10 @@ use std::sync::Arc;
 use skep_common::container::NodeNamespaces;
 use skep_image::Image;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
+use tokio::task::spawn_blocking;
 
 use crate::container::{files, processors, spec};
-use crate::engine::{Engine, NodeDns, blocking};
+use crate::engine::{Engine, NodeDns};
 use crate::error::{Error, Result};
 
 /// The first thing that is wrong with a container.
@@ -74,7 +75,7 @@ impl Engine {
             return Ok(());
         }
         let (store, id) = (Arc::clone(&self.0.images), image.id.clone());
-        let found = blocking(move || files::file_on_the_way(&store.layers(&id).ok()?, &path).ok()?).await?;
+        let found = spawn_blocking(move || files::file_on_the_way(&store.layers(&id).ok()?, &path).ok()?).await?;
         match found {
             // What can't be read is reported at the start.
             None => Ok(()),

@@ -12,9 +12,10 @@ use skep_image::{Limits, Owners, PackEntry};
 use skep_proto::v1::LocalContainer;
 use skep_runtime::State;
 use skep_tree::root::{self, Kind, Root, Stat};
+use tokio::task::spawn_blocking;
 
 use crate::container::mounted::{Mounted, Mounts};
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -119,7 +120,8 @@ impl Engine {
                     }
                     let failed = |error| Error::failed("the volume can't be opened", &error);
                     let (root, inside) = around.open(&cleaned).map_err(failed)?;
-                    return blocking(move || work(&View { root, path: inside, cleaned, mounts: Some(mounts) })).await?;
+                    return spawn_blocking(move || work(&View { root, path: inside, cleaned, mounts: Some(mounts) }))
+                        .await?;
                 }
                 ended = Some(mounts);
                 if access == Access::Write && container.spec.as_ref().is_some_and(|spec| spec.read_only) {
@@ -139,7 +141,7 @@ impl Engine {
         let (path, cleaned) = (PathBuf::from(path), PathBuf::from(root::clean(path)));
         let view = |root| View { root: Root::new(root), path, cleaned, mounts: ended };
         let done = match root.map(view) {
-            Ok(view) => blocking(move || work(&view)).await.and_then(|done| done),
+            Ok(view) => spawn_blocking(move || work(&view)).await.map_err(Error::from).flatten(),
             Err(error) => Err(error),
         };
         if created {
@@ -231,7 +233,7 @@ impl Engine {
         let root = self.0.runtime.root(&container.id, false).await;
         let root = root.map_err(|error| Error::failed("the container's files can't be opened", &error))?;
         let first = self.0.runtime.first_ids(&container.id).await.unwrap_or_default();
-        let packed = blocking(move || skep_image::pack_files(&root, first, out)).await?;
+        let packed = spawn_blocking(move || skep_image::pack_files(&root, first, out)).await?;
         packed.map_err(|error| Error::failed("the container can't be exported", &error))
     }
 
@@ -247,7 +249,7 @@ impl Engine {
             // It never ran.
             return Ok(BTreeMap::new());
         };
-        blocking(move || changes(&upper, &record.spec.filesystem.layers))
+        spawn_blocking(move || changes(&upper, &record.spec.filesystem.layers))
             .await?
             .map_err(|error| Error::failed("the container's changes can't be read", &error))
     }
@@ -284,7 +286,7 @@ impl Engine {
 }
 
 async fn size_of(directory: PathBuf) -> Result<u64> {
-    let size = blocking(move || sum(&Root::open_path(&directory)?.directory(Path::new("/"))?, 0)).await?;
+    let size = spawn_blocking(move || sum(&Root::open_path(&directory)?.directory(Path::new("/"))?, 0)).await?;
     size.map_err(|error| Error::failed("files can't be read", &error))
 }
 

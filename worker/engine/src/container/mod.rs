@@ -34,8 +34,9 @@ use skep_lifecycle::{Health, Owner, Phase, Refusal, Request, RequestAction, answ
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Attach, Exit, LogReader};
+use tokio::task::spawn_blocking;
 
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::{Action, Event};
 use crate::network::attach;
@@ -125,7 +126,7 @@ impl Engine {
     pub(crate) async fn image(&self, reference: &str) -> Result<Image> {
         let (store, name) = (Arc::clone(&self.0.images), reference.to_owned());
         let look = move || store.resolve(&name).inspect(|image| store.use_image(&image.id));
-        match blocking(look).await? {
+        match spawn_blocking(look).await? {
             Ok(image) => Ok(image),
             Err(skep_image::Error::NotFound(_)) => Err(Error::NotFound { kind: "image", name: reference.to_owned() }),
             Err(error) => Err(Error::failed(&format!("image {reference}"), &error)),

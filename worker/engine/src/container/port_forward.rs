@@ -35,7 +35,7 @@ impl Engine {
             }
             Ok::<_, skep_netdrv::NamespaceError>(connected)
         };
-        let connected = tokio::task::spawn_blocking(connect).await.map_err(|error| Error::Failed(error.to_string()))?;
+        let connected = tokio::task::spawn_blocking(connect).await?;
         let refused =
             |why: String| Error::Conflict(format!("container {name} accepts no connection on port {port}: {why}"));
         match connected {

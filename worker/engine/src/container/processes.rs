@@ -3,7 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::engine::{Engine, blocking};
+use tokio::task::spawn_blocking;
+
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -79,7 +81,7 @@ impl Engine {
         found.sort_unstable();
         found.truncate(MAX_PROCESSES);
         let is_own = |process: &Process| !process.command.ends_with(EXEC_HELPER);
-        blocking(move || found.into_iter().filter_map(read).filter(is_own).collect()).await
+        Ok(spawn_blocking(move || found.into_iter().filter_map(read).filter(is_own).collect()).await?)
     }
 }
 

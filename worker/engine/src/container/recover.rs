@@ -9,12 +9,12 @@ use skep_lifecycle::{Phase, Policy, RecoveredState, ShimState, found};
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode};
 use skep_runtime::{Exit, Mount, State};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 use crate::container::lost_exit;
 use crate::container::state::ContainerEntry;
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::network::attach;
 use crate::network::node::Local;
 
@@ -110,7 +110,8 @@ impl Engine {
             let Ok(State::Running { pid, .. }) = self.0.runtime.state(&id).await else { continue };
             for (socket, target, read_only) in mounts {
                 let path = target.clone();
-                let renewed = blocking(move || skep_runtime::renew_file_mount(pid, &socket, &path, read_only)).await;
+                let renewed =
+                    spawn_blocking(move || skep_runtime::renew_file_mount(pid, &socket, &path, read_only)).await;
                 match renewed {
                     Ok(Ok(false)) => {}
                     Ok(Ok(true)) => {

@@ -10,10 +10,11 @@ use std::path::Path;
 use rustix::fs::OFlags;
 use skep_proto::v1::LocalContainer;
 use skep_tree::Root;
+use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
 use crate::container::spec;
-use crate::engine::{Engine, NodeDns, blocking};
+use crate::engine::{Engine, NodeDns};
 use crate::error::{Error, Result};
 
 const PATH: &str = "/etc/resolv.conf";
@@ -43,7 +44,7 @@ impl Engine {
         let old = self.0.runtime.inspect(&container.id).await.map_err(failed)?.spec.names.resolv_conf;
         let root = Root::new(self.0.runtime.root(&container.id, true).await.map_err(failed)?);
         let new = spec::resolv_conf(wanted, &dns);
-        blocking(move || replace(&root, &old, &new)).await?.map_err(|error| Error::failed(&what, &error))
+        spawn_blocking(move || replace(&root, &old, &new)).await?.map_err(|error| Error::failed(&what, &error))
     }
 }
 

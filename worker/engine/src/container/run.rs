@@ -9,10 +9,11 @@ use skep_lifecycle::{Phase, Policy, Run};
 use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Exit, Namespace, Namespaces, State};
+use tokio::task::spawn_blocking;
 
 use crate::container::state::ContainerEntry;
 use crate::container::{log_driver, lost_exit, resolver, spec, streams};
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::{Action, NetworkAction, emit_volume_events};
 
@@ -164,7 +165,7 @@ impl Engine {
     /// The directories of an image's layers, the base first.
     async fn layers(&self, image: &Image) -> Result<Vec<PathBuf>> {
         let (store, id) = (Arc::clone(&self.0.images), image.id.clone());
-        let layers = blocking(move || store.layers(&id)).await?;
+        let layers = spawn_blocking(move || store.layers(&id)).await?;
         layers.map_err(|e| Error::failed(&format!("layers of image {}", image.id), &e))
     }
 
@@ -207,7 +208,7 @@ impl Engine {
             return mounts.iter().map(|mount| open(self, &container.id, mount)).collect();
         }
         let (engine, id) = (self.clone(), container.id.clone());
-        blocking(move || mounts.iter().map(|mount| open(&engine, &id, mount)).collect()).await?
+        spawn_blocking(move || mounts.iter().map(|mount| open(&engine, &id, mount)).collect()).await?
     }
 
     /// The namespaces that a container shares.

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use skep_lifecycle::Owner;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
+use tokio::task::spawn_blocking;
 
 use crate::container::state::ContainerEntry;
-use crate::engine::{Engine, blocking};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
 use crate::network::bridges::{NewNetwork, check_own};
@@ -37,7 +38,7 @@ impl Engine {
             wanted.iter().filter(|port| !attach::is_dynamic(port)).filter_map(attach::host_port).collect();
         let mut listening = BTreeSet::new();
         if ports.len() < wanted.len() {
-            listening = blocking(listeners::all).await?;
+            listening = spawn_blocking(listeners::all).await?;
             // Fixed ports are checked below, with their addresses.
             for (_, port) in &ports {
                 listening.remove(&(port.protocol, port.published));
@@ -45,7 +46,7 @@ impl Engine {
             self.change(entry, |record| record.wanted_ports = wanted)?;
         }
         let ports = ports.into_iter().map(|(address, port)| (address, port.protocol, port.published));
-        if let Some(taken) = blocking(move || listeners::taken_at(ports)).await?.first() {
+        if let Some(taken) = spawn_blocking(move || listeners::taken_at(ports)).await?.first() {
             return Err(Error::Conflict(format!("address already in use: {taken}")));
         }
         if let Some(gone) = record.networks.iter().find(|at| self.0.networks.find(&at.network_id).is_err()) {
