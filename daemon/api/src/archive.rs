@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use http::{HeaderName, StatusCode, header};
 use serde_json::{Value, json};
-use skep_engine::{FileChange, PathStat};
+use skep_engine::{Engine, FileChange, PathStat};
 
 use super::params::{Params, Path};
 use super::{Api, ApiError, clock, pipe};
@@ -38,28 +38,23 @@ fn path(params: &Params) -> Result<&str, ApiError> {
     }
 }
 
-async fn stat(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
-    let stat = api.engine()?.stat(&name, path(&params)?).await?;
+async fn stat(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+    let stat = engine.stat(&name, path(&params)?).await?;
     Ok(([(PATH_STAT, encode_stat(&stat))], ()).into_response())
 }
 
-async fn read(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+async fn read(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let path = path(&params)?;
-    let stat = api.engine()?.stat(&name, path).await?;
-    let (engine, path) = (api.engine()?.clone(), path.to_owned());
+    let stat = engine.stat(&name, path).await?;
+    let path = path.to_owned();
     let archive = pipe::download(|writer| async move { engine.read_files(&name, &path, writer).await });
     let headers = [(PATH_STAT, encode_stat(&stat)), (header::CONTENT_TYPE, "application/x-tar".to_owned())];
     Ok((headers, Body::from_stream(archive)).into_response())
 }
 
-async fn write(
-    State(api): State<Api>,
-    Path(name): Path,
-    params: Params,
-    request: Request,
-) -> Result<StatusCode, ApiError> {
+async fn write(engine: Engine, Path(name): Path, params: Params, request: Request) -> Result<StatusCode, ApiError> {
     let mut archive = request.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other));
-    if let Err(error) = api.engine()?.stat(&name, path(&params)?).await {
+    if let Err(error) = engine.stat(&name, path(&params)?).await {
         // Read the upload first: a client that is still writing would report a broken connection, not this error.
         let mut read = 0;
         let rest = async {
@@ -74,20 +69,19 @@ async fn write(
     }
     let (keep_kind, own) = (params.flag("noOverwriteDirNonDir"), params.flag("copyUIDGID"));
     let path = path(&params)?;
-    api.engine()?.write_files(&name, path, pipe::reader(Box::pin(archive)), keep_kind, own).await?;
+    engine.write_files(&name, path, pipe::reader(Box::pin(archive)), keep_kind, own).await?;
     Ok(StatusCode::OK)
 }
 
-async fn export(State(api): State<Api>, Path(name): Path) -> Result<Response, ApiError> {
-    let engine = api.engine()?.clone();
+async fn export(engine: Engine, Path(name): Path) -> Result<Response, ApiError> {
     // After the response headers, an error can't be reported.
     engine.inspect(&name)?;
     let archive = pipe::download(|writer| async move { engine.export(&name, writer).await });
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(archive)).into_response())
 }
 
-async fn changes(State(api): State<Api>, Path(name): Path) -> Result<Json<Value>, ApiError> {
-    let changes = api.engine()?.changes(&name).await?;
+async fn changes(engine: Engine, Path(name): Path) -> Result<Json<Value>, ApiError> {
+    let changes = engine.changes(&name).await?;
     let entry = |(path, change): (&std::path::PathBuf, &FileChange)| {
         let kind = match change {
             FileChange::Modified => 0,

@@ -8,7 +8,7 @@ use bollard_stubs::models;
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skep_engine::ExecConfig;
+use skep_engine::{Engine, ExecConfig};
 use skep_runtime::ExecSpec;
 
 use super::attach::{AttachTarget, Upgrade, connect_client};
@@ -26,7 +26,7 @@ pub(super) fn routes() -> Router<Api> {
 }
 
 async fn create(
-    State(api): State<Api>,
+    engine: Engine,
     Path(name): Path,
     JsonBody(body): JsonBody<models::ExecConfig>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -52,7 +52,7 @@ async fn create(
         stdout: body.attach_stdout.unwrap_or(false),
         stderr: body.attach_stderr.unwrap_or(false),
     };
-    let id = api.engine()?.create_exec(&name, config)?;
+    let id = engine.create_exec(&name, config)?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
 }
 
@@ -83,9 +83,9 @@ async fn start(
     })
 }
 
-async fn resize(State(api): State<Api>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn resize(engine: Engine, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
-    api.engine()?.resize_exec(&id, rows, columns)?;
+    engine.resize_exec(&id, rows, columns)?;
     Ok(StatusCode::OK)
 }
 
@@ -98,8 +98,8 @@ pub(super) fn terminal_size(params: &Params) -> Result<(u16, u16), ApiError> {
     Ok((number("h")?, number("w")?))
 }
 
-async fn inspect(State(api): State<Api>, Path(id): Path) -> Result<Json<Value>, ApiError> {
-    let exec = api.engine()?.inspect_exec(&id).await?;
+async fn inspect(engine: Engine, Path(id): Path) -> Result<Json<Value>, ApiError> {
+    let exec = engine.inspect_exec(&id).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     Ok(Json(json!({

@@ -61,6 +61,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::FromRequestParts;
 use futures::future::BoxFuture;
 use skep_engine::Engine;
 use skep_proto::{AUTHOR, DRAINING};
@@ -244,6 +245,15 @@ impl Api {
                 done => return done,
             }
         }
+    }
+}
+
+/// A handler that needs only the engine takes it as a parameter.
+impl FromRequestParts<Api> for Engine {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(_: &mut http::request::Parts, api: &Api) -> Result<Self, ApiError> {
+        api.engine().cloned()
     }
 }
 

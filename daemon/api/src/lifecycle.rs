@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
 use http::{StatusCode, header};
 use serde_json::{Value, json};
-use skep_engine::Condition;
+use skep_engine::{Condition, Engine};
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::body::{self, JsonBody};
@@ -152,8 +152,8 @@ async fn block_weights(
     Ok(refusals::block_weights(weight, devices, supported)?)
 }
 
-async fn start(State(api): State<Api>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    api.engine()?.start(&name).await?;
+async fn start(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.start(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -174,54 +174,54 @@ fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     params.get("signal").filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
-async fn stop(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    api.engine()?.stop(&name, signal(&params)?, grace(&params)?).await?;
+async fn stop(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.stop(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn restart(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    api.engine()?.restart(&name, signal(&params)?, grace(&params)?).await?;
+async fn restart(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.restart(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn kill(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    api.engine()?.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
+async fn kill(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn rename(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn rename(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     let wanted = params.text("name").trim_start_matches('/');
     if wanted.is_empty() {
         return Err(ApiError::bad_request("Neither old nor new names may be empty"));
     }
-    if api.engine()?.inspect(&name)?.record.name == wanted {
+    if engine.inspect(&name)?.record.name == wanted {
         return Err(ApiError::bad_request("Renaming a container with the same name as its current name"));
     }
-    api.engine()?.rename(&name, wanted).await?;
+    engine.rename(&name, wanted).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn remove(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     if params.flag("link") {
         return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
     }
-    api.engine()?.remove(&name, params.flag("force"), params.flag("v")).await?;
+    engine.remove(&name, params.flag("force"), params.flag("v")).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn pause(State(api): State<Api>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    api.engine()?.pause(&name, true).await?;
+async fn pause(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.pause(&name, true).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn unpause(State(api): State<Api>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    api.engine()?.pause(&name, false).await?;
+async fn unpause(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.pause(&name, false).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn resize(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn resize(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
-    api.engine()?.resize(&name, rows, columns).await?;
+    engine.resize(&name, rows, columns).await?;
     Ok(StatusCode::OK)
 }
 
@@ -264,7 +264,7 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
 
 /// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start
 /// the container.
-async fn wait(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+async fn wait(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let condition = match params.text("condition") {
         "" | "not-running" => Condition::NotRunning,
         "next-exit" => Condition::NextExit,
@@ -272,7 +272,6 @@ async fn wait(State(api): State<Api>, Path(name): Path, params: Params) -> Resul
         other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
     };
     // Check the name first: after the response headers, an error can't be reported.
-    let engine = api.engine()?.clone();
     let container = engine.inspect(&name)?.record;
     let ended = async move {
         let waited = engine.wait(&container.id, condition).await;

@@ -11,7 +11,7 @@ use bollard_stubs::models::{NetworkConnectRequest, NetworkCreateRequest, Network
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 use skep_common::Hinted;
-use skep_engine::Error;
+use skep_engine::{Engine, Error};
 use skep_proto::v1;
 
 use super::backend::Control;
@@ -407,13 +407,13 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
 }
 
 async fn connect(
-    State(api): State<Api>,
+    engine: Engine,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkConnectRequest>,
 ) -> Result<Response, ApiError> {
     let settings = local_container::attachment(network.clone(), body.endpoint_config.unwrap_or_default())?;
     let warning = (!settings.link_local_addresses.is_empty()).then_some("link-local addresses have no effect");
-    match api.engine()?.connect(&body.container, &network, settings).await {
+    match engine.connect(&body.container, &network, settings).await {
         // Docker returns 403 for a network that the container is on already.
         Err(Error::Conflict(text)) => Err(ApiError::new(StatusCode::FORBIDDEN, text)),
         connected => Ok(connected.map(|()| with_warning(StatusCode::OK, warning))?),
@@ -421,11 +421,11 @@ async fn connect(
 }
 
 async fn disconnect(
-    State(api): State<Api>,
+    engine: Engine,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkDisconnectRequest>,
 ) -> Result<StatusCode, ApiError> {
-    api.engine()?.disconnect(&body.container, &network).await?;
+    engine.disconnect(&body.container, &network).await?;
     Ok(StatusCode::OK)
 }
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
-use skep_engine::Process;
+use skep_engine::{Engine, Process};
 
 use super::params::{Params, Path};
 use super::{Api, ApiError};
@@ -205,9 +204,9 @@ fn machine() -> Machine {
     }
 }
 
-async fn top(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
+async fn top(engine: Engine, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
     let columns = columns(params.text("ps_args")).map_err(ApiError::bad_request)?;
-    let processes = api.engine()?.processes(&name).await?;
+    let processes = engine.processes(&name).await?;
     let machine = machine();
     let rows: Vec<_> = processes.iter().map(|process| row(process, &machine, &columns)).collect();
     let titles: Vec<_> = columns.iter().map(|(_, title)| title).collect();

@@ -116,8 +116,8 @@ async fn inspect(State(api): State<Api>, Path(name): Path) -> Result<Json<Value>
     found.map(|volume| Json(describe(volume))).ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
 }
 
-async fn remove(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
-    match api.engine()?.remove_volume(&name).await {
+async fn remove(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    match engine.remove_volume(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         removed => removed?,
     }
