@@ -323,13 +323,18 @@ fn built(path: &Path, by: &str) -> Result<PathBuf> {
 }
 
 /// Repeats `attempt` until it succeeds. After the deadline, returns the last error.
-pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let until = Instant::now() + DEADLINE;
+pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    retry(DEADLINE, Duration::from_millis(50), what, attempt)
+}
+
+/// Like [`eventually`], with the given time limit and interval between attempts.
+pub fn retry<T>(limit: Duration, interval: Duration, what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let until = Instant::now() + limit;
     loop {
         match attempt() {
             Ok(done) => return Ok(done),
-            Err(error) if Instant::now() > until => return Err(error.context(format!("{what}: not within 60 s"))),
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+            Err(error) if Instant::now() > until => return Err(error.context(format!("{what}: not within {limit:?}"))),
+            Err(_) => std::thread::sleep(interval),
         }
     }
 }

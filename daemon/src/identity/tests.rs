@@ -12,6 +12,7 @@ use axum::serve::Listener as _;
 use futures::{Stream, StreamExt as _};
 use skep_manager::ca::{self, NewNode, NodeRegistry};
 use skep_manager::peer::{Address, Peer, require_manager, require_node};
+use skep_net_testkit::until as wait_until;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::dispatcher_server::{Dispatcher, DispatcherServer};
 use skep_proto::v1::{
@@ -240,14 +241,6 @@ async fn error_of(node: &Holder, manager: &Manager) -> String {
 
 async fn assert_call_succeeds(node: &Holder, manager: &Manager) {
     manager.client(node).report(report_of(node)).await.unwrap();
-}
-
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "not within 20 s: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 fn shifted(by: Duration, ahead: bool) -> Clock {

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, SECOND, put, until};
+use skep_net_testkit::until;
+
+use crate::support::{Cluster, SECOND, put};
 
 /// Random numbers from a seed.
 struct Rng(u64);

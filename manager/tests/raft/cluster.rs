@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use skep_manager::raft::{Committed, Config, Error, Raft};
+use skep_net_testkit::until;
 use skep_proto::v1::raft_client::RaftClient;
 use skep_proto::v1::{RaftAppendRequest, RaftLogId, RaftReadIndexRequest, RaftVote, RaftVoteRequest};
 use tonic::Code;
 
-use crate::support::{self, Cluster, SECOND, put, until};
+use crate::support::{self, Cluster, SECOND, put};
 
 const LONG: Duration = Duration::from_secs(20);
 

@@ -16,6 +16,7 @@ use skep_manager::ca::RootCa;
 use skep_manager::peer::Peer;
 use skep_manager::raft::Dialer;
 use skep_manager::{Config, Manager, store};
+use skep_net_testkit::until;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{
     Action, Cluster, ManagerInfo, Node, NodeSpec, Object, ObjectKind, ObjectRef, Role, action, object,
@@ -27,7 +28,7 @@ use tokio::runtime::Runtime;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 
-use crate::support::{KEY, SECOND, until};
+use crate::support::{KEY, SECOND};
 
 pub fn put(kind: object::Kind) -> Action {
     Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use prost::Message as _;
 use skep_manager::raft::{Config, Dialer as _, Error, Timing};
+use skep_net_testkit::until;
 use skep_proto::v1::raft_client::RaftClient;
 use skep_proto::v1::{
     Command, Node, RaftAppendRequest, RaftEntry, RaftLogId, RaftVote, RaftVoteRequest, object, raft_entry,
@@ -12,7 +13,7 @@ use skep_proto::v1::{
 use tonic::{Code, Status};
 
 use crate::managers::{As, Managers, put};
-use crate::support::{Cluster, SECOND, put as put_key, until};
+use crate::support::{Cluster, SECOND, put as put_key};
 
 const LONG: std::time::Duration = SECOND.saturating_mul(20);
 

@@ -13,6 +13,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use skep_manager::raft::{Config, Dialer, Error, PortState, Raft, SnapshotFn, StateMachine};
+use skep_net_testkit::until;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -197,15 +198,6 @@ pub struct Cluster {
     managers: BTreeMap<u64, Manager>,
     net: Arc<Net>,
     configure: fn(&mut Config),
-}
-
-/// Waits until a condition is true.
-pub async fn until(what: &str, condition: impl Fn() -> bool) {
-    let end = Instant::now() + DEADLINE;
-    while !condition() {
-        assert!(Instant::now() < end, "not within {DEADLINE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 impl Cluster {

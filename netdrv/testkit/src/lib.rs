@@ -17,4 +17,4 @@ pub use client::{answers, http_get, sctp_get, udp_ask};
 pub use sctp::has_sctp;
 pub use server::{Answer, Server};
 pub use topology::{Node, Topology, UNDERLAY_PREFIX};
-pub use wait::{ANSWER_TIMEOUT, DEADLINE, eventually};
+pub use wait::{ANSWER_TIMEOUT, DEADLINE, eventually, until};

@@ -11,6 +11,18 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 /// How long an answer that must come may take. The machine may be busy, or emulated.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Waits until a condition is true.
+///
+/// # Panics
+/// The condition is still false after [`DEADLINE`].
+pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < DEADLINE, "{what}: not reached within {DEADLINE:?}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
 /// Repeats `attempt` until it succeeds. After [`DEADLINE`], returns its last error.
 pub async fn eventually<T, F: Future<Output = Result<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> Result<T> {
     let start = Instant::now();

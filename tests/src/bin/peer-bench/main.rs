@@ -23,10 +23,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
 use skep_deploy::lab::{Lab, Plan, Stage};
-use skep_tests::{released, request, shell_archive};
+use skep_tests::{released, request, retry, shell_archive};
 
 /// The longest wait. Docker Swarm is known to need more than a minute for some steps.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The resolution of measured waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The data directory and the runtime directory of labs.
 const DATA: &str = "/var/lib/skep-lab";
@@ -292,7 +294,7 @@ impl Contestant {
                 Ok(list.lines().filter_map(|l| l.split_once(' ')).map(|(n, s)| (n.into(), s.trim().into())).collect())
             };
             let mut leader = String::new();
-            self.until("all managers in place", || {
+            retry(WAIT_TIMEOUT, POLL_INTERVAL, "all managers in place", || {
                 let all = standing(["n1", "n2", "n3"][round % 3])?;
                 let known = all.iter().find(|(_, s)| s == "Leader").context("no leader")?;
                 ensure!(all.iter().all(|(_, s)| s == "Leader" || s == "Reachable"), "{all:?}");
@@ -313,7 +315,7 @@ impl Contestant {
     /// Waits until a service is created. A failed request may have been executed; then the name is in use.
     fn accepted(&self, asked: &str, name: &str) -> Result<()> {
         let mut attempts = 0;
-        self.until("a service accepted", || {
+        retry(WAIT_TIMEOUT, POLL_INTERVAL, "a service accepted", || {
             attempts += 1;
             let name = format!("{name}{attempts}");
             let create = ["service", "create", "--detach", "--no-resolve-image", "--name", &name, "--replicas", "0"];
@@ -325,7 +327,7 @@ impl Contestant {
     fn wait(&self, asked: &str, wanted: usize, dead: bool) -> Result<()> {
         // {"service":["web"],"desired-state":["running"]}
         let path = "/tasks?filters=%7B%22service%22%3A%5B%22web%22%5D%2C%22desired-state%22%3A%5B%22running%22%5D%7D";
-        self.until(&format!("{wanted} running tasks"), || {
+        retry(WAIT_TIMEOUT, POLL_INTERVAL, &format!("{wanted} running tasks"), || {
             let tasks = self.get(asked, path)?;
             let counts = |task: &&serde_json::Value| {
                 task["Status"]["State"] == "running" && !(dead && task["NodeID"] == self.first.as_str())
@@ -346,17 +348,6 @@ impl Contestant {
         let body = answer.windows(4).position(|window| window == b"\r\n\r\n").context("no answer")?;
         ensure!(answer.starts_with(b"HTTP/1.0 200") || answer.starts_with(b"HTTP/1.1 200"), "{path} was refused");
         Ok(serde_json::from_slice(&answer[body + 4..])?)
-    }
-
-    fn until(&self, what: &str, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
-        let until = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            match attempt() {
-                Ok(()) => return Ok(()),
-                Err(error) if Instant::now() > until => return Err(error.context(what.to_owned())),
-                Err(_) => std::thread::sleep(Duration::from_millis(20)),
-            }
-        }
     }
 
     fn socket(&self, node: &str) -> PathBuf {
@@ -405,7 +396,7 @@ impl Contestant {
                 .spawn()?;
         }
         for node in self.lab.nodes() {
-            self.until("the peer's daemon", || self.ok(&node, &["version"]).map(|_| ()))?;
+            retry(WAIT_TIMEOUT, POLL_INTERVAL, "the peer's daemon", || self.ok(&node, &["version"]).map(|_| ()))?;
         }
         let address = self.lab.address("n1")?;
         self.ok("n1", &["swarm", "init", "--advertise-addr", &address])?;

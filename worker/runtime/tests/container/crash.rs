@@ -8,9 +8,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use skep_net_testkit::until;
 use skep_runtime::{Config, Runtime, State};
 
-use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, init_pid, shim_pid, until, zygotes};
+use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, init_pid, shim_pid, zygotes};
 
 fn kill(pid: i32) {
     // SAFETY: a signal to a process (or group) that this test started.
@@ -40,7 +41,7 @@ async fn containers_survive_a_killed_daemon() -> Result<()> {
     kill(-daemon.id().cast_signed());
     daemon.wait()?;
     // The zygote of the fixture's own runtime remains.
-    until("its zygote is gone", || zygotes(&fixture.config.cgroup_parent).len() == 1).await?;
+    until("its zygote is gone", || zygotes(&fixture.config.cgroup_parent).len() == 1).await;
     let runtime = Runtime::new(Config { ..fixture.config.clone() })?;
     assert_eq!(runtime.list().await?, ["survivor"]);
     let State::Running { pid, started_at } = runtime.state("survivor").await? else { panic!("it should run") };
@@ -79,7 +80,7 @@ async fn killing_a_shim_ends_its_container() -> Result<()> {
         });
         kill(shim);
         // The kernel does this; no daemon is involved.
-        until("process 1 has exited", || !alive(init)).await?;
+        until("process 1 has exited", || !alive(init)).await;
         let exit = tokio::time::timeout(TIMEOUT, waiting).await???;
         assert!(exit.code == 255 && exit.error.as_ref().is_some_and(|error| error.contains("shim")), "{exit:?}");
         assert_eq!(fixture.runtime.state(id).await?, State::Exited(exit));
@@ -108,7 +109,7 @@ async fn a_killed_zygote_is_replaced() -> Result<()> {
         let shown = std::fs::read_to_string(format!("/proc/{shim}/cmdline"))?;
         assert_eq!(shown.trim_end_matches('\0'), format!("skep\0shim\0{}", fixture.config.run_dir.join(id).display()));
         kill(zygote);
-        until("the zygote is gone", || zygotes().is_empty()).await?;
+        until("the zygote is gone", || zygotes().is_empty()).await;
         assert!(alive(shim), "the shim must survive");
         assert!(matches!(runtime.state(id).await?, State::Running { .. }));
     }
@@ -118,7 +119,7 @@ async fn a_killed_zygote_is_replaced() -> Result<()> {
         runtime.remove(id).await?;
     }
     drop(runtime);
-    until("the zygote and its cgroups are removed", || zygotes().is_empty() && groups().is_empty()).await?;
+    until("the zygote and its cgroups are removed", || zygotes().is_empty() && groups().is_empty()).await;
     assert_eq!(fixture.traces(), Vec::<String>::new());
     Ok(())
 }
@@ -150,7 +151,7 @@ async fn a_stopped_shim_does_not_block_the_client() -> Result<()> {
     let answer = tokio::time::timeout(Duration::from_secs(30), fixture.runtime.state("hung")).await?;
     assert!(matches!(answer, Err(skep_runtime::Error::Unresponsive(_))), "{answer:?}");
     fixture.runtime.remove("hung").await?;
-    until("the shim has exited", || !alive(shim)).await?;
+    until("the shim has exited", || !alive(shim)).await;
     assert_eq!(fixture.traces(), Vec::<String>::new());
     Ok(())
 }
@@ -163,7 +164,7 @@ async fn containers_have_exited_after_a_host_restart() -> Result<()> {
     // After a restart of the host, the processes and the run directory are gone, but the state directory remains.
     kill(shim_pid(&fixture.config, "old")?);
     let init = init_pid(&fixture.config, "old")?;
-    until("process 1 is gone", || !alive(init)).await?;
+    until("process 1 is gone", || !alive(init)).await;
     std::fs::remove_dir_all(fixture.config.run_dir.join("old"))?;
     let runtime = Runtime::new(fixture.config.clone())?;
     assert_eq!(runtime.list().await?, ["old"]);
@@ -215,7 +216,7 @@ async fn orphaned_cgroups_are_removed() -> Result<()> {
     let homes: Vec<&PathBuf> = parents.iter().filter(lived_in).collect();
     assert!(!homes.is_empty(), "the process is in no group");
     let _again = Runtime::new(fixture.config.clone())?;
-    until("the orphaned cgroup is removed", || parents.iter().all(|parent| !parent.join("lost").exists())).await?;
+    until("the orphaned cgroup is removed", || parents.iter().all(|parent| !parent.join("lost").exists())).await;
     assert!(homes.iter().all(|parent| parent.join("lived-in").exists()), "a cgroup with a process was removed");
     assert!(parents.iter().all(|parent| parent.join("young").exists() && parent.join("made").exists()));
     sleeper.kill()?;
@@ -223,7 +224,7 @@ async fn orphaned_cgroups_are_removed() -> Result<()> {
     for parent in &parents {
         fs::remove_dir(parent.join("young"))?;
         let left = parent.join("lived-in");
-        until("the process is counted no more", || !left.exists() || fs::remove_dir(&left).is_ok()).await?;
+        until("the process is counted no more", || !left.exists() || fs::remove_dir(&left).is_ok()).await;
     }
     fixture.runtime.remove("made").await?;
     Ok(())

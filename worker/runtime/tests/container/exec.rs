@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use skep_net_testkit::until;
 use skep_runtime::{Error, Exec, ExecSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::fixture::{Fixture, TIMEOUT, alive, unified, until};
+use crate::fixture::{Fixture, TIMEOUT, alive, unified};
 
 /// Returns the exit code, and the output of both streams.
 pub(crate) async fn finish(mut exec: Exec) -> Result<(i32, String)> {
@@ -110,14 +111,14 @@ async fn exec_reads_input_and_ends_with_the_container() -> Result<()> {
                     == std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok()
         })
     };
-    until("it runs", inside).await?;
+    until("it runs", inside).await;
     drop(exec);
-    until("it is gone", || !inside()).await?;
+    until("it is gone", || !inside()).await;
     // The programs end with the container.
     let mut exec = fixture.runtime.exec("host", &words(&["sleep", "1000"])).await?;
     fixture.runtime.signal("host", 9).await?;
     assert!([137, 125].contains(&tokio::time::timeout(TIMEOUT, exec.wait()).await??));
-    until("process 1 is gone", || !alive(pid)).await?;
+    until("process 1 is gone", || !alive(pid)).await;
     fixture.runtime.wait("host").await?;
     assert!(matches!(fixture.runtime.exec("host", &words(&["true"])).await, Err(Error::NotRunning(_))));
     Ok(())
@@ -145,7 +146,7 @@ async fn a_paused_container_does_not_block_other_calls() -> Result<()> {
         };
         if unified() { says("cgroup.events", "frozen 1") } else { says(file, frozen) }
     })
-    .await?;
+    .await;
     let (code, text) = finish(fixture.runtime.exec("ice", &words(&["true"])).await?).await?;
     assert!(code == 125 && text.contains("paused"), "{code} {text}");
     // A frozen container can be removed.

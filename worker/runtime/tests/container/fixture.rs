@@ -243,18 +243,6 @@ fn busybox(layer: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a condition is true.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-    let start = Instant::now();
-    while !holds() {
-        if start.elapsed() > TIMEOUT {
-            bail!("timed out: {what}");
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    Ok(())
-}
-
 /// Process id of a container's shim.
 pub(crate) fn shim_pid(config: &Config, id: &str) -> Result<i32> {
     pid_in(&config.run_dir.join(id).join("shim.json"))

@@ -6,10 +6,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Result;
+use skep_net_testkit::until;
 use skep_runtime::ExecSpec;
 
 use crate::exec::{finish, words};
-use crate::fixture::{BINARY, Fixture, TIMEOUT, until};
+use crate::fixture::{BINARY, Fixture, TIMEOUT};
 
 /// CVE-2019-5736: a process of an exec is a copy of the shim's binary until it executes the program, or longer if the
 /// program is `/proc/self/exe`. Root in the container opens that file, waits until no process runs it, and writes to
@@ -106,7 +107,7 @@ async fn exec_opens_no_file_of_the_container() -> Result<()> {
         seen = targets.join(" ");
         targets.len() == 3 && !seen.contains("pipe:")
     })
-    .await?;
+    .await;
     assert_eq!(seen, "/dev/null /dev/null /dev/null");
     drop(exec.stdout.take());
     drop(exec);

@@ -4,9 +4,10 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use skep_net_testkit::until;
 use skep_runtime::{Error, InjectedFile, LogOptions, Mount, Namespace, State, Stream};
 
-use crate::fixture::{Fixture, TIMEOUT, alive, init_pid, shim_pid, until};
+use crate::fixture::{Fixture, TIMEOUT, alive, init_pid, shim_pid};
 
 #[tokio::test]
 async fn a_container_is_created_started_and_removed() -> Result<()> {
@@ -389,7 +390,7 @@ async fn a_running_container_is_removed() -> Result<()> {
         async move { runtime.wait("busy").await }
     });
     fixture.runtime.remove("busy").await?;
-    until("its processes are gone", || !pids.iter().any(|pid| alive(*pid))).await?;
+    until("its processes are gone", || !pids.iter().any(|pid| alive(*pid))).await;
     // The waiting call returns "not found", or the exit status if that was stored before.
     assert!(!matches!(tokio::time::timeout(TIMEOUT, waiting).await??, Ok(exit) if exit.code == 0));
     assert_eq!(fixture.traces(), Vec::<String>::new());
