@@ -358,6 +358,23 @@ impl Topology {
 
 /// Plans the state of the node's namespaces. Sandboxes that are not open are left out. [`Planner::next`] returns the
 /// same, at the cost of what changed.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use skep_net_plan::{Config, Desired, Facts, NamespaceId, diff, plan};
+///
+/// // A node in a swarm has a gateway bridge.
+/// let config = Config::default();
+/// let desired = Desired { swarm: Some("swarm-1".into()), ..Desired::default() };
+/// let wanted = plan(&desired, &config, &Facts { mtu: 1500, ..Facts::default() }).namespaces;
+/// assert!(wanted[&NamespaceId::Host].links.contains_key("skep-gw"));
+///
+/// // The driver has steps to execute until it observes the planned state.
+/// let mut observed = BTreeMap::new();
+/// assert!(!diff(&observed, &observed, &wanted, &config).is_empty());
+/// observed.extend(wanted.iter().map(|(id, planned)| (id.clone(), planned.image().clone())));
+/// assert!(diff(&observed, &observed, &wanted, &config).is_empty());
+/// ```
 #[must_use]
 pub fn plan(desired: &Desired, config: &Config, facts: &Facts) -> NodePlan {
     Planner::new(config.clone()).next(&Arc::new(desired.clone()), facts)
