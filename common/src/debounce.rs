@@ -1,4 +1,4 @@
-//! Limits how often a loop runs that each change wakes. Callers pass the time, and wait themselves.
+//! Debounces a loop that is woken by each change. Callers pass the time, and do the waiting.
 //!
 //! A change after a quiet period is handled at once. Under load, changes are handled together, and the loop takes at most a
 //! third of the time.

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// End of the names of files that are being written. One that a crash left can be removed.
+/// Suffix of temporary files. After a crash, such files can be removed.
 pub const UNFINISHED: &str = ".new";
 
 /// Replaces a file, readable by its owner only. A power failure may bring the old content back.

@@ -42,7 +42,7 @@ pub enum Address {
     Tcp(SocketAddr),
 }
 
-/// Parses an address: `udp://192.0.2.1:514`, `tcp://192.0.2.1` or `unix:///dev/log`. `port`: the one of an address without a port.
+/// Parses an address: `udp://192.0.2.1:514`, `tcp://192.0.2.1` or `unix:///dev/log`. `port`: the default port.
 ///
 /// ```
 /// use skep_common::log_driver::{Server, server};

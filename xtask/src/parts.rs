@@ -1,5 +1,5 @@
-//! What a release consists of: a software bill of materials in the CycloneDX format, and the licences of the libraries that are
-//! part of the program. Only libraries that are linked for the given target are listed.
+//! Writes for a release a software bill of materials in the CycloneDX format, and the licences of the libraries that
+//! are part of the program. Only libraries that are linked for the given target are listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -28,7 +28,7 @@ impl Kernel {
     /// The directory has no kernel, or several.
     pub fn unpacked(place: &Path) -> Result<Self> {
         let image = single_entry(&place.join("boot"), "vmlinuz-")?;
-        // Newer packages than those of Debian 12 have it below /usr.
+        // In packages newer than Debian 12, the directory is below /usr.
         let lib = [place.join("usr/lib/modules"), place.join("lib/modules")].into_iter().find(|path| path.exists());
         let modules = single_entry(&lib.context("the kernel has no modules")?, "")?.join("kernel");
         Ok(Kernel { image, modules })

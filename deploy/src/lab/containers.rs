@@ -1,4 +1,4 @@
-//! The containers of a node as the host's kernel sees them, whatever the daemon says.
+//! Finds the containers of a node through the host's kernel, independently of the daemon.
 
 use std::fs;
 use std::path::{Path, PathBuf};

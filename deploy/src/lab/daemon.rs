@@ -28,7 +28,7 @@ impl Lab {
         self.daemon(node).map(|d| d.pid)
     }
 
-    /// A node's daemon. One that was started and not written down, because `up` was killed in between, counts.
+    /// Finds a node's daemon, also if `up` was killed before it recorded the process id.
     pub(super) fn daemon(&self, node: &str) -> Option<Init> {
         let data_dir = self.layout.node_data_dir(node).display().to_string();
         let is_it = |args: &[&str]| {
@@ -37,7 +37,7 @@ impl Lab {
         Init::read(&self.layout.daemon_file(node)).or_else(|| machine::find(is_it).into_iter().next())
     }
 
-    /// Has a node's daemon run another `skep` program than the lab, from its next start on.
+    /// Sets the `skep` program that a node's daemon runs from its next start on.
     pub fn set_program(&mut self, node: &str, program: &Path) -> Result<()> {
         self.known_node(node)?;
         let program = program.canonicalize().with_context(|| format!("{} does not exist", program.display()))?;
@@ -64,7 +64,7 @@ impl Lab {
     /// Starts a node's daemon. It need not answer yet.
     pub(super) fn start_daemon(&self, node: &str) -> Result<()> {
         if self.record.virtual_machines {
-            // It comes up with the machine, which takes its time; the socket waits for it.
+            // The daemon starts when the virtual machine has booted. Connections to the socket wait for that.
             self.guest(node, &["daemon", "start"])?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
             let socket = self.socket(node);
             fs::create_dir_all(self.layout.node_run_dir(node))?;
@@ -100,7 +100,7 @@ impl Lab {
         self.spawn_recorded(node, child)
     }
 
-    /// Starts a node's daemon, or what stands for it, and writes down which process that is.
+    /// Starts a node's daemon or its proxy, and records the process id.
     fn spawn_recorded(&self, node: &str, mut child: Command) -> Result<()> {
         let mut child = child.spawn().with_context(|| format!("the daemon of {node} could not be started"))?;
         // The helper waits for the daemon inside the machine; its child is the daemon itself.
@@ -115,7 +115,7 @@ impl Lab {
         Ok(replace(&self.layout.daemon_file(node), &serde_json::to_vec(&Init { pid, started })?)?)
     }
 
-    /// Waits until a node's daemon accepts connections. One that has ended is an error at once.
+    /// Waits until a node's daemon accepts connections. Fails at once if the daemon has exited.
     pub(super) fn wait_for_daemon(&self, node: &str, progress: &mut Progress<'_>) -> Result<()> {
         let what = format!("the daemon of {node}");
         let answered = if self.record.virtual_machines {

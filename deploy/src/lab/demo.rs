@@ -141,7 +141,7 @@ fn by_name(lab: &Lab, node: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
     Ok(())
 }
 
-/// Where a service is called on its networks.
+/// The virtual addresses of a service.
 fn virtual_addresses(lab: &Lab, node: &str, service: &str) -> Result<Vec<String>> {
     let inspected: serde_json::Value = serde_json::from_str(&lab.skep_ok(node, &["service", "inspect", service])?)?;
     let all = inspected[0]["Endpoint"]["VirtualIPs"].as_array().context("the service has no virtual address")?;

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::machine::Init;
 use super::{Lab, output, until};
 
-/// What fills a disk.
+/// Name of the file that fills a disk.
 const BALLAST: &str = "lab-ballast";
 /// Smallest disk: the file system's journal and a small image fit.
 pub const MIN_SIZE: u64 = 64 << 20;
@@ -33,7 +33,7 @@ impl Lab {
         if !file.exists() {
             format(&file, size).with_context(|| format!("the data disk of {node} can't be made"))?;
         }
-        // Mounted twice at a time, a file system is damaged.
+        // Mounting a file system twice would damage it.
         until(RELEASE_DEADLINE, "the end of the disk's last mount", || (!is_in_use(&file)).then_some(()))?;
         let mut mount = machine.command(&self.record.exe, "mount");
         mount.args(["-o", "loop"]).arg(&file).arg(&at);
@@ -46,7 +46,7 @@ impl Lab {
         let file = File::options().create(true).append(true).open(dir.join(BALLAST))?;
         loop {
             let (length, free) = (file.metadata()?.len(), statvfs(&dir)?);
-            // Half of it at a time in the end: the file system needs blocks for its own records.
+            // Halves the size in the end, because the file system needs blocks for its metadata.
             let mut wanted = free.f_bavail * free.f_frsize;
             while wanted >= free.f_frsize {
                 match fallocate(&file, FallocateFlags::empty(), length, wanted) {

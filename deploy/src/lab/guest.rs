@@ -1,4 +1,4 @@
-//! What runs inside a virtual machine of a lab, and how the lab reaches it.
+//! The processes inside a lab's virtual machine, and the lab's connection to them.
 //!
 //! `lab-guest boot` is the machine's first process. It mounts file systems, sets up the network, and starts `lab-guest agent`,
 //! which runs the daemon and answers the lab on a link of its own. `lab-guest run` and `lab-guest socket` are the other side,
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::frames::{self, HEADER, Output};
 use skep_net_kernel::link::{Handle, IpNet};
 
-/// First argument of everything here.
+/// First argument of all helper commands in this module.
 pub const GUEST: &str = "lab-guest";
 /// Where the agent listens, on the machine's own link to the lab.
 pub(super) const PORT: u16 = 4000;
@@ -32,34 +32,34 @@ pub(super) const ADDRESS: &str = "10.0.2.15";
 pub(super) const PROGRAM: &str = "/usr/bin/skep";
 /// Where the daemon listens in the machine.
 const SOCKET: &str = "/run/skep/skep.sock";
-/// Where the daemon's words go: the second serial port.
+/// The daemon's log: the second serial port.
 const LOG: &str = "/dev/ttyS1";
 /// The arguments of the daemon, one a line.
 pub(super) const DAEMON: &str = "/etc/skep-daemon";
-/// Bytes that are carried at a time.
+/// Size of the copy buffer in bytes.
 const CHUNK_SIZE: usize = 64 << 10;
 /// How long a machine may take until its agent answers: an emulated one boots in a minute when others do at the same time.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What the agent says first: the emulator accepts connections before the machine does.
+/// The agent's first message. It is needed because the emulator accepts connections before the guest does.
 const GREETING: &[u8] = b"+";
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the lab asks of the agent: one line of JSON.
+/// A request to the agent: one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 enum AgentRequest {
     /// Runs a program with the connection as its standard streams.
     Run(Vec<String>),
-    /// Makes the connection one to the daemon's socket.
+    /// Forwards the connection to the daemon's socket.
     Connect,
     /// Kills the daemon, and starts another one if that is wanted.
     Daemon { run: bool },
 }
 
-/// The helper processes of virtual machines; the exit code.
+/// Entry point of the helper processes for virtual machines. Returns the exit code.
 ///
 /// # Errors
-/// What could not be done.
+/// The helper command failed.
 pub fn guest_main(args: &[String]) -> Result<u8> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words[..] {
@@ -74,9 +74,9 @@ pub fn guest_main(args: &[String]) -> Result<u8> {
 
 // ---- inside ---------------------------------------------------------------------------------------------------------
 
-/// The whole life of process 1. Its end is the machine's.
+/// The main function of process 1. The machine stops when it returns.
 fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
-    // The first root can't be left behind by pivot_root(2), as containers do: a view of it can.
+    // Containers need pivot_root(2), which fails on the initramfs but works on a bind mount of it.
     rustix::mount::mount_bind("/", "/mnt").context("/mnt")?;
     std::env::set_current_dir("/mnt")?;
     mount_move(".", "/").context("the root")?;
@@ -99,7 +99,7 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
     let mut modules: Vec<_> = fs::read_dir("/modules")?.flatten().map(|entry| entry.path()).collect();
     modules.sort();
     for module in modules {
-        // What the machine has no hardware for refuses to load.
+        // Modules for missing hardware fail to load.
         let _ = rustix::system::finit_module(File::open(module)?.as_fd(), c"", 0);
     }
     let time = rustix::time::Timespec { tv_sec: now, tv_nsec: 0 };
@@ -233,7 +233,7 @@ fn forward(mut from: impl Read, output: Output, stream: &TcpStream) -> io::Resul
     Ok(())
 }
 
-/// One piece at once: two programs may write at the same time.
+/// Sends a frame in a single write, because there can be two writers.
 fn send(mut stream: &TcpStream, output: Output, piece: &[u8]) -> io::Result<()> {
     stream.write_all(&[&frames::header(output, piece.len())[..], piece].concat())
 }
@@ -292,7 +292,7 @@ fn daemon(run: bool) -> Result<()> {
     Ok(())
 }
 
-/// Makes a socket here that leads to the daemon's, for as long as the machine lives.
+/// Forwards a local socket to the daemon's socket while the machine runs.
 fn serve_socket(path: &Path) -> Result<()> {
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path)?;

@@ -16,7 +16,7 @@ pub const SWITCH: &str = "switch";
 /// Prefix length of the lab's network.
 pub const PREFIX: u8 = 24;
 
-/// Where a lab keeps what it has.
+/// The paths and names of a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     name: String,
@@ -24,7 +24,7 @@ pub struct Layout {
     run: PathBuf,
 }
 
-/// Why a lab can't be described like that.
+/// An invalid description of a lab.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The name can't be part of a path and of a cgroup.
@@ -44,7 +44,7 @@ pub enum Error {
     /// A machine on two sides at once.
     #[error("machine {0} is on two sides of the partition")]
     Twice(String),
-    /// Nothing to part from.
+    /// The partition has only one side.
     #[error("a partition needs at least one group of machines, such as: partition n1,n2 n3")]
     NoGroups,
 }
@@ -70,7 +70,7 @@ impl Layout {
         &self.name
     }
 
-    /// Everything on disk.
+    /// The directory for persistent data.
     pub fn state_dir(&self) -> &Path {
         &self.state
     }
@@ -80,12 +80,12 @@ impl Layout {
         &self.run
     }
 
-    /// What the lab knows of itself.
+    /// The file with the lab's record.
     pub fn file(&self) -> PathBuf {
         self.run.join("lab.json")
     }
 
-    /// What is locked while the lab is made or taken down; beside its directories, which go meanwhile.
+    /// The lock file for `up` and `down`. It is outside of the lab's directories, because `down` removes them.
     pub fn lock_file(&self) -> PathBuf {
         self.run.with_file_name(format!(".{}.lock", self.name))
     }
@@ -110,7 +110,7 @@ impl Layout {
         self.state.join(format!("{node}.disk"))
     }
 
-    /// What a node's daemon logs.
+    /// The log file of a node's daemon.
     pub fn log(&self, node: &str) -> PathBuf {
         self.run.join(node).join("daemon.log")
     }
@@ -120,7 +120,7 @@ impl Layout {
         self.run.join(machine).join("init")
     }
 
-    /// Between which machines the cable of a machine runs.
+    /// The file that records the two ends of a machine's veth pair.
     pub fn cable_file(&self, machine: &str) -> PathBuf {
         self.run.join(machine).join("cable")
     }
@@ -173,14 +173,14 @@ pub fn address(machine: &str, count: usize) -> Result<Ipv4Addr, Error> {
     Ok(Ipv4Addr::new(192, 168, 77, number))
 }
 
-/// Reads the groups of a partition (`n1,n2` `n3`). Machines that are named nowhere stay with the first group; of one
-/// group alone, they are the other side.
+/// Reads the groups of a partition (`n1,n2` `n3`). Unlisted machines join the first group. If there is only one group,
+/// they form the second.
 pub fn partition(groups: &[String], count: usize) -> Result<Vec<BTreeSet<String>>, Error> {
     if groups.is_empty() {
         return Err(Error::NoGroups);
     }
     let (mut sides, rest) = sides(groups.iter().map(String::as_str), count)?;
-    // One group alone is parted from everybody else.
+    // A single group is separated from all other machines.
     if sides.len() == 1 {
         sides.push(rest);
     } else if let Some(first) = sides.first_mut() {

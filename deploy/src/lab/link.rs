@@ -7,20 +7,20 @@ use anyhow::{Result, bail, ensure};
 
 use super::{COMMAND_DEADLINE, Lab, output};
 
-/// Nodes to which a machine can have such a connection: classes of the queue that sorts packets.
+/// Maximum node number for an impaired link. Each node needs a class of the queueing discipline.
 const MAX_NODE: usize = 15;
 
-/// What happens to packets on their way.
+/// Delay and loss of a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Impairment {
-    /// How much later they arrive.
+    /// The added delay.
     pub delay: Duration,
-    /// Percentage that does not arrive.
+    /// Packet loss in percent.
     pub loss: f64,
 }
 
 impl Lab {
-    /// Delays or loses what two nodes send to each other; `None`: undoes it.
+    /// Adds delay or packet loss between two nodes; `None` removes it.
     ///
     /// # Errors
     /// The nodes' kernel has no network emulator, or a node is off.
@@ -45,13 +45,13 @@ impl Lab {
     }
 }
 
-/// What `tc` is asked to do on one machine about packets to an address, and whether it may fail.
+/// The `tc` commands for packets to an address, each with whether it may fail.
 fn commands(address: &str, class: usize, impairment: Option<Impairment>) -> Vec<(String, bool)> {
     let forget = (format!("filter del dev eth0 parent 1: prio {class}"), true);
     let Some(Impairment { delay, loss }) = impairment else {
         return vec![forget, (format!("qdisc del dev eth0 parent 1:{:x}", class + 1), true)];
     };
-    // Whatever no filter sorts goes through the first class, as it is.
+    // Packets that match no filter use the first class, without impairment.
     let everything = ["0"; 16].join(" ");
     vec![
         (format!("qdisc replace dev eth0 root handle 1: prio bands 16 priomap {everything}"), false),

@@ -1,7 +1,7 @@
-//! One at a time: of two commands that make or take down the same lab, the second waits for the first.
+//! Serialises commands that create or remove the same lab.
 //!
-//! The lock is the kernel's and ends with its holder, however that ends. Its file goes with the turn, so that no lab
-//! leaves one behind; a command that waited on a file that has gone takes the one that is there now.
+//! The kernel releases the file lock when its holder exits. The holder deletes the file, so that no lab leaves one
+//! behind. A command that waited on a deleted file retries with the new file.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -15,7 +15,7 @@ use super::layout::Layout;
 
 /// How long a command waits for the one before it: longer than a large lab takes to come up on a busy machine.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1800);
-/// How often it looks.
+/// Interval between attempts to take the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The right to change a lab, until dropped.
@@ -26,7 +26,7 @@ pub(super) struct LabLock {
 }
 
 impl LabLock {
-    /// Waits for the turn; `say` hears that another command has it.
+    /// Waits for the lock. Calls `say` if another command holds it.
     pub(super) fn wait(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<Self> {
         Self::within(LOCK_TIMEOUT, layout.lock_file(), layout.name(), say)
     }
@@ -54,10 +54,10 @@ impl LabLock {
     }
 }
 
-/// The lock, unless another one has it or has just removed its file.
+/// Tries to take the lock. Fails if another command holds it or has just deleted its file.
 fn take(path: &Path) -> io::Result<Option<File>> {
     let file = match open(path) {
-        // The one who had it removes its directory meanwhile.
+        // The previous holder is removing the directory.
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists) => {
             return Ok(None);
         }
@@ -77,16 +77,16 @@ fn open(path: &Path) -> io::Result<File> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    // Root's alone: anybody else who could open it could hold it.
+    // Only root may open the file, because any user who can open it can lock it.
     File::options().create(true).truncate(false).write(true).mode(0o600).open(path)
 }
 
 impl Drop for LabLock {
     fn drop(&mut self) {
-        // Before the lock is given back: afterwards the file is the next one's.
+        // Deletes the file while it is locked. Afterwards it may belong to the next holder.
         let _ = fs::remove_file(&self.path);
         if let Some(dir) = self.path.parent() {
-            // The directory that holds all labs goes with the last of them.
+            // The parent directory is removed with the last lab.
             let _ = fs::remove_dir(dir);
         }
     }

@@ -29,13 +29,13 @@ pub const ENTER: &str = "lab-enter";
 /// Argument of that helper before the others: the program gets a session of its own.
 const OWN_SESSION: &str = "--own-session";
 
-/// What shells exit with when there is no such program.
+/// The exit code of shells for a missing program.
 pub const NOT_FOUND: u8 = 127;
 
 /// How long a machine may take to come up or to end. Long: its first process may be starved.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// The first process of a machine. A process id alone may have been given to somebody else meanwhile.
+/// The first process of a machine. The start time detects a reused process id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Init {
     /// Process id, as the host sees it.
@@ -78,8 +78,7 @@ impl Init {
         (started(init.pid) == Some(init.started)).then_some(init)
     }
 
-    /// A machine that was started and not written down, because the command was killed in between: found by its
-    /// arguments, which name the file.
+    /// Finds a machine by its arguments, if the command that started it was killed before it recorded the process id.
     pub fn unrecorded(file: &Path) -> Option<Self> {
         let file = file.to_str()?;
         find(|args| matches!(args, [_, INIT, _, of, "first"] if *of == file)).into_iter().next()
@@ -108,8 +107,8 @@ impl Init {
         command
     }
 
-    /// The same for a daemon. It gets a session of its own: kernels divide processor time between sessions, and a node has
-    /// the share that a machine of its own would have.
+    /// Like `command`, for a daemon. It gets a session of its own: kernels divide processor time between sessions, and
+    /// a node has the share that a machine of its own would have.
     pub fn daemon_command(&self, exe: &Path, program: &str) -> Command {
         let mut command = Command::new(exe);
         command.args([ENTER, OWN_SESSION, &self.pid.to_string(), program]);
@@ -117,7 +116,7 @@ impl Init {
     }
 }
 
-/// Every running process whose arguments fit.
+/// Finds all processes with matching arguments.
 pub fn find(fits: impl Fn(&[&str]) -> bool) -> Vec<Init> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let pids = processes.flatten().filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok());
@@ -141,7 +140,7 @@ fn wait_for_end(fd: std::os::fd::BorrowedFd<'_>, deadline: Duration) -> Result<(
     Ok(())
 }
 
-/// When a process was started, in clock ticks since boot; `None` if there is no such process, or only its remains.
+/// When a process was started, in clock ticks since boot; `None` if there is no such process, or it is a zombie.
 pub fn started(pid: i32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name, in parentheses, may hold anything; the fields are counted after it.
@@ -183,21 +182,21 @@ fn make_namespaces(hostname: &str, file: &Path) -> Result<()> {
         .spawn()?;
     let recorded = record(child.id(), file);
     if recorded.is_err() {
-        // What is written down nowhere, nobody could take down.
+        // An unrecorded machine could not be removed later.
         let _ = child.kill();
         let _ = child.wait();
     }
     recorded
 }
 
-/// Writes down which process a machine begins with.
+/// Records the first process of a machine.
 fn record(pid: u32, file: &Path) -> Result<()> {
     let pid = i32::try_from(pid)?;
     let started = started(pid).context("the machine's first process ended at once")?;
     Ok(replace(file, &serde_json::to_vec(&Init { pid, started })?)?)
 }
 
-/// Process 1 of the machine: mounts `/proc`, then collects what ends, until it is killed.
+/// Process 1 of the machine: mounts `/proc`, then reaps child processes until it is killed.
 fn first_process(hostname: &str, file: &Path) -> Result<()> {
     use rustix::mount::{mount, mount_change};
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD])?;
@@ -236,7 +235,7 @@ pub fn enter_main(args: &[String]) -> Result<u8> {
             | ThreadNameSpaceType::PROCESS_ID,
     )
     .context("the machine can't be entered")?;
-    // Another mount namespace begins at its root; the caller's paths are meant from where the caller is.
+    // Entering a mount namespace resets the working directory, but the caller's paths are relative to it.
     if let Some(directory) = directory {
         let _ = std::env::set_current_dir(directory);
     }

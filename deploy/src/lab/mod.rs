@@ -46,7 +46,7 @@ const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 /// Clients of the Engine API that virtual machines do not have.
 const DOCKER_CLIENTS: [&str; 2] = ["docker", "docker-compose"];
 
-/// What is asked of a new lab.
+/// The configuration of a new lab.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Name of the lab.
@@ -70,11 +70,11 @@ pub enum Stage {
     Machines,
     /// With a daemon in each.
     Daemons,
-    /// And these in one swarm.
+    /// The daemons form a swarm.
     Swarm,
 }
 
-/// What the lab knows of itself between commands.
+/// The lab's state, stored between commands.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     nodes: usize,
@@ -82,7 +82,7 @@ struct Record {
     exe: PathBuf,
     /// How far it shall be built.
     stage: Stage,
-    /// The swarm was made; who is in it since then is the user's business.
+    /// The swarm was created. The lab does not undo later changes of its membership.
     swarm_made: bool,
     /// Bytes of each node's data disk.
     #[serde(default)]
@@ -90,7 +90,7 @@ struct Record {
     /// The nodes are virtual machines.
     #[serde(default)]
     virtual_machines: bool,
-    /// What daemons run where that is not `exe`, by node.
+    /// Programs that replace `exe`, by node.
     #[serde(default)]
     programs: BTreeMap<String, PathBuf>,
 }
@@ -111,17 +111,16 @@ pub struct NodeStatus {
     pub address: String,
     /// `manager`, `worker`, or `-` outside a swarm.
     pub role: String,
-    /// `up`, `no network` (its cable leads nowhere), `daemon down` or `off`.
+    /// `up`, `no network` (not connected to the switch), `daemon down` or `off`.
     pub state: String,
     /// Engine API.
     pub socket: PathBuf,
 }
 
 impl Lab {
-    /// Brings a lab up. One that stands keeps what it has and is given what it lacks, whether an interrupted `up`, a
-    /// dead switch or a killed node left it so; of another size, it is an error. What was made when it fails stays, with the
-    /// logs. `say` gets a line about what is repaired, and about each step while the machine is slow. `exe` is the `skep`
-    /// program that its machines run.
+    /// Creates a lab, or adds the missing parts to an existing lab of the same size. After a failure, the created parts
+    /// and their logs stay. `say` receives a line for each repair, and for each step if the machine is slow. `exe`: the
+    /// `skep` program that the nodes run.
     pub fn up(plan: &Plan, exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
         layout::check_size(plan.nodes, plan.managers)?;
         if let Some(size) = plan.disk.filter(|size| *size < disk::MIN_SIZE) {
@@ -162,7 +161,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// What to do after `up` has failed.
+    /// The advice after `up` has failed.
     fn incomplete(&self) -> String {
         let (name, log) = (self.layout.name(), self.layout.log("n1"));
         format!(
@@ -172,7 +171,7 @@ impl Lab {
         )
     }
 
-    /// Makes what virtual machines boot from.
+    /// Creates the boot files of virtual machines.
     fn prepare(&self, say: &mut dyn FnMut(&str)) -> Result<()> {
         if !self.record.virtual_machines {
             return Ok(());
@@ -181,7 +180,7 @@ impl Lab {
         vm::prepare(&self.layout, &self.record.exe, outside, say)
     }
 
-    /// Gives a lab that is there what it lacks of what is asked for now and was before.
+    /// Completes an existing lab, up to the stage of this or an earlier request.
     fn finish(mut self, plan: &Plan, exe: PathBuf, say: &mut dyn FnMut(&str)) -> Result<Self> {
         let (name, nodes, managers) = (&plan.name, self.record.nodes, self.record.managers);
         if (nodes, managers) != (plan.nodes, plan.managers) {
@@ -233,7 +232,7 @@ impl Lab {
         Self::down_reporting(name, &mut |_| {})
     }
 
-    /// The same; `say` gets a line before each step that may take long.
+    /// Like [`Lab::down`]; `say` gets a line before each step that may take long.
     pub fn down_reporting(name: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
         let layout = Layout::new(name)?;
         let _lock = LabLock::wait(&layout, say)?;
@@ -274,7 +273,7 @@ impl Lab {
         self.layout.node_data_dir(node)
     }
 
-    /// What a node's daemon has logged.
+    /// The log of a node's daemon.
     pub fn log(&self, node: &str) -> PathBuf {
         self.layout.log(node)
     }
@@ -284,13 +283,13 @@ impl Lab {
         Ok(layout::address(machine, self.record.nodes)?.to_string())
     }
 
-    /// An error for what is no machine of this lab.
+    /// Fails if the lab has no machine with this name.
     pub fn known(&self, machine: &str) -> Result<()> {
         layout::address(machine, self.record.nodes)?;
         Ok(())
     }
 
-    /// An error for what is no node of this lab.
+    /// Fails if the lab has no node with this name.
     pub fn known_node(&self, node: &str) -> Result<()> {
         self.known(node)?;
         if node == OUTSIDE {
@@ -312,7 +311,7 @@ impl Lab {
         output(command, deadline)
     }
 
-    /// Like [`Lab::skep`]; an exit code other than 0 is an error with the command's own words.
+    /// Like [`Lab::skep`]; an exit code other than 0 is an error with the command's error output.
     pub fn skep_ok(&self, node: &str, args: &[&str]) -> Result<String> {
         self.skep_ok_within(COMMAND_DEADLINE, node, args)
     }
@@ -364,13 +363,13 @@ impl Lab {
         self.daemon(node).map_or(Ok(()), |daemon| daemon.kill())
     }
 
-    /// Turns a machine on that is off; one that is on loses its daemon to SIGKILL and gets a new one, as after a crash.
+    /// Boots a stopped machine. On a running machine, kills the daemon with SIGKILL and starts it again.
     pub fn restart(&self, machine: &str) -> Result<()> {
         self.known(machine)?;
         let _lock = LabLock::wait(&self.layout, &mut |_| {})?;
         self.init(SWITCH).with_context(|| format!("first: skep lab up --name {}", self.layout.name()))?;
         if self.init(machine).is_err() {
-            // In memory, as /run is everywhere: a power failure leaves nothing of it.
+            // The run directory stands for a tmpfs, which is empty after a power failure.
             match fs::remove_dir_all(self.layout.node_run_dir(machine)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
                 _ => {}
@@ -387,7 +386,7 @@ impl Lab {
         self.wait_for_daemon(machine, &mut Progress::new(&mut |_| {}))
     }
 
-    /// Cuts the network between groups of machines, each written `n1,n2`, and says which sides that makes.
+    /// Cuts the network between groups of machines, each written `n1,n2`, and returns the resulting sides.
     pub fn partition(&self, groups: &[String]) -> Result<Vec<BTreeSet<String>>> {
         let sides = layout::partition(groups, self.record.nodes)?;
         switch::partition(&self.init(SWITCH)?, &sides)?;
@@ -402,7 +401,7 @@ impl Lab {
         Ok(sides)
     }
 
-    /// Undoes every partition, and says who is together again.
+    /// Removes all partitions. Returns the machines that are connected again.
     pub fn heal(&self) -> Result<BTreeSet<String>> {
         let all: BTreeSet<String> = layout::nodes(self.record.nodes).chain([OUTSIDE.to_owned()]).collect();
         switch::drop_nothing(&self.init(SWITCH)?)?;
@@ -413,7 +412,7 @@ impl Lab {
     /// Every node as it is now.
     pub fn status(&self) -> Result<Vec<NodeStatus>> {
         std::thread::scope(|scope| {
-            // At the same time: each daemon may take its time to answer.
+            // Asks in parallel, because daemons may be slow.
             let asked: Vec<_> = self.nodes().into_iter().map(|node| scope.spawn(|| self.node_status(node))).collect();
             asked.into_iter().map(|node| node.join().unwrap_or_else(|_| bail!("a node's status panicked"))).collect()
         })

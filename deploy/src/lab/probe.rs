@@ -1,4 +1,4 @@
-//! A look from one machine of the lab at another: one small HTTP request, made inside that machine's network.
+//! Sends an HTTP request from the network namespace of a lab's machine.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use super::Lab;
 /// Largest answer that is read.
 const MAX_ANSWER: u64 = 64 * 1024;
 
-/// What a `whoami` task says of itself and of its client.
+/// The response of a `whoami` task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WhoamiResponse {
     /// Host name of the task's container.

@@ -7,9 +7,9 @@ use anyhow::{Result, bail};
 
 /// How long one step may take: some hundred times as long as on an idle machine.
 pub(super) const STEP: Duration = Duration::from_secs(300);
-/// Nothing is reported before, and then at most this often while a step lasts.
+/// Delay before the first report, and minimum interval between reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause between two looks at a condition.
+/// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reports the steps of one command.

@@ -1,8 +1,8 @@
-//! Finds what a lab lacks, and creates it. The same few steps build a new lab, finish one whose making was interrupted, and
-//! put right one whose switch or nodes died: each step looks first, so that doing it again is harmless.
+//! Finds the missing parts of a lab, and creates them. The steps are idempotent, so the same code builds a new lab,
+//! completes an interrupted set-up, and repairs a lab whose switch or nodes have died.
 //!
-//! [`lacking`] decides, purely, from what was seen. It must never touch what stands: a cable that carries traffic stays
-//! in, and who is in the swarm is the user's business once the swarm was made.
+//! [`lacking`] is the pure decision. It never replaces a working part, and does not change the membership of a complete
+//! swarm.
 
 use std::fmt;
 use std::fs;
@@ -21,18 +21,18 @@ use super::{Lab, Stage, switch};
 const ATTEMPTS: usize = 20;
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Something that a lab should have and has not.
+/// A missing part of a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MissingPart {
-    /// The machine that joins all others is off.
+    /// The switch is off.
     Switch,
     /// A machine is off.
     Machine(String),
-    /// A machine is on and its cable leads nowhere.
+    /// A machine runs, but is not connected to the switch.
     Cable(String),
     /// A node is on and its daemon does not run.
     Daemon(String),
-    /// The making of the swarm did not come to its end.
+    /// The creation of the swarm is incomplete.
     Swarm,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for MissingPart {
     }
 }
 
-/// What a look at one machine shows.
+/// The observed state of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ObservedMachine {
     /// Its name.
@@ -57,11 +57,11 @@ pub(super) struct ObservedMachine {
     pub(super) on: bool,
     /// Its cable leads to the switch that runs now.
     pub(super) cable: bool,
-    /// Its daemon runs; `None` where none belongs.
+    /// Whether its daemon runs; `None` if it should have no daemon.
     pub(super) daemon: Option<bool>,
 }
 
-/// What is lacking, in the order in which it is put right.
+/// The missing parts, in the order of their repair.
 pub(super) fn lacking(switch: bool, machines: &[ObservedMachine], swarm: bool) -> Vec<MissingPart> {
     let mut lacks = Vec::new();
     if !switch {
@@ -84,7 +84,7 @@ pub(super) fn lacking(switch: bool, machines: &[ObservedMachine], swarm: bool) -
     lacks
 }
 
-/// Which two machines a cable joins. Either one dead, the kernel has removed it.
+/// The two machines of a veth pair. The kernel removes the pair when either machine stops.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Cable {
     switch: Init,
@@ -92,7 +92,7 @@ struct Cable {
 }
 
 impl Lab {
-    /// What this lab should have, by what was asked of it, and has not.
+    /// Lists the missing parts of this lab.
     pub fn lacks(&self) -> Vec<MissingPart> {
         let record = &self.record;
         let daemons = record.stage >= Stage::Daemons;
@@ -139,7 +139,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Writes down what the lab knows of itself.
+    /// Saves the lab's record.
     pub(super) fn remember(&self) -> Result<()> {
         Ok(replace(&self.layout.file(), &serde_json::to_vec_pretty(&self.record)?)?)
     }
@@ -153,7 +153,7 @@ impl Lab {
             return Ok(());
         }
         self.attach_disk(name, &machine).inspect_err(|_| {
-            // Without its disk the node must not start: it would write beside it.
+            // Without its disk the node must not start: it would write to the host's disk.
             let _ = machine.kill();
         })
     }
@@ -176,7 +176,7 @@ impl Lab {
         cable == Some(Cable { switch, machine })
     }
 
-    /// Makes one swarm of the nodes, or goes on where an interrupted making of it stopped.
+    /// Creates the swarm, or continues an interrupted creation.
     fn make_swarm(&self, progress: &mut Progress<'_>) -> Result<()> {
         let (managers, all) = (self.record.managers, self.nodes());
         let Some((first, others)) = all.split_first() else { return Ok(()) };
@@ -196,9 +196,9 @@ impl Lab {
         Ok(())
     }
 
-    /// Has a node in a swarm, by this command where it is in none. A command whose caller was killed may still be under
-    /// way in the daemon: that one is waited for. On a busy machine a call between nodes may miss its deadline, so the
-    /// command is repeated.
+    /// Runs the command that creates or joins a swarm, unless the node is a member already. First waits for an earlier
+    /// request that the daemon may still be processing. Retries, because calls between nodes can time out on a busy
+    /// machine.
     fn enter_swarm(&self, node: &str, command: &[&str], progress: &mut Progress<'_>) -> Result<()> {
         let (end, what) = (Instant::now() + STEP, format!("{node} to enter the swarm"));
         let mut failed = None;
@@ -221,7 +221,7 @@ impl Lab {
         Err(failed.unwrap_or_else(|| anyhow!("{node} did not enter the swarm")))
     }
 
-    /// Whether a node is in a swarm, once it knows.
+    /// Whether a node is in a swarm. Waits while its state is pending.
     fn settled(&self, node: &str, progress: &mut Progress<'_>) -> Result<bool> {
         let state = progress.wait(STEP, &format!("{node} to enter the swarm"), || {
             let state = self.skep_ok(node, &["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok()?;

@@ -1,4 +1,4 @@
-//! The lab's network: one machine holds a bridge that all others plug into. A partition is more bridges.
+//! The lab's network: all machines connect to a bridge in the switch machine. A partition uses one bridge per side.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -12,7 +12,7 @@ use skep_net_kernel::ns::Namespace;
 use super::layout::PREFIX;
 use super::machine::Init;
 
-/// The bridge that joins everybody while nothing is parted.
+/// The bridge that connects all machines while there is no partition.
 const MAIN_BRIDGE: &str = "sw0";
 
 /// The end of a machine's cable, on the machine.
@@ -23,16 +23,16 @@ pub(super) fn make(switch: &Init) -> Result<()> {
     on(switch, async |handle: Handle| add_bridge(&handle, MAIN_BRIDGE).await.map(|_| ()))
 }
 
-/// Runs a cable from a machine to the switch and gives the machine its address.
+/// Connects a machine to the switch with a veth pair, and gives the machine its address.
 pub(super) fn plug_in(switch: &Init, machine: &Init, name: &str, address: Ipv4Addr) -> Result<()> {
     let far = network(machine)?;
     let inside = far.clone();
-    // A machine that is turned on again has the card that it had: the others remember its address for seconds.
+    // A restarted machine keeps its MAC address, because the other machines have cached it.
     let [a, b, c, d] = address.octets();
     let mac = Some(Mac([0x02, 0x53, a, b, c, d]));
     on(switch, async move |handle: Handle| {
         let port = port(name);
-        // A machine that lost its power leaves its end of the cable behind for a moment.
+        // The veth pair of a killed machine still exists for a moment.
         absent_is_fine(handle.delete_link_named(&port).await)?;
         let end =
             VethEnd { name: &port, master: Some(handle.index(MAIN_BRIDGE).await?), up: true, ..VethEnd::default() };
@@ -56,7 +56,7 @@ pub(super) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()>
         for (i, side) in sides.iter().enumerate() {
             let bridge = add_bridge(&handle, &format!("sw{i}")).await?;
             for machine in side {
-                // A machine without power has no cable now; it plugs into the whole again.
+                // A stopped machine has no link. It connects to the main bridge when it starts.
                 let Ok(port) = handle.index(&port(machine)).await else { continue };
                 handle.set_master(port, Some(bridge)).await?;
             }

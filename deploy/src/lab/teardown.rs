@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use super::layout::Layout;
 use super::machine::{self, Init};
 
-/// How long the kernel may take to let go of what killed processes held.
+/// How long the kernel may take to release the resources of killed processes.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Removes everything that belongs to the lab. `say` gets a line before each step that may take long.
@@ -41,7 +41,7 @@ pub(super) fn remove(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<()> {
         if let Err(error) = remove_dir(dir) {
             errors.push(format!("{}: {error}", dir.display()));
         }
-        // The directory that holds all labs goes with the last of them.
+        // The parent directory is removed with the last lab.
         if let Some(parent) = dir.parent() {
             let _ = fs::remove_dir(parent);
         }
@@ -57,8 +57,7 @@ pub(super) fn remove(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<()> {
     }
 }
 
-/// The first processes of the lab's machines: those that are written down, and by their arguments those that an `up`
-/// which was killed could not write down.
+/// The first processes of the lab's machines. Unrecorded processes of an interrupted `up` are found by their arguments.
 fn machines(layout: &Layout) -> Vec<Init> {
     let mut inits: Vec<Init> =
         subdirectories(layout.run_dir()).iter().filter_map(|machine| Init::read(&machine.join("init"))).collect();
@@ -70,8 +69,8 @@ fn machines(layout: &Layout) -> Vec<Init> {
     inits
 }
 
-/// What is left of a lab on this machine: processes, mounts, cgroups, files, a command that is at work on it.
-/// Namespaces and links need no look of their own: they end with the processes that hold them.
+/// Lists the remaining processes, mounts, cgroups, files and lock of a lab. Namespaces and links are not checked: they
+/// end with their processes.
 pub fn leftovers(name: &str) -> Vec<String> {
     let Ok(layout) = Layout::new(name) else { return Vec::new() };
     let mut left = remains(&layout);
@@ -82,7 +81,7 @@ pub fn leftovers(name: &str) -> Vec<String> {
     left
 }
 
-/// The same without the lock, for who has the turn.
+/// Like [`leftovers`], but ignores the lock. For the command that holds it.
 pub(super) fn remains(layout: &Layout) -> Vec<String> {
     let mut left = Vec::new();
     let (run, state) = (layout.run_dir().display().to_string(), layout.state_dir().display().to_string());
@@ -128,7 +127,7 @@ fn cgroup_roots() -> Vec<PathBuf> {
     roots
 }
 
-/// Lets paused containers go on: their processes would not end, not even by SIGKILL.
+/// Thaws paused containers, because even SIGKILL does not end frozen processes.
 fn thaw(dir: &Path) {
     for (file, value) in [("freezer.state", "THAWED"), ("cgroup.freeze", "0")] {
         // Each kind of hierarchy has one of the files.

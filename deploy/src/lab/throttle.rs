@@ -35,7 +35,7 @@ impl Lab {
         write(&group.join("cgroup.procs"), &pid.to_string())
     }
 
-    /// Stops a node's daemon where it is (SIGSTOP), or lets it go on. One that is down is no error.
+    /// Suspends (SIGSTOP) or resumes a node's daemon. Does nothing if the daemon does not run.
     pub fn pause_daemon(&self, node: &str, paused: bool) -> Result<()> {
         self.known_node(node)?;
         let Some(pid) = self.daemon_pid(node).and_then(Pid::from_raw) else { return Ok(()) };
@@ -50,7 +50,7 @@ impl Lab {
     }
 }
 
-/// Makes a group that limits processor time. Whether it is of version 2.
+/// Creates a cgroup with the CPU controller. Returns whether it is cgroup v2.
 fn group(path: &str) -> Result<(PathBuf, bool)> {
     let root = Path::new(CGROUPS);
     let unified = root.join("cgroup.controllers").exists();
@@ -58,7 +58,7 @@ fn group(path: &str) -> Result<(PathBuf, bool)> {
     let group = root.join(path);
     fs::create_dir_all(&group).with_context(|| format!("control group {} can't be made", group.display()))?;
     if unified {
-        // Each group above has to pass the controller on.
+        // Each ancestor must enable the controller for its children.
         let above: Vec<&Path> = group.ancestors().skip(1).take_while(|above| above.starts_with(&root)).collect();
         for above in above.into_iter().rev() {
             write(&above.join("cgroup.subtree_control"), "+cpu")?;

@@ -20,9 +20,9 @@ use super::{Lab, disk, output, switch};
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Names the directory of an unpacked kernel package.
 const KERNEL: &str = "SKEP_LAB_KERNEL";
-/// Where the command keeps the one that it fetches.
+/// The directory for a downloaded kernel.
 const FETCHED: &str = "/var/cache/skep/kernel";
-/// What depends on Debian's current kernel for virtual machines.
+/// The metapackage of Debian's current kernel for virtual machines.
 const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
 /// Bytes of a machine's disk unless the user wants another size.
 const DISK: u64 = 4 << 30;
@@ -33,10 +33,10 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a kernel may take to show that it runs with hardware acceleration.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Every processor can emulate another one.
+/// Software emulation, which works on every host.
 const EMULATION: &str = "tcg,thread=multi";
 
-/// What nodes need of the kernel, besides what these depend on.
+/// The kernel modules that nodes need, without their dependencies.
 const MODULES: &[&str] = &[
     "virtio_pci",
     "virtio_net",
@@ -76,7 +76,7 @@ const MODULES: &[&str] = &[
     "nf_log_syslog",
 ];
 
-/// What all machines of a lab boot.
+/// Creates the boot files that all machines of a lab share.
 pub(super) fn prepare(layout: &Layout, exe: &Path, outside: Ipv4Addr, say: &mut dyn FnMut(&str)) -> Result<()> {
     let kernel = kernel(exe, say)?;
     say("making the machines' file system from this program and the kernel's modules");
@@ -112,7 +112,7 @@ fn accelerator_file(layout: &Layout) -> PathBuf {
     layout.state_dir().join("accelerator")
 }
 
-/// This program without what only debuggers need, where that can be taken away.
+/// This program, stripped of debug information if possible.
 fn program(exe: &Path, layout: &Layout) -> Result<Vec<u8>> {
     let small = layout.state_dir().join("program");
     fs::create_dir_all(layout.state_dir())?;
@@ -123,7 +123,7 @@ fn program(exe: &Path, layout: &Layout) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The kernel and the emulator; what is missing is fetched, and named before.
+/// Finds the kernel and the emulator. Announces and installs missing packages.
 fn kernel(exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Kernel> {
     ensure!(cfg!(target_arch = "x86_64"), "virtual machines need an x86-64 processor: leave out --vm");
     install(
@@ -133,7 +133,7 @@ fn kernel(exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Kernel> {
     if let Some(place) = std::env::var_os(KERNEL) {
         return Kernel::unpacked(Path::new(&place)).with_context(|| format!("the kernel that {KERNEL} names"));
     }
-    // A checkout has one for its tests.
+    // A source checkout has a kernel for its tests.
     if let Some(place) = exe.ancestors().map(|above| above.join("test-kernel")).find(|place| place.exists()) {
         return Kernel::unpacked(&place);
     }
@@ -144,7 +144,7 @@ fn kernel(exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Kernel> {
     Kernel::unpacked(place)
 }
 
-/// Where a program is here.
+/// Finds a program on the host.
 pub(super) fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).map(|directory| directory.join(program)).find(|path| path.exists())
@@ -197,8 +197,8 @@ fn output_of(command: &mut Command, hint: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The processor's own virtualisation if a kernel boots with it, else emulation: where the machine is a virtual one itself,
-/// only a try tells.
+/// Chooses hardware virtualisation if a kernel boots with it, and emulation otherwise. Nested virtualisation can only
+/// be detected by trying it.
 fn accelerator(kernel: &Kernel) -> &'static str {
     if fs::File::options().read(true).write(true).open("/dev/kvm").is_err() {
         return EMULATION;
@@ -267,13 +267,13 @@ impl Lab {
         Ok(command)
     }
 
-    /// The same program as the machine knows it.
+    /// The path of a program inside the virtual machine.
     pub(super) fn program_in_guest<'a>(&self, program: &'a str) -> &'a str {
         if Path::new(program) == self.record.exe { PROGRAM } else { program }
     }
 }
 
-/// The address of the node's cable becomes that of the guest behind it.
+/// Moves the node's address from its link to the guest.
 async fn join(handle: &Handle, address: Ipv4Addr) -> Result<()> {
     let until = tokio::time::Instant::now() + PROBE_TIMEOUT;
     let tap = loop {

@@ -1,4 +1,4 @@
-//! The node's key. Its public half is told to the managers, the private one never leaves the node.
+//! The node's WireGuard key pair. The managers receive the public key; the private key never leaves the node.
 
 use std::fmt;
 use std::io;
@@ -19,13 +19,13 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// A new one.
+    /// Generates a random key.
     #[must_use]
     pub fn generate() -> Self {
         Self(rand::random())
     }
 
-    /// The one in a file, which is made if it is missing or damaged: managers are told the new public half.
+    /// Reads the key from a file. Generates a new key if the file is missing or damaged.
     ///
     /// # Errors
     /// A file that can't be read or written.
@@ -42,7 +42,7 @@ impl Key {
         }
     }
 
-    /// Its public half.
+    /// The public key.
     #[must_use]
     pub fn public(&self) -> [u8; 32] {
         PublicKey::from(&self.secret()).to_bytes()

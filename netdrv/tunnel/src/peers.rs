@@ -56,7 +56,7 @@ impl Peers {
         Self { secret, public, port: own.port, limiter, table: RwLock::default() }
     }
 
-    /// Adds and removes; the tunnels to the others go on.
+    /// Sets the peers. Tunnels to unchanged peers are not interrupted.
     pub(crate) fn set(&self, wanted: &[Peer]) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         table.peers.retain(|peer, _| wanted.contains(peer));

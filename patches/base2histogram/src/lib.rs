@@ -1,6 +1,6 @@
-//! Stands in for the crate of the same name, which openraft counts its batches with. That one fills tables for every
-//! precision that anybody could ask for when its first histogram is made: 26 MB that stay for the life of a manager,
-//! most of what an idle one would need. Of all that openraft uses one precision, and we read none of the figures.
+//! Replaces the crate of the same name, which openraft uses for batch statistics. The original allocates tables for all
+//! precisions: 26 MB, most of the memory of an idle manager. openraft uses one precision, and Skep does not read the
+//! statistics.
 //!
 //! Written afresh with the names that openraft calls: counts per power of two, percentiles to that precision. Remove it,
 //! and its line in the workspace's manifest, when the original makes only the tables that are asked for.
@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 /// One bucket for 0, and one for each power of two.
 const BUCKETS: usize = 65;
 
-/// How often values were seen, by the power of two that they lie in. `T` names nothing here.
+/// Counts values in buckets of powers of two. `T` is unused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],
@@ -20,7 +20,7 @@ pub struct Histogram<T = ()> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self { counts: [0; BUCKETS], kind: PhantomData }
     }
@@ -110,12 +110,12 @@ pub struct AsciiChart {
 }
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With one more.
+    /// Adds a histogram.
     #[must_use]
     pub fn add<T>(mut self, name: impl Into<String>, histogram: Histogram<T>) -> Self {
         self.series.push((name.into(), histogram.percentile_stats()));

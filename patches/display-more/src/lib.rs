@@ -1,5 +1,5 @@
-//! Stands in for the crate of the same name, with which openraft writes its log messages. That one brings the time
-//! zones of the world for a function that openraft does not call; they and what makes them take long to compile.
+//! Replaces the crate of the same name, which openraft uses to format log messages. The original depends on a time zone
+//! database that takes long to compile, for a function that openraft does not call.
 //!
 //! Written afresh with the names that openraft calls. Remove it, and its line in the workspace's manifest, when the
 //! original can be built without time zones.
@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Most elements that a list shows unless the caller says otherwise.
+/// Default maximum number of displayed elements.
 const SHOWN: usize = 5;
 
 /// A value that [`fmt::Display`] can show in place of a foreign type.
@@ -16,7 +16,7 @@ pub struct Shown<'a, T: ?Sized>(&'a T);
 
 /// Shows the value, or `None`.
 pub trait DisplayOptionExt<'a, T: 'a> {
-    /// What can be formatted.
+    /// Returns a value that implements `Display`.
     fn display(&'a self) -> Shown<'a, Option<T>>;
 }
 
@@ -37,7 +37,7 @@ impl<T: fmt::Display> fmt::Display for Shown<'_, Option<T>> {
 
 /// Shows `Ok(value)` or `Err(error)`.
 pub trait DisplayResultExt<'a, T: 'a, E: 'a> {
-    /// What can be formatted.
+    /// Returns a value that implements `Display`.
     fn display(&'a self) -> Shown<'a, Result<T, E>>;
 }
 
@@ -64,12 +64,12 @@ pub struct Elements<I> {
 
 /// Shows the elements of a list.
 pub trait DisplaySliceExt<'a, T: 'a> {
-    /// The first ones and the last one.
+    /// Displays the first elements and the last element.
     fn display(&'a self) -> Elements<std::slice::Iter<'a, T>> {
         self.display_n(SHOWN)
     }
 
-    /// At most `most` of them.
+    /// Displays at most `most` elements.
     fn display_n(&'a self, most: usize) -> Elements<std::slice::Iter<'a, T>>;
 }
 
@@ -81,7 +81,7 @@ impl<'a, T: fmt::Display + 'a> DisplaySliceExt<'a, T> for [T] {
 
 /// Shows the elements of a set.
 pub trait DisplayBTreeSetExt<'a, T: 'a> {
-    /// The first ones and the last one.
+    /// Displays the first elements and the last element.
     fn display(&'a self) -> Elements<std::collections::btree_set::Iter<'a, T>>;
 }
 

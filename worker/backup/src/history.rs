@@ -78,7 +78,7 @@ impl Histories {
     }
 
     fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, History>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

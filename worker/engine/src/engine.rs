@@ -1,4 +1,4 @@
-//! The engine: what it owns, how it starts with the daemon and ends with it.
+//! The engine's state, start-up and shutdown.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ use crate::volumes::{self, Volumes};
 /// How long supervisors may take to end with the daemon.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What an engine is started with.
+/// The configuration of the engine.
 #[derive(Debug)]
 pub struct Config {
     /// Directory of the records.
@@ -81,7 +81,7 @@ pub(crate) struct Inner {
     pub(crate) jobs: Jobs,
 }
 
-/// What the engine does in the background.
+/// The engine's background tasks.
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) stop: CancellationToken,

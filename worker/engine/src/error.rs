@@ -1,9 +1,9 @@
-//! Why the engine could not do what it was asked to do.
+//! Errors of the engine.
 
 /// Result of an engine call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why the engine could not do what it was asked to do.
+/// Errors of the engine.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// No container or network of that name.
@@ -28,7 +28,7 @@ pub enum Error {
     /// The request can't be carried out as given.
     #[error("{0}")]
     Invalid(String),
-    /// The object exists, is in use, or is not in the state for that.
+    /// The object exists already, is in use, or is in the wrong state.
     #[error("{0}")]
     Conflict(String),
     /// The container is in the wanted state already.
@@ -54,7 +54,7 @@ impl Error {
         Self::NotFound { kind: "network", name: name.to_owned() }
     }
 
-    /// What was attempted, and the error with its causes.
+    /// Creates an error from the name of the failed operation and its causes.
     pub(crate) fn failed(what: &str, error: &dyn std::error::Error) -> Self {
         Self::Failed(format!("{what}: {}", skep_common::error_chain(error)))
     }

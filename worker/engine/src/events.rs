@@ -5,7 +5,7 @@ use std::sync::Arc;
 use skep_lifecycle::HealthStatus;
 use skep_proto::v1::{LocalContainer, LocalNetwork, MountType};
 
-/// What can happen to a container, as the Engine API names it.
+/// The action of a container event, as in the Engine API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// It was created.
@@ -30,12 +30,12 @@ pub enum Action {
     Restart,
     /// It has another name.
     Rename {
-        /// Its name before.
+        /// The previous name.
         old_name: String,
     },
-    /// Its processes are stopped where they are.
+    /// Its processes were frozen.
     Pause,
-    /// They go on.
+    /// Its processes were thawed.
     Unpause,
     /// Its limits were changed.
     Update,
@@ -49,7 +49,7 @@ pub enum Action {
     Export,
     /// Files were copied out of it.
     CopyOut {
-        /// Where they were.
+        /// The source path.
         path: String,
     },
     /// Files were copied into it.
@@ -57,41 +57,41 @@ pub enum Action {
         /// The directory.
         path: String,
     },
-    /// A further program was prepared for it.
+    /// An exec instance was created.
     ExecCreate {
-        /// Id of the program.
+        /// Id of the exec instance.
         exec_id: String,
         /// The program and its arguments.
         command: String,
     },
-    /// A further program runs in it.
+    /// An exec instance was started.
     ExecStart {
-        /// Id of the program.
+        /// Id of the exec instance.
         exec_id: String,
         /// The program and its arguments.
         command: String,
     },
-    /// A further program has ended.
+    /// An exec instance has exited.
     ExecDie {
-        /// Id of the program.
+        /// Id of the exec instance.
         exec_id: String,
-        /// How.
+        /// The exit code.
         exit_code: i32,
     },
-    /// Its health check says something else.
+    /// Its health status has changed.
     Health(HealthStatus),
     /// It was removed.
     Destroy,
 }
 
 impl Action {
-    /// What the end of a container's process is told as, in this order.
+    /// The events for the exit of a container, in order.
     pub(crate) fn of_exit(exit_code: i32, oom_killed: bool) -> impl Iterator<Item = Self> {
         oom_killed.then_some(Action::Oom).into_iter().chain([Action::Die { exit_code }])
     }
 }
 
-/// Something that happened to a user's container.
+/// An event of a container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
     /// Unix nanoseconds.
@@ -102,7 +102,7 @@ pub struct Event {
     pub action: Action,
 }
 
-/// What happens to a network of this node.
+/// The action of a network event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkAction {
     /// It was created.
@@ -115,7 +115,7 @@ pub enum NetworkAction {
     Disconnect,
 }
 
-/// What happens to a volume of this node.
+/// The action of a volume event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeAction {
     /// It was created.
@@ -138,13 +138,13 @@ pub enum VolumeAction {
     },
 }
 
-/// Receives events. Called while a container changes: it has to return at once.
+/// Receives events. The methods are called while a container changes, and must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// Something happened to a container.
+    /// Receives a container event.
     fn event(&self, event: Event);
-    /// Something happened to a network of this node; `container`: the one that it concerns, or empty.
+    /// Receives a network event. `container`: the id of the affected container, or empty.
     fn network(&self, _network: &LocalNetwork, _container: &str, _action: NetworkAction) {}
-    /// Something happened to a volume.
+    /// Receives a volume event.
     fn volume(&self, _name: &str, _action: VolumeAction) {}
 }
 

@@ -42,7 +42,7 @@ pub use tasks::{Agent, TaskContainer, Tasks, task_container_id};
 pub use volume_content::VolumeContent;
 pub use volumes::{ANONYMOUS_LABEL, DRIVER as VOLUME_DRIVER, NewVolume, VOLUMES_LABEL};
 
-/// Whether a sandbox belongs to a container of a user. Those of tasks are named by the task's id, which is shorter.
+/// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.
 pub fn is_local(sandbox: &str) -> bool {
     sandbox.len() == ID_LENGTH && sandbox.bytes().all(|b| b.is_ascii_hexdigit())
 }

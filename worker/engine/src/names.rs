@@ -1,4 +1,4 @@
-//! Names of containers and networks: which are valid, and one for a container that a user gave none.
+//! Validates names of containers and networks, and generates names for containers without one.
 
 use skep_common::names::from_number;
 

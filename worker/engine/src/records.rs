@@ -18,12 +18,12 @@ pub(crate) struct Records<T> {
     kind: PhantomData<fn() -> T>,
 }
 
-/// What a directory of records holds.
+/// The content of a directory of records.
 #[derive(Debug)]
 pub(crate) struct Stored<T> {
     /// The records.
     pub(crate) found: Vec<T>,
-    /// Ids of records that are damaged, as their copies are.
+    /// Ids for which both the record and its copy are damaged.
     pub(crate) lost: Vec<String>,
 }
 
@@ -43,7 +43,7 @@ impl<T: Message + Default> Records<T> {
                 drop(fs::remove_file(&path));
                 continue;
             }
-            // A message that was cut short may be a valid one.
+            // A truncated message can still decode without an error.
             let parse = |content: &[u8]| match T::decode(content) {
                 Ok(record) if id(&record) == name => Ok(record),
                 Ok(_) => Err("it has the id of another object".to_owned()),
@@ -66,13 +66,13 @@ impl<T: Message + Default> Records<T> {
         Ok((Self { dir, copies, kind: PhantomData }, stored))
     }
 
-    /// Writes a record, all or nothing, and waits for the disk.
+    /// Writes a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, id: &str, record: &T) -> Result<()> {
         record::write_durably(&self.dir.join(id), Some(&self.copies.join(id)), &record.encode_to_vec())
             .map_err(|e| Error::failed(&format!("the record of {id} can't be written"), &e))
     }
 
-    /// Removes a record; one that is missing is fine.
+    /// Removes a record. A missing record is not an error.
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
         for dir in [&self.dir, &self.copies] {
             match fs::remove_file(dir.join(id)) {

@@ -79,7 +79,7 @@ impl VolumeContent {
             return Err(Error::Conflict(format!("volume {name} is not empty\nHint: --force replaces its content")));
         }
         if self.path != self.engine.0.volumes.mountpoint(name) || !self.engine.volume(name)?.options.is_empty() {
-            // Its directory belongs to somebody else, or to a file system, so it can't be replaced by another one.
+            // The directory is a bind mount or a mount point, so it can't be exchanged.
             if !is_empty {
                 let path = self.path.display();
                 return Err(Error::Conflict(format!(

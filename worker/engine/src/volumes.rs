@@ -25,7 +25,7 @@ pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 pub const VOLUMES_LABEL: &str = "io.skep.volumes";
 /// The only driver.
 pub const DRIVER: &str = "local";
-/// Volumes of one node.
+/// Maximum number of volumes on a node.
 const MAX_VOLUMES: usize = 10_000;
 
 /// A volume to be created.
@@ -72,7 +72,7 @@ impl Volumes {
         Ok(all)
     }
 
-    /// Takes up a volume whose record is lost. Without content it may have been a directory elsewhere, or a file system.
+    /// Registers a volume whose record is lost. An empty volume may have been a bind mount or a mounted file system.
     fn restore(&self, name: &str) -> Result<()> {
         self.records.remove(name)?;
         let has_content = std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut entries| entries.next().is_some());
@@ -85,7 +85,7 @@ impl Volumes {
     }
 
     fn table(&self) -> MutexGuard<'_, VolumeTable> {
-        // A panic while the lock is held leaves maps that are valid.
+        // The maps are still valid after a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -123,7 +123,7 @@ impl Volumes {
         table.users.iter().filter(|(_, volumes)| volumes.contains(name)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// The volume of that name, created if it is missing; whether it was.
+    /// Returns the volume with this name, and whether it had to be created.
     pub(crate) fn create(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
         names::check("volume", &new.name)?;
         if !["", DRIVER].contains(&new.driver.as_str()) {
@@ -191,7 +191,7 @@ impl Volumes {
         let failed = |error: std::io::Error| Error::failed(&format!("volume {name} can't be removed"), &error);
         let path = self.mountpoint(name);
         if path.exists() {
-            // Never into a file system that is mounted there.
+            // The removal must not descend into a mounted file system.
             unmount_volume(&path).map_err(failed)?;
         }
         skep_tree::remove(&self.dir.join(name)).map_err(failed)?;
@@ -208,13 +208,13 @@ impl Volumes {
         }
     }
 
-    /// The container is gone. Returns its volumes.
+    /// Releases the volumes of a removed container, and returns them.
     pub(crate) fn forget(&self, container: &str) -> BTreeSet<String> {
         self.ended(container);
         self.table().users.remove(container).unwrap_or_default()
     }
 
-    /// Where the content of a volume is that a container is about to use.
+    /// Prepares a volume for a starting container. Returns the path of its content.
     pub(crate) fn open_for(&self, container: &str, name: &str) -> Result<PathBuf> {
         let volume = self.find(name)?;
         let source = VolumeSource::parse(&volume.options).map_err(Error::Invalid)?;
@@ -223,14 +223,14 @@ impl Volumes {
         }
         let path = self.mountpoint(name);
         let mut table = self.table();
-        // A directory that somebody removed by hand.
+        // Recreates the directory if an administrator has removed it.
         let mounted = std::fs::create_dir_all(&path).and_then(|()| mount_volume(&source, &path));
         mounted.map_err(|error| Error::failed(&format!("volume {name} can't be mounted"), &error))?;
         table.running.entry(container.to_owned()).or_default().insert(name.to_owned());
         Ok(path)
     }
 
-    /// The container does not run any more: file systems that no other one uses are unmounted.
+    /// Unmounts the volumes of a stopped container, unless other containers use them.
     pub(crate) fn ended(&self, container: &str) {
         let mut table = self.table();
         for name in table.running.remove(container).unwrap_or_default() {
@@ -301,7 +301,7 @@ impl Engine {
     /// The volume of that name.
     ///
     /// # Errors
-    /// There is none.
+    /// The volume does not exist.
     pub fn volume(&self, name: &str) -> Result<Arc<LocalVolume>> {
         self.0.volumes.find(name)
     }
@@ -311,7 +311,7 @@ impl Engine {
         (self.0.volumes.mountpoint(name), self.0.volumes.users(name))
     }
 
-    /// Creates a volume; one of that name with the same options is fine.
+    /// Creates a volume. Succeeds if it exists already with the same options.
     ///
     /// # Errors
     /// A name or option that is not valid.

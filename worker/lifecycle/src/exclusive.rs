@@ -1,11 +1,12 @@
-//! What only one task of a node may use at a time: volumes that are not shared, ports of the node, addresses. Pure.
+//! Resources that only one task of a node may use at a time: volumes that are not shared, ports of the node, addresses.
+//! Pure.
 //!
 //! Managers start the successor of a task once they know that the task has ended. They can be wrong about a node that was
 //! out of reach, so the node checks it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each item is the text that names it to people, for example `volume data of db.1`. Equal texts are the same thing.
+/// A set of exclusive resources. Each is identified by its description, for example `volume data of db.1`.
 pub type Exclusive = BTreeSet<String>;
 
 /// The first item of `wanted` that another task uses, and the id of that task. `used`: by task id.

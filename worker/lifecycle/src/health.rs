@@ -1,4 +1,4 @@
-//! Health checks: when the program runs that says whether a container works, and what its results mean.
+//! Health checks: schedules the probes and evaluates their results.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use skep_proto::v1::HealthConfig;
 
 /// The number of results that are kept for `inspect`.
 const MAX_RESULTS: usize = 5;
-/// Pause before the first probe. Those that follow come after twice the time, up to the check's own interval: a container
-/// that works is known to work as soon as it does.
+/// Delay before the first probe. The delay doubles up to the check's interval, so that a healthy container is detected
+/// early.
 const FIRST: Duration = Duration::from_millis(250);
 
-/// How to tell whether a container works.
+/// The configuration of a health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// The program and its arguments.
@@ -26,7 +26,7 @@ pub struct Check {
 }
 
 impl Check {
-    /// The check of a container; what its specification leaves out is the image's. `None`: there is none.
+    /// The health check of a container, with the image's values as defaults. `None`: the container has no check.
     pub fn of(spec: &HealthConfig, image: &HealthConfig) -> Option<Self> {
         let test = if spec.test.is_empty() { &image.test } else { &spec.test };
         let args = match test.split_first()? {
@@ -71,12 +71,12 @@ pub enum HealthStatus {
     Starting,
     /// The last probes succeeded.
     Healthy,
-    /// Too many in a row failed.
+    /// Too many consecutive probes failed.
     Unhealthy,
 }
 
 impl HealthStatus {
-    /// As clients read it.
+    /// The name of the status in the Engine API.
     pub fn word(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -93,9 +93,9 @@ pub struct Probe {
     pub started_ns: i64,
     /// Unix nanoseconds.
     pub ended_ns: i64,
-    /// 0: it works.
+    /// The exit code; 0: healthy.
     pub exit_code: i32,
-    /// What it printed.
+    /// The probe's output.
     pub output: String,
 }
 

@@ -33,7 +33,7 @@ pub use task::{
 pub enum Owner {
     /// A user; the engine follows the container's restart policy.
     User,
-    /// The task with this id; the managers do, or its node while none of them can.
+    /// The task with this id. The managers decide, or the node while it has no session with a manager.
     Task(String),
 }
 

@@ -1,8 +1,8 @@
-//! What a container counts as when a daemon starts: its process may have ended, or never run, while none was there.
+//! Decides the state of a container when the daemon starts. Its process may have exited while no daemon ran.
 
 use crate::Owner;
 
-/// What the container's shim, or the files that it left, say.
+/// The state according to the container's shim or the shim's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShimState {
     /// There are neither a shim nor files.
@@ -37,7 +37,7 @@ pub enum RecoveredState {
     Lost,
 }
 
-/// What a container counts as. `was_started`: somebody had it started, and did not stop it since.
+/// Decides the state of a container. `was_started`: the container was started, and not stopped since.
 ///
 /// A task never runs twice: the managers replace one that was lost. They keep an address for a container that waits for its
 /// start, so it can still start. A user's container gets its addresses with each start.

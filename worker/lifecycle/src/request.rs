@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use crate::{Owner, Phase};
 
-/// What a user asks of a container.
+/// A user's request for a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
     /// Start its process.
@@ -17,7 +17,7 @@ pub enum Request {
     Kill,
     /// Freeze its processes.
     Pause,
-    /// Let its processes go on.
+    /// Thaw its processes.
     Unpause,
     /// Connect to its streams.
     Attach,
@@ -74,7 +74,7 @@ pub enum Refusal {
     Removed,
 }
 
-/// What becomes of a request. `is_paused`: the processes of a container that runs are frozen.
+/// Decides how to handle a request. `is_paused`: the processes of a container that runs are frozen.
 ///
 /// # Errors
 /// Why it is refused; then nothing changes.

@@ -1,4 +1,5 @@
-//! Restart policies: after which ends of its process a container starts again, and after which delay.
+//! Restart policies: whether a node restarts a container after its exit, and after which delay. The replacement of
+//! tasks is decided by the managers, in `manager/plan/src/restart.rs`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The steps of a task's container: from what the managers want and what is known to be done, to the state that is reported
-//! and the one thing to do next.
+//! The state machine of a task's container: computes the next command and the reported state from the desired and the
+//! observed state.
 //!
 //! The supervisor of a task calls [`next`], carries out the [`Command`], notes its outcome in [`TaskFacts`], and calls again. A
 //! daemon that restarts collects the facts from what it finds, and goes on from there.
@@ -13,7 +13,7 @@ use crate::restart::{Policy, Run};
 /// How long a node waits for a session with another manager before it restarts containers itself.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// What the managers want of a task on this node.
+/// The desired state of a task on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Desired {
     /// Made ready, but not started yet.
@@ -51,7 +51,7 @@ pub struct Exit {
     pub at_ns: i64,
 }
 
-/// The container, as far as it has come.
+/// The observed state of the container.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Container {
     /// Not made yet, or removed.
@@ -65,7 +65,7 @@ pub enum Container {
     Exited(Exit),
 }
 
-/// The sandbox (network namespace), as far as it has come.
+/// The observed state of the sandbox (network namespace).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Sandbox {
     /// Not open yet.
@@ -104,12 +104,12 @@ pub struct Failure {
     pub rejected: bool,
 }
 
-/// What is known to be done.
+/// The observed state of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TaskFacts {
     /// The image and its layers are on this node.
     pub image: bool,
-    /// No other task of this node uses what this one needs for itself.
+    /// The task's exclusive resources are reserved.
     pub reserved: bool,
     /// The task's network namespace.
     pub sandbox: Sandbox,
@@ -127,12 +127,12 @@ pub struct TaskFacts {
     pub restart_delay_passed: bool,
     /// How often the container was started again.
     pub restarts: u64,
-    /// A command failed for good.
+    /// The permanent failure of a command.
     pub failure: Option<Failure>,
 }
 
 impl TaskFacts {
-    /// The container is created again in place of the one that ended.
+    /// Records that the container was recreated after its exit.
     pub fn renewed(&mut self) {
         self.container = Container::Created;
         self.readiness = Readiness::Pending;
@@ -145,14 +145,14 @@ impl TaskFacts {
         matches!(self.readiness, Readiness::Unhealthy | Readiness::Drained)
     }
 
-    /// The process has ended.
+    /// Records the exit of the process.
     pub fn exited(&mut self, exit: Exit) {
         self.container = Container::Exited(exit);
         self.restart_delay_passed = false;
     }
 }
 
-/// One thing for the supervisor to do. Each is safe to repeat.
+/// A command for the supervisor. All commands are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
     /// Make sure that the image is here.
@@ -167,15 +167,15 @@ pub enum Command {
     CreateContainer,
     /// Start its process.
     StartContainer,
-    /// Wait until the process accepts connections, its time for that is over, or it ends.
+    /// Wait until the process accepts connections, the readiness timeout expires, or it ends.
     AwaitReady,
-    /// Wait until the process ends, it is unhealthy, or something else is wanted.
+    /// Wait until the process ends, it is unhealthy, or the desired state changes.
     AwaitExit,
     /// Wait until the balancers have forgotten the task.
     AwaitDrained,
     /// Wait for this delay before a restart, or until a manager is there to decide.
     AwaitRestart(Duration),
-    /// Create the container again in place of the one that ended; what that one printed stays.
+    /// Recreate the container after its exit, and keep its log.
     RenewContainer,
     /// Ask the process to stop; kill it after the grace period; wait until it has ended.
     StopContainer,
@@ -183,7 +183,7 @@ pub enum Command {
     CloseSandbox,
     /// Remove the container with everything that it left: process, mounts, cgroup, files.
     RemoveContainer,
-    /// Nothing until something else is wanted.
+    /// Wait until the desired state changes.
     Rest,
     /// The task is gone: forget it.
     Forget,

@@ -17,22 +17,22 @@ use rustix::io::Errno;
 use crate::root::{self, Root, at};
 use crate::{Owner, room};
 
-/// Directories within each other.
+/// Maximum depth of directories.
 pub const MAX_DEPTH: usize = 256;
-/// Bytes of one extended attribute; the kernel takes no larger one.
+/// The kernel's maximum size of an extended attribute in bytes.
 const MAX_XATTR: usize = 64 << 10;
 
 /// How copies differ from their originals. By default they don't.
 pub trait Rules {
-    /// Whom the copy of a file with this owner belongs to.
+    /// Maps the owner of a file to the owner of its copy.
     fn owner(&self, original: Owner) -> Owner {
         original
     }
-    /// Whom directories belong to that are made on the way to a copy.
+    /// The owner of parent directories that have to be created.
     fn new_directory(&self) -> Owner {
         Owner::default()
     }
-    /// The permissions of the copy of a file with these.
+    /// Maps the permissions of a file to those of its copy.
     fn mode(&self, original: u32, _is_directory: bool) -> u32 {
         original
     }
@@ -42,7 +42,7 @@ pub trait Rules {
     }
 }
 
-/// Copies that are like their originals.
+/// Rules that preserve all attributes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Exact;
 
@@ -60,8 +60,8 @@ pub fn copy_directory(from: &OwnedFd, into: OwnedFd) -> io::Result<()> {
     copier.attributes(from.as_fd(), top.as_fd(), &stat)
 }
 
-/// Copies what is at `source` of one root to another. `to`: where it goes; a directory's entries go into it, a file into a
-/// directory of that name, if there is one or `to` ends with a slash.
+/// Copies `source` from one root to the path `to` in another. The entries of a directory are copied into `to`. A file
+/// is copied into `to` if that is a directory or ends with a slash.
 pub fn copy(from: &Root, source: &Path, into: &Root, to: &str, how: &dyn Rules) -> io::Result<()> {
     let place = from.open(source, OFlags::PATH).map_err(|error| at("read", source, error))?;
     let stat = rustix::fs::fstat(&place)?;
@@ -106,7 +106,7 @@ pub fn write(into: &Root, to: &str, content: &[u8], how: &dyn Rules) -> io::Resu
 struct Copier<'a> {
     into: &'a Root,
     how: &'a dyn Rules,
-    /// The first copy of each file that has several names.
+    /// The first copy of each file that has several hard links.
     links: HashMap<(u64, u64), PathBuf>,
 }
 
@@ -178,7 +178,7 @@ impl Copier<'_> {
                 symlinkat(readlinkat(from, name, Vec::new())?, to, name)?;
                 self.node(to, name, stat, false)
             }
-            // A socket without its process is nothing.
+            // Sockets are skipped: they are useless without their process.
             FileType::Socket => Ok(()),
             kind => {
                 self.make_way(to, name, target)?;
@@ -188,7 +188,7 @@ impl Copier<'_> {
         }
     }
 
-    /// Removes what a file replaces. A directory is not replaced by a file.
+    /// Removes the existing target of a copy. A directory is not replaced by a file.
     fn make_way(&mut self, to: BorrowedFd<'_>, name: &OsStr, target: &Path) -> io::Result<()> {
         match root::lookup(to, name)? {
             None => Ok(()),
@@ -224,7 +224,7 @@ impl Copier<'_> {
         Mode::from_raw_mode(self.how.mode(mode, directory))
     }
 
-    /// Owner first, since a change of owner takes setuid and capabilities away.
+    /// Copies attributes. Sets the owner first, because that clears setuid bits and capabilities.
     fn attributes(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>, stat: &Stat) -> io::Result<()> {
         let (uid, gid) = self.owner(stat);
         fchown(to, uid, gid)?;
@@ -239,7 +239,7 @@ impl Copier<'_> {
         Ok(futimens(to, &times(stat))?)
     }
 
-    /// The same for what can't be opened.
+    /// Copies the attributes of a file that can't be opened.
     fn node(&self, to: BorrowedFd<'_>, name: &OsStr, stat: &Stat, mode: bool) -> io::Result<()> {
         let (uid, gid) = self.owner(stat);
         chownat(to, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;

@@ -37,13 +37,13 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// As the kernel takes them.
+    /// The ids in the types that system calls take.
     pub fn ids(self) -> (Uid, Gid) {
         (Uid::from_raw(self.uid), Gid::from_raw(self.gid))
     }
 }
 
-/// Directories that are open at a time. What lies deeper is first moved up.
+/// Maximum number of open directories. Deeper directories are first moved to the top of the tree.
 const MAX_OPEN: usize = 32;
 
 /// How often a directory is read again because it got new entries while it was emptied.
@@ -62,7 +62,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The same for the entry `name` (no path) of an open directory.
+/// Like [`remove`], for the entry `name` (no path) of an open directory.
 pub fn remove_at(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     let name = CString::new(name)?;
     if unlink(parent, &name)? {
@@ -86,12 +86,12 @@ pub fn remove_at(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
         let outer = if at == 0 { parent } else { levels[at - 1].entries.fd()? };
         match unlinkat(outer, &levels[at].name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => levels.truncate(at),
-            // It holds what was moved up from below, or what was written since it was read.
+            // The directory contains entries that were moved up, or created since it was read.
             Err(Errno::NOTEMPTY) if repeats < MAX_REPEATS => {
                 repeats += 1;
                 levels[at].entries.rewind();
             }
-            // Something else took its place: the outer directory is read again.
+            // The directory was replaced, so its parent is read again.
             Err(Errno::NOTDIR) if at > 0 => levels.truncate(at),
             Err(error) => return Err(error.into()),
         }
@@ -105,7 +105,7 @@ struct Level {
     entries: Dir,
 }
 
-/// Removes entries up to the next that is a directory; its name.
+/// Removes entries until it finds a directory. Returns the name of that directory.
 fn next_directory(entries: &mut Dir) -> io::Result<Option<CString>> {
     while let Some(entry) = entries.read() {
         let entry = entry?;
@@ -120,7 +120,7 @@ fn next_directory(entries: &mut Dir) -> io::Result<Option<CString>> {
     Ok(None)
 }
 
-/// Removes anything but a directory; whether nothing is left of it.
+/// Removes an entry unless it is a directory. Returns whether the entry is gone.
 fn unlink(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
     match unlinkat(directory, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => Ok(true),
@@ -129,7 +129,8 @@ fn unlink(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<bool> {
     }
 }
 
-/// Opens a directory for reading. `None` if it is none any more: then its parent is not empty and is read again.
+/// Opens a directory for reading. `None` if it is no longer a directory: then its parent is not empty and is read
+/// again.
 fn open(directory: BorrowedFd<'_>, name: &CStr) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(directory, name, flags, Mode::empty()) {
@@ -146,7 +147,7 @@ fn move_up(directory: BorrowedFd<'_>, name: &CStr, top: BorrowedFd<'_>, moved: &
         match renameat(directory, name, top, format!(".removed-{moved}")) {
             Ok(()) => return Ok(true),
             Err(Errno::NOENT) => return Ok(false),
-            // Somebody chose the same name. An empty directory of that name is replaced, which is as good.
+            // The name is in use. An empty directory with that name is replaced, which is harmless.
             Err(Errno::EXIST | Errno::NOTEMPTY | Errno::NOTDIR) => {}
             Err(error) => return Err(error.into()),
         }

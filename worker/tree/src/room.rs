@@ -1,12 +1,12 @@
-//! Room that images leave on their disk. The log of the swarm's managers is there too, and a manager without room for it
-//! can decide nothing.
+//! Keeps free space on the disk that stores images. The Raft log is on the same disk, and a manager can't commit
+//! changes without space.
 
 use std::io;
 use std::os::fd::AsFd;
 
 use rustix::fs::{StatVfs, fstatvfs};
 
-/// What is left free: this much, on a small disk a tenth of it.
+/// The space that stays free, but at most a tenth of the disk.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
 /// Refuses to write `bytes` to the disk of `file` if too little would be left.

@@ -25,7 +25,7 @@ const RETRIES: usize = 8;
 pub struct Root(OwnedFd);
 
 impl Root {
-    /// From the directory that is the root.
+    /// Uses an open directory as the root.
     pub fn new(directory: OwnedFd) -> Self {
         Self(directory)
     }
@@ -40,7 +40,7 @@ impl Root {
         self.open_within(path, flags, ResolveFlags::empty())
     }
 
-    /// The same with further bounds: `NO_XDEV`, `NO_SYMLINKS`.
+    /// Like [`Root::open`], with further restrictions: `NO_XDEV`, `NO_SYMLINKS`.
     pub fn open_within(&self, path: &Path, flags: OFlags, bounds: ResolveFlags) -> Result<OwnedFd, Errno> {
         let path = inner(path);
         let resolve = bounds | ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -50,14 +50,14 @@ impl Root {
                 other => return other,
             }
         }
-        // On file systems that are mounted nowhere it gives up each time that a link leads to `..`.
+        // On a detached mount, `openat2` fails whenever a symbolic link contains `..`.
         self.walk(&path, flags, bounds)
     }
 
-    /// The same as [`Root::open_within`], one name after the other: without `..` the kernel never gives up.
+    /// Like [`Root::open_within`], but resolves one component at a time, so that the kernel never sees `..`.
     fn walk(&self, path: &Path, flags: OFlags, bounds: ResolveFlags) -> Result<OwnedFd, Errno> {
         let bounds = bounds | ResolveFlags::NO_MAGICLINKS;
-        // Fails if a link has taken the place of what was none a moment ago.
+        // Fails if the entry was replaced by a symbolic link meanwhile.
         let open = |parent: &OwnedFd, name: &OsStr, flags: OFlags| {
             let links = if flags.contains(OFlags::NOFOLLOW) { bounds } else { bounds | ResolveFlags::NO_SYMLINKS };
             openat2(parent, name, flags | OFlags::CLOEXEC, Mode::empty(), links)
@@ -87,7 +87,7 @@ impl Root {
                         rest.extend(names(target));
                         continue;
                     }
-                    // No link.
+                    // The entry is not a symbolic link.
                     Err(Errno::INVAL) => {}
                     Err(error) => return Err(error),
                 }
@@ -106,7 +106,7 @@ impl Root {
         self.open(path, OFlags::RDONLY | OFlags::DIRECTORY)
     }
 
-    /// What a path leads to; `None`: nothing.
+    /// Looks up a path, following symbolic links. `None`: it does not exist.
     pub fn find(&self, path: &Path) -> io::Result<Option<Stat>> {
         match self.open(path, OFlags::PATH) {
             Ok(place) => Ok(Some(rustix::fs::fstat(place)?)),
@@ -149,7 +149,7 @@ impl Root {
             }
             let (parent, name) = (self.directory(&outer)?, component.as_os_str());
             match readlinkat(&parent, name, Vec::new()) {
-                // A link to a directory that is missing leads there.
+                // For a dangling symbolic link, its target is created.
                 Ok(target) if links > 0 => {
                     let target = Path::new(OsStr::from_bytes(target.as_bytes())).to_owned();
                     let target = if target.is_absolute() { inner(&target) } else { outer.join(target) };
@@ -175,7 +175,7 @@ impl AsFd for Root {
     }
 }
 
-/// A path below the root, relative to it; `..` leads nowhere above.
+/// Makes a path relative to the root. `..` can't lead above the root.
 pub fn inner(path: &Path) -> PathBuf {
     let mut inner = PathBuf::new();
     for component in path.components() {
@@ -204,7 +204,7 @@ pub fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// What is at a name, links not followed.
+/// Looks up a directory entry without following symbolic links.
 pub fn lookup(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<Option<Stat>> {
     match statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(stat)),
@@ -242,17 +242,17 @@ pub fn link(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<std::ffi::OsS
     Ok(OsStr::from_bytes(readlinkat(directory, name, Vec::new())?.as_bytes()).to_owned())
 }
 
-/// Whether it is overlayfs' mark that the layers below have nothing here.
+/// Whether the file is an overlayfs whiteout.
 pub fn is_whiteout(stat: &Stat) -> bool {
     kind(stat) == FileType::CharacterDevice && stat.st_rdev == 0
 }
 
-/// What kind of file it is.
+/// The file type.
 pub fn kind(stat: &Stat) -> FileType {
     FileType::from_raw_mode(stat.st_mode)
 }
 
-/// An error with what was tried on which file.
+/// Adds the operation and the path to an error.
 pub fn at(what: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
     let error = error.into();
     let path = Path::new("/").join(path.strip_prefix(".").unwrap_or(path));

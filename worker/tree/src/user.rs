@@ -78,8 +78,7 @@ fn find_owner(text: &str, passwd: &[u8], group: &[u8]) -> Result<Owner, Error> {
 
 /// Resolves `user` (`name|uid[:group|gid]`, empty is root) and the further `groups` in the files' contents.
 ///
-/// A number is a number: it is looked up by number only, never by name, even if the file has a user whose *name* is
-/// that number.
+/// A numeric user is looked up by number only, never by name, even if the file has a user whose *name* is that number.
 ///
 /// # Errors
 /// A name that the files don't have, or a number that is no id.
@@ -170,7 +169,7 @@ fn accounts(passwd: &[u8]) -> impl Iterator<Item = Account<'_>> {
     })
 }
 
-/// A number from a file: what isn't one makes the line count for nothing.
+/// Parses an id. A line with an invalid id is ignored.
 fn id(text: &str) -> Option<u32> {
     number(text).ok().flatten()
 }

@@ -1,6 +1,6 @@
-//! The sandbox of a build step: a container that is in no list, with the network and the limits of any other.
+//! Runs a build step in an unlisted container, which has a network and limits like other containers.
 //!
-//! It is gone when [`Engine::run_step`] returns or is dropped; what it changed in its file system stays with the caller.
+//! The container is removed when [`Engine::run_step`] returns or is dropped. The caller keeps its file changes.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ use crate::new_id;
 
 /// Marks the containers of build steps.
 const STEP_LABEL: &str = "io.skep.build.step";
-/// Bytes of a step's output that wait for a slow reader; the oldest are given up first.
+/// Bytes of a step's output that wait for a slow reader; the oldest are dropped first.
 const OUTPUT: u64 = 64 << 20;
 
 /// A program that changes a file system.
@@ -40,7 +40,7 @@ pub struct BuildStep {
     pub bridge: String,
     /// `name` -> address, for `/etc/hosts`.
     pub hosts: Vec<(String, Vec<String>)>,
-    /// What is mounted.
+    /// Mounts of the container.
     pub mounts: Vec<skep_runtime::Mount>,
     /// Parts of other file systems that are mounted.
     pub trees: Vec<Tree>,
@@ -50,18 +50,18 @@ pub struct BuildStep {
     pub limits: StepLimits,
 }
 
-/// What the program may use.
+/// Resource limits of a step.
 #[derive(Clone, Debug, Default)]
 pub struct StepLimits {
-    /// All its processes together.
+    /// Limits for all processes together.
     pub resources: skep_runtime::Resources,
-    /// Each process.
+    /// Limits for each process.
     pub ulimits: Vec<skep_runtime::Ulimit>,
     /// Size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
 }
 
-/// Removes what a step left in the node, also when nobody waits for it any more.
+/// Removes the container and network of a step on drop, also if the build is cancelled.
 struct Cleanup {
     engine: Engine,
     id: String,
@@ -97,11 +97,11 @@ async fn remove(engine: &Engine, id: &str) -> Result<()> {
 }
 
 impl Engine {
-    /// Runs a program and waits for its end. `output` is called for each line that it prints. What it changed in its file
-    /// system is moved to `changes`, a path that does not exist yet, if it succeeds.
+    /// Runs a program and waits for its end. `output` is called for each line that it prints. On success, its writable
+    /// layer is moved to `changes`, a path that must not exist yet.
     ///
     /// # Errors
-    /// The program can't be run. One that fails is no error: its exit code says so.
+    /// The program can't be started. A non-zero exit code is not an error.
     pub async fn run_step(
         &self,
         step: BuildStep,
@@ -178,7 +178,7 @@ impl Engine {
         }
     }
 
-    /// Puts a step on a bridge network; its network namespace.
+    /// Attaches a step to a bridge network. Returns the path of its network namespace.
     async fn attach_step(&self, id: &str, bridge: &str) -> Result<PathBuf> {
         let bridge = if bridge.is_empty() { DEFAULT_NETWORK } else { bridge };
         let network_id = self.0.networks.find(bridge)?.id.clone();
@@ -196,8 +196,7 @@ impl Engine {
         Ok(path)
     }
 
-    /// Removes containers of build steps that the last daemon did not wait for, and those that belong to nobody, as no record
-    /// says what they are.
+    /// Removes build containers that the last daemon left, and containers without a record.
     pub(crate) async fn remove_lost_steps(&self) {
         let Ok(ids) = self.0.runtime.list().await else { return };
         for id in ids.iter().filter(|id| self.find(id).is_err()) {

@@ -13,7 +13,7 @@ use crate::container::{files, processors, spec};
 use crate::engine::{Engine, NodeDns};
 use crate::error::{Error, Result};
 
-/// The first thing that is wrong with a container.
+/// Validates a container. Returns the first error.
 pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
     spec::check_log(record.log_driver.as_ref())?;
     let limits = record.resources.and_then(|resources| resources.limits).unwrap_or_default();
@@ -61,7 +61,7 @@ impl Engine {
         let shared = modes.filter_map(|mode| mode.strip_prefix("container:"));
         let linked = record.links.iter().map(|link| link.split_once(':').map_or(link.as_str(), |(name, _)| name));
         for name in shared.chain(linked) {
-            // Not as `NotFound`: clients would take that for the image, and pull it.
+            // Not `NotFound`: clients would assume that the image is missing, and pull it.
             self.find(name).map_err(|_| Error::Invalid(format!("No such container: {name}")))?;
         }
         Ok(())
@@ -77,7 +77,7 @@ impl Engine {
         let (store, id) = (Arc::clone(&self.0.images), image.id.clone());
         let found = spawn_blocking(move || files::file_on_the_way(&store.layers(&id).ok()?, &path).ok()?).await?;
         match found {
-            // What can't be read is reported at the start.
+            // Read errors are reported when the container starts.
             None => Ok(()),
             Some(file) => Err(Error::Invalid(format!("Cannot mkdir: {} is not a directory", file.display()))),
         }

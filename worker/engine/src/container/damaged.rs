@@ -1,5 +1,6 @@
-//! Containers of users whose records are damaged, as their copies are. Nobody knows their addresses, ports and restart policy
-//! any more, so they are stopped. They stay in the list: their files and logs can be saved, and their volumes are in use.
+//! Recovers users' containers whose record and its copy are both damaged. Their addresses, ports and restart policy are
+//! unknown, so they are stopped. They stay listed, so that users can save their files and logs, and their volumes stay
+//! in use.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -16,7 +17,7 @@ use crate::volumes;
 const GRACE: Duration = Duration::from_secs(10);
 
 impl Engine {
-    /// Stops these containers and takes them up as far as the runtime knows them.
+    /// Stops the containers with damaged records, and registers them with the data that the runtime has.
     pub(crate) async fn restore_lost(&self) {
         let lost = std::mem::take(&mut *self.0.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         for id in lost {
@@ -42,7 +43,7 @@ impl Engine {
     }
 }
 
-/// What is known of a container without its record. `volume`: the volume that has its content in a directory. Pure.
+/// Rebuilds a record from the runtime's data. `volume` finds the volume of a directory. Pure.
 fn rebuilt(id: &str, made: Option<Record>, volume: impl Fn(&Path) -> Option<String>) -> LocalContainer {
     let network_mode = LocalNetworkMode::None.into();
     let Some(made) = made else {

@@ -1,4 +1,4 @@
-//! Further programs in containers that run, as users start them. They end with the daemon at the latest.
+//! `docker exec`: additional processes in running containers. They end with the daemon at the latest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,9 +22,9 @@ use crate::error::{Error, Result};
 use crate::events::Action;
 use crate::new_id;
 
-/// Programs that are remembered: those that run, and the last that ended.
+/// Maximum number of stored exec instances, both running and ended.
 const MAX_EXECS: usize = 1000;
-/// How long output may follow the end of a program.
+/// How long output is still read after the process has exited.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Output that is waiting after that time is still sent, up to this many bytes: what two pipes of the largest size hold.
 const MAX_LATE_BYTES: usize = 2 << 20;
@@ -32,7 +32,7 @@ const MAX_LATE_BYTES: usize = 2 << 20;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a program that was started may have no process.
 const PROCESS_START_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between two looks for it.
+/// Interval of checks for the process id.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes read from a program at once.
 const CHUNK: usize = 32 << 10;
@@ -46,26 +46,26 @@ pub struct ExecConfig {
     pub detach_keys: String,
     /// Clients can write to its standard input.
     pub stdin: bool,
-    /// Clients read what it prints.
+    /// Clients receive its standard output.
     pub stdout: bool,
-    /// Clients read its errors.
+    /// Clients receive its standard error.
     pub stderr: bool,
 }
 
-/// What is known of such a program.
+/// The state of an exec instance.
 #[derive(Debug, Clone, Default)]
 pub struct ExecInfo {
-    /// Its own id.
+    /// Id of the exec instance.
     pub id: String,
-    /// That of its container.
+    /// Id of the container.
     pub container_id: String,
-    /// What was asked for.
+    /// The requested configuration.
     pub config: ExecConfig,
     /// Whether it runs.
     pub running: bool,
-    /// How it ended.
+    /// The exit code, once the process has exited.
     pub exit_code: Option<i32>,
-    /// Its process on the node; 0: none.
+    /// Process id on the node; 0: not started.
     pub pid: i32,
 }
 
@@ -79,12 +79,12 @@ struct ExecEntry {
     process: Mutex<Option<ExecProcess>>,
 }
 
-/// The programs of users.
+/// The exec instances of this node, by id.
 #[derive(Debug, Default)]
 pub(crate) struct Execs(Mutex<BTreeMap<String, Arc<ExecEntry>>>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic while one is held leaves a value that is valid.
+    // The value is still valid after a panic.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -98,7 +98,7 @@ impl Execs {
         if all.len() >= MAX_EXECS {
             let over = |entry: &Arc<ExecEntry>| lock(&entry.info).exit_code.is_some();
             let idle = |entry: &Arc<ExecEntry>| !lock(&entry.info).running;
-            // Those that were never started go last.
+            // Instances that were never started are evicted last.
             let old = all.iter().find(|(_, entry)| over(entry)).or_else(|| all.iter().find(|(_, entry)| idle(entry)));
             let old = old.map(|(id, _)| id.clone());
             let old = old.ok_or_else(|| {
@@ -113,12 +113,12 @@ impl Execs {
         Ok(())
     }
 
-    /// The container is gone.
+    /// Removes the exec instances of a container.
     pub(crate) fn forget(&self, container: &str) {
         lock(&self.0).retain(|_, entry| entry.container.id != container || lock(&entry.info).running);
     }
 
-    /// Programs of a container, which `inspect` lists.
+    /// The exec instances of a container, for `inspect`.
     fn of_container(&self, id: &str) -> Vec<String> {
         let all = lock(&self.0);
         let runs = |entry: &Arc<ExecEntry>| entry.container.id == id && lock(&entry.info).running;
@@ -132,7 +132,7 @@ fn shown(args: &[String]) -> String {
 }
 
 impl Engine {
-    /// Prepares a program for a container that runs; its id.
+    /// Creates an exec instance in a running container. Returns its id.
     ///
     /// # Errors
     /// The container does not run or is paused, or too many programs run.
@@ -163,7 +163,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// What is known of a program.
+    /// Returns the state of an exec instance.
     ///
     /// # Errors
     /// `NotFound`.
@@ -249,8 +249,8 @@ impl Engine {
         Ok(client)
     }
 
-    /// Copies between the program and the client, until the program has closed its streams: the client's end, and what copies
-    /// the output.
+    /// Connects the streams of the process to a client. Returns the client's socket, and the future that copies the
+    /// output until the process closes its streams.
     fn connect_exec(
         &self,
         entry: &ExecEntry,
@@ -288,10 +288,10 @@ impl Engine {
         Ok(((!detached).then_some(client), work))
     }
 
-    /// Gives the terminal of a program so many rows and columns.
+    /// Resizes the terminal of an exec instance.
     ///
     /// # Errors
-    /// `Conflict` if it does not run, or has none.
+    /// `Conflict` if the process does not run, or has no terminal.
     pub fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
         let entry = self.0.execs.find(id)?;
         let terminal = lock(&entry.terminal);
@@ -310,7 +310,7 @@ async fn refuse_on_stream(reason: &str, raw: bool) -> Result<UnixStream> {
     Ok(client)
 }
 
-/// Copies output; gives back the client's connection.
+/// A future that copies output, and then returns the client's connection.
 type OutputCopy = std::pin::Pin<Box<dyn Future<Output = Option<OwnedWriteHalf>> + Send>>;
 
 /// Waits for the end of a program and of its output, which its children may go on with: these are not waited for.
@@ -336,7 +336,7 @@ async fn finish(
             }
         };
     }
-    // It could not be entered or run.
+    // The container could not be entered, or the program could not be started.
     (if code == 125 { 126 } else { code }, client)
 }
 
@@ -382,10 +382,10 @@ async fn output(
     Some(client)
 }
 
-/// Reads from a stream, which is forgotten at its end; one that is not there says nothing for ever.
+/// Reads from a stream, and sets it to `None` at its end. Never completes if the stream is `None`.
 async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
     let Some(open) = stream else { return std::future::pending().await };
-    // A terminal ends with an error.
+    // A terminal reports its end as an error.
     let count = open.read(buffer).await.unwrap_or(0);
     if count == 0 {
         *stream = None;
@@ -394,7 +394,7 @@ async fn read(stream: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) ->
 }
 
 async fn input(mut client: OwnedReadHalf, mut program: impl AsyncWrite + Unpin) {
-    // Ends with either; the program then reads the end of its input.
+    // The copy ends when either side closes. The process then reads end of file.
     let _ = tokio::io::copy(&mut client, &mut program).await;
     let _ = program.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! Files of a container: archives of them, and what it has changed in its image.
+//! Access to the files of a container, for `docker cp`, `export` and `diff`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,12 +19,12 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
-/// Directories within each other that are looked at.
+/// Maximum depth of directories.
 const MAX_DEPTH: usize = 256;
 /// Files that the runtime mounts in every container.
 const MOUNTED: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
 
-/// What is done with files of a container.
+/// The kind of access to a container's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
@@ -34,7 +34,7 @@ enum Access {
 /// How a container has changed a file of its image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileChange {
-    /// Changed, or something in it was.
+    /// The file, or an entry of the directory, was changed.
     Modified,
     /// Not in the image.
     Added,
@@ -53,7 +53,7 @@ pub struct PathStat {
     pub mode: u32,
     /// Unix seconds.
     pub modified: i64,
-    /// Where a link leads.
+    /// The target of a symbolic link.
     pub link: String,
 }
 
@@ -61,16 +61,16 @@ pub struct PathStat {
 struct View {
     /// The container's root directory, or one that is mounted in it.
     root: Root,
-    /// The path of the request, below that.
+    /// The requested path, relative to `root`.
     path: PathBuf,
     /// The path in the container.
     cleaned: PathBuf,
-    /// What else is mounted, if the root directory lacks it: the container has ended.
+    /// The other mounts, if the container has exited and `root` does not contain them.
     mounts: Option<Mounts>,
 }
 
 impl View {
-    /// What is mounted below the path of the request.
+    /// The mounts below the requested path.
     fn mounts(&self) -> Vec<&Mounted> {
         self.mounts.as_ref().map(|mounts| mounts.below(&self.cleaned)).unwrap_or_default()
     }
@@ -91,7 +91,7 @@ impl View {
 }
 
 impl Engine {
-    /// Works on the files of a container, with what is mounted in it.
+    /// Runs a function on the files of a container, including its mounts.
     async fn with_files<T: Send + 'static>(
         &self,
         container: &LocalContainer,
@@ -101,7 +101,7 @@ impl Engine {
     ) -> Result<T> {
         let (runtime, id) = (&self.0.runtime, &container.id);
         let failed = |error: skep_runtime::Error| Error::failed("the container's files can't be opened", &error);
-        // It must not start or be removed meanwhile; one that runs may take its time to stop.
+        // The lock prevents a start or removal meanwhile. A running container may take long to stop.
         let entry = self.find(id).ok().filter(|entry| !entry.phase().is_active());
         let _lock = match &entry {
             Some(entry) => Some(entry.lock.lock().await),
@@ -128,7 +128,7 @@ impl Engine {
                     return Err(Error::Invalid("container rootfs is marked read-only".to_owned()));
                 }
             }
-            // It has never run: what is written now is there when it does.
+            // The container has never run. Files that are written now exist when it starts.
             State::Missing => {
                 // A task's container is created by its supervisor only.
                 self.find_of_user(id)?;
@@ -150,7 +150,7 @@ impl Engine {
         done
     }
 
-    /// What a path of a container is. Links in its last part are not followed.
+    /// Returns the metadata of a path in a container. A symbolic link in the last component is not followed.
     ///
     /// # Errors
     /// `NotFound`.
@@ -168,7 +168,7 @@ impl Engine {
     /// Writes a file or directory of a container as a tar.
     ///
     /// # Errors
-    /// `NotFound`, and whatever `out` says.
+    /// `NotFound`, or a write error of `out`.
     pub async fn read_files(&self, reference: &str, path: &str, out: impl Write + Send + 'static) -> Result<()> {
         let container = &self.find(reference)?.record();
         let (shown, container_name) = (path.to_owned(), container.name.clone());
@@ -183,8 +183,8 @@ impl Engine {
         .await
     }
 
-    /// Extracts a tar into a directory of a container. `keep_kind`: a directory is not replaced by a file, nor the other way
-    /// round. `own`: the files belong to the container's user; else to whom the tar says.
+    /// Extracts a tar into a directory of a container. `keep_kind`: a directory is not replaced by a file, nor the
+    /// other way round. `own`: the files belong to the container's user; otherwise they keep the owners in the tar.
     ///
     /// # Errors
     /// No such directory, or an archive that is refused.
@@ -221,14 +221,14 @@ impl Engine {
         .await
     }
 
-    /// Writes the file system of a container as a tar, without what is mounted in it.
+    /// Writes the file system of a container as a tar, without its mounts.
     ///
     /// # Errors
-    /// Whatever `out` says.
+    /// A write error of `out`.
     pub async fn export(&self, reference: &str, out: impl Write + Send + 'static) -> Result<()> {
         let container = &self.find(reference)?.record();
         self.emit(container, Action::Export);
-        // One that never ran has one then.
+        // Creates the file system of a container that has never run.
         self.with_files(container, "/", Access::Read, |_| Ok(())).await?;
         let root = self.0.runtime.root(&container.id, false).await;
         let root = root.map_err(|error| Error::failed("the container's files can't be opened", &error))?;
@@ -237,7 +237,7 @@ impl Engine {
         packed.map_err(|error| Error::failed("the container can't be exported", &error))
     }
 
-    /// What a container has changed in its image, by path.
+    /// Lists the files that a container has changed, compared with its image.
     ///
     /// # Errors
     /// Files that can't be read.
@@ -246,7 +246,7 @@ impl Engine {
         let runtime = &self.0.runtime;
         let (Ok(record), Ok(upper)) = (runtime.inspect(&container.id).await, runtime.writable_layer(&container.id))
         else {
-            // It never ran.
+            // The container has never run.
             return Ok(BTreeMap::new());
         };
         spawn_blocking(move || changes(&upper, &record.spec.filesystem.layers))
@@ -293,7 +293,7 @@ async fn size_of(directory: PathBuf) -> Result<u64> {
 fn sum(directory: &OwnedFd, depth: usize) -> io::Result<u64> {
     let mut total = 0;
     for name in root::names(directory)? {
-        // One that is removed meanwhile has no size.
+        // A volume that is removed meanwhile has no size.
         let Some(stat) = root::lookup(directory.as_fd(), &name)? else { continue };
         match root::kind(&stat) {
             Kind::Directory if depth < MAX_DEPTH => {
@@ -308,7 +308,7 @@ fn sum(directory: &OwnedFd, depth: usize) -> io::Result<u64> {
     Ok(total)
 }
 
-/// The name that an archive has for a path: the last part of it.
+/// The name of a path in an archive: its last component.
 fn base(path: &str) -> String {
     let whole = path.trim_end_matches('/');
     match whole.rsplit('/').next() {
@@ -327,7 +327,8 @@ fn first_name(mut archive: impl Read) -> io::Result<(PathBuf, impl Read)> {
     Ok((name, io::Cursor::new(header).chain(archive)))
 }
 
-/// The directory of a path, and the name in it. Links on the way are followed; one at the end only if a slash follows it.
+/// Splits a path into its parent directory and file name. A symbolic link in the last component is followed only if the
+/// path ends with a slash.
 fn place(root: &Root, path: &Path) -> io::Result<(OwnedFd, std::ffi::OsString)> {
     let text = path.to_string_lossy();
     let whole = text.ends_with('/') || text.ends_with("/.");
@@ -375,7 +376,7 @@ fn changes(upper: &Path, layers: &[PathBuf]) -> io::Result<BTreeMap<PathBuf, Fil
     for path in MOUNTED {
         found.remove(Path::new(path));
     }
-    // Something in each of their directories has changed.
+    // The parent directories of changed files count as modified.
     for path in found.keys().cloned().collect::<Vec<_>>() {
         for directory in path.ancestors().skip(1).filter(|directory| directory.parent().is_some()) {
             found.entry(directory.to_owned()).or_insert(FileChange::Modified);
@@ -414,7 +415,7 @@ fn compare(
     Ok(())
 }
 
-/// The file of that path in the topmost layer that says something of it.
+/// Looks up a path in the topmost layer that has an entry for it.
 fn under(path: &Path, below: &[Root]) -> io::Result<Option<Stat>> {
     for layer in below {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };

@@ -1,5 +1,4 @@
-//! Runs the health checks of containers: a program in each, from time to time. `skep-lifecycle` says when, and what the results
-//! mean.
+//! Runs the health checks of containers. `skep-lifecycle` decides when a probe runs, and evaluates the results.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub const HEALTH_LABEL: &str = "io.skep.health";
 /// Bytes of a probe's output that are kept.
 const MAX_OUTPUT: u64 = 4096;
-/// The checks of all containers that run, and what those of users' containers said last.
+/// The health checks of running containers, and the last results of users' containers that have exited.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     running: Mutex<HashMap<String, RunningCheck>>,
@@ -31,7 +30,7 @@ struct RunningCheck {
 
 impl Checks {
     fn all(&self) -> MutexGuard<'_, HashMap<String, RunningCheck>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -44,7 +43,7 @@ impl Checks {
         self.all().get(container).map(|running| running.health.clone())
     }
 
-    /// Begins to check a container. `changed` is told each new status.
+    /// Starts the health check of a container. `changed` is called with each new status.
     pub(crate) fn start(
         &self,
         runtime: &Arc<Runtime>,
@@ -61,12 +60,12 @@ impl Checks {
         health
     }
 
-    /// The container does not run any more.
+    /// Stops the health check of a container.
     pub(crate) fn stop(&self, container: &str) {
         self.all().remove(container);
     }
 
-    /// As [`Checks::stop`], and keeps what the check said, until [`Checks::forget`].
+    /// Like [`Checks::stop`], but keeps the last result until [`Checks::forget`].
     pub(crate) fn end(&self, container: &str) {
         let running = self.all().remove(container);
         if let Some(running) = running {
@@ -75,12 +74,12 @@ impl Checks {
         }
     }
 
-    /// What the check of a container that has ended said.
+    /// The last health of a container that has exited.
     pub(crate) fn last(&self, container: &str) -> Option<Health> {
         self.ended().get(container).cloned()
     }
 
-    /// The container is removed, or starts again.
+    /// Discards the last result. Called when the container is removed or restarted.
     pub(crate) fn forget(&self, container: &str) {
         self.ended().remove(container);
     }
@@ -99,7 +98,7 @@ async fn run(
         let status = health.borrow().status;
         pause = check.pause(status, started.elapsed(), pause);
         tokio::time::sleep(pause).await;
-        // It would only be started once the container goes on.
+        // The probe would not start before the container is unpaused.
         if runtime.is_paused(id) {
             continue;
         }
@@ -132,7 +131,7 @@ async fn probe(runtime: &Runtime, id: &str, check: &Check) -> Probe {
     Probe { started_ns, ended_ns: unix_ns(SystemTime::now()), exit_code, output }
 }
 
-/// The first part of a stream. All of it is read: the program would wait otherwise.
+/// Returns the beginning of a stream. Reads the rest too, so that the probe does not block.
 async fn output(stream: Option<impl tokio::io::AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let mut kept = Vec::new();

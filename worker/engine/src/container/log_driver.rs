@@ -1,4 +1,4 @@
-//! The log drivers that send lines elsewhere: which log, in which format, and how the container is named there.
+//! Configures log drivers that forward lines: the destination, the format and the container's tag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Where systemd's journal and the syslog of a machine listen.
 const JOURNAL: &str = "/run/systemd/journal/socket";
 const SYSLOG: &str = "/dev/log";
-/// The syslog format of a name; empty: the one of the machine's own syslog.
+/// Parses the name of a syslog format. An empty name selects the format of the local syslog.
 fn syslog_format(text: &str) -> Option<LogFormat> {
     match text {
         "" => Some(LogFormat::Local),
@@ -61,7 +61,7 @@ async fn resolve(host: &str, port: u16) -> Result<std::net::SocketAddr> {
     found.into_iter().next().ok_or_else(|| failed("no such host".to_owned()))
 }
 
-/// Where the lines of a container go besides its own files. `address`: that of the driver's server.
+/// The forwarding configuration of a container's log. `address`: the address of the driver's server.
 pub(crate) fn of_container(
     record: &v1::LocalContainer,
     spec: &v1::ContainerSpec,

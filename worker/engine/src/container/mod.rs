@@ -1,8 +1,9 @@
-//! The containers of this node, in one register: those of users, and those of tasks.
+//! The register of this node's containers, which belong to users or to tasks.
 //!
-//! Users' containers are created, started and restarted here. The containers of tasks are entered by their supervisors (see
-//! [`crate::tasks`]); a user can look into them, stop and pause them. Changes of one container happen one after the other.
-//! The supervisor of a run ends with the daemon; the container runs on, and [`Engine::recover`] of the next daemon finds it.
+//! Users' containers are created, started and restarted here. The containers of tasks are registered by their
+//! supervisors (see [`crate::tasks`]); a user can inspect, stop and pause them, and connect them to networks. Changes
+//! of one container are serialised. The supervisor of a run ends with the daemon; the container runs on, and
+//! [`Engine::recover`] of the next daemon finds it.
 
 pub(crate) mod build;
 mod check;
@@ -45,7 +46,7 @@ use crate::{names, new_id, volumes};
 use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
 
-/// Containers of users on one node. Each that runs has a supervisor, and all are listed at once.
+/// Maximum number of users' containers on a node. Each running container needs a supervisor, and lists have no pages.
 const MAX_CONTAINERS: usize = 10_000;
 
 /// What [`Engine::wait`] waits for.
@@ -61,7 +62,7 @@ pub enum Condition {
 
 impl Engine {
     fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.0.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -74,22 +75,22 @@ impl Engine {
         self.all().iter().map(|entry| entry.info()).collect()
     }
 
-    /// The container of that id, name, or unambiguous beginning of an id.
+    /// Finds a container by id, name or unique id prefix.
     ///
     /// # Errors
-    /// `NotFound`, or `Invalid` if several ids begin so.
+    /// `NotFound`, or `Invalid` if the prefix is ambiguous.
     pub fn inspect(&self, reference: &str) -> Result<ContainerInfo> {
         self.find(reference).map(|entry| entry.info())
     }
 
-    /// A container that only users change: managers replace a task, with its container, when its specification changes.
+    /// Like `find`, but refuses the container of a task: only its service can change it.
     pub(crate) fn find_of_user(&self, reference: &str) -> Result<Arc<ContainerEntry>> {
         let entry = self.find(reference)?;
         self.answer(&entry, Request::Change)?;
         Ok(entry)
     }
 
-    /// A container whose process runs.
+    /// Like `find`, but refuses a container that does not run.
     pub(crate) fn find_running(&self, reference: &str) -> Result<Arc<ContainerEntry>> {
         let entry = self.find(reference)?;
         match entry.phase() {
@@ -99,7 +100,7 @@ impl Engine {
         }
     }
 
-    /// What is to be done for a request in the container's present state.
+    /// Decides how to handle a request in the container's current state.
     pub(crate) fn answer(&self, entry: &ContainerEntry, request: Request) -> Result<RequestAction> {
         let record = entry.record();
         let is_paused = self.0.runtime.is_paused(&record.id);
@@ -133,10 +134,10 @@ impl Engine {
         }
     }
 
-    /// Creates a container, which waits to be started; its id. The record's own id, times and image id are set here.
+    /// Creates a container without starting it, and returns its id. Sets the id, times and image id of the record.
     ///
     /// # Errors
-    /// An image, network or name that doesn't fit, and nothing is created.
+    /// The image, a network or the name is invalid. Nothing is created then.
     pub async fn create(&self, mut record: LocalContainer) -> Result<String> {
         let wanted = record.spec.get_or_insert_default();
         let image = self.image(&wanted.image).await?;
@@ -174,7 +175,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// Adds a container to those that exist, under a name that no other has.
+    /// Registers a user's container. Its name must be unique.
     pub(crate) fn register(&self, mut record: LocalContainer) -> Result<Arc<LocalContainer>> {
         {
             let mut containers = self.containers();
@@ -205,14 +206,14 @@ impl Engine {
         }
     }
 
-    /// Enters the container of a task, or replaces what was known of it.
+    /// Registers the container of a task, or replaces its entry.
     pub(crate) fn register_task(&self, task_id: &str, mut record: LocalContainer, life: RunState) {
         self.0.task_connections.add_to(&mut record);
         let id = record.id.clone();
         self.containers().insert(id, Arc::new(ContainerEntry::new(Owner::Task(task_id.to_owned()), record, life)));
     }
 
-    /// Forgets the containers of tasks, which nobody supervises any more.
+    /// Unregisters the containers of all tasks, after their supervisors have stopped.
     pub(crate) fn forget_tasks(&self) {
         self.containers().retain(|_, entry| entry.owner == Owner::User);
     }
@@ -220,7 +221,7 @@ impl Engine {
     /// Starts a container.
     ///
     /// # Errors
-    /// `Unchanged` if it runs; else why it can't run.
+    /// `Unchanged` if the container runs already, or the reason why it can't start.
     pub async fn start(&self, reference: &str) -> Result<()> {
         let entry = self.find_of_user(reference)?;
         let _lock = entry.lock.lock().await;
@@ -232,7 +233,7 @@ impl Engine {
         self.launch(&entry).await
     }
 
-    /// Starts a container that its restart policy brings back, unless something else happened to it.
+    /// Restarts a container for its restart policy, unless it was started or removed meanwhile.
     pub(crate) async fn start_again(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
         let _lock = entry.lock.lock().await;
         if matches!(entry.phase(), Phase::Running { .. } | Phase::Removed) || self.0.jobs.stop.is_cancelled() {
@@ -279,7 +280,7 @@ impl Engine {
         }
         let _lock = entry.lock.lock().await;
         let auto_remove = entry.record().auto_remove;
-        // This end is not the container's last one.
+        // This exit must not trigger the automatic removal.
         self.change(&entry, |record| record.auto_remove = false)?;
         let ended = self.end(&entry, signal, grace).await;
         self.change(&entry, |record| record.auto_remove = auto_remove)?;
@@ -327,14 +328,14 @@ impl Engine {
         };
         match entry.owner {
             Owner::User => drop(self.record_exit(entry, exit).await),
-            // Its supervisor sees the same, and does the rest.
+            // The task's supervisor also sees the exit, and cleans up.
             Owner::Task(_) => entry.exited(exit),
         }
         Ok(())
     }
 
-    /// Sends a signal to a container's process. One that ends it also ends its restarts. Returns after the end for SIGKILL, and
-    /// at once for others.
+    /// Sends a signal to a container's process. SIGKILL and the stop signal also prevent restarts. Waits for the exit
+    /// only after SIGKILL.
     ///
     /// # Errors
     /// `Conflict` if the container does not run.
@@ -371,8 +372,8 @@ impl Engine {
         self.0.runtime.inspect(id).await.ok().map(|record| record.stop_signal)
     }
 
-    /// Removes a container with its log and its writable layer. `force`: also one that runs. `volumes`: with its anonymous
-    /// volumes.
+    /// Removes a container with its log and writable layer. `force`: kills a running container first. `volumes`: also
+    /// removes its anonymous volumes.
     ///
     /// # Errors
     /// `Conflict` if it runs.
@@ -385,7 +386,7 @@ impl Engine {
             // The managers still want to know how it ended.
             RequestAction::StopOnly => return self.end(&entry, None, Some(Duration::ZERO)).await,
         }
-        // With automatic removal the end has removed it.
+        // With automatic removal, the container was removed when it exited.
         if entry.phase() == Phase::Removed { Ok(()) } else { self.discard(&entry, volumes).await }
     }
 
@@ -400,7 +401,7 @@ impl Engine {
                 self.forget(&record.id, volumes).await;
                 self.emit(&record, Action::Destroy);
             }
-            // Its supervisor tells of it, once the task is gone.
+            // The supervisor emits the event when the task is removed.
             Owner::Task(_) => self.forget(&record.id, true).await,
         }
         Ok(())
@@ -440,7 +441,7 @@ impl Engine {
         };
         let record = entry.record();
         if entry.phase().is_running() && record.network_mode() == LocalNetworkMode::Bridge {
-            // Others find it by its new name.
+            // Updates the container's DNS name.
             let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
             self.0.network.set_local(|local, _| restore(local))?;
         }
@@ -448,7 +449,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Waits for a condition; the exit code of the last run, and the error if it could not be started.
+    /// Waits for a condition. Returns the exit code of the last run, and the error if the container could not be
+    /// started.
     ///
     /// # Errors
     /// `NotFound`.
@@ -488,7 +490,7 @@ impl Engine {
         }
         match self.0.runtime.attach(&record.id, wanted).await {
             Ok(stream) => Ok(Attachment::connected_to(stream, Arc::clone(&entry))),
-            // It ends at this moment.
+            // The container has just exited.
             Err(skep_runtime::Error::NotRunning(_)) => Ok(Attachment::waiting(Arc::clone(&entry), wanted)),
             Err(error) => Err(Error::failed("the container's streams can't be opened", &error)),
         }
@@ -502,7 +504,7 @@ impl Engine {
         now.or_else(|| self.0.checks.last(container_id))
     }
 
-    /// Begins the health check that a container's labels name, if they do.
+    /// Starts the health check that is stored in a container's labels, if there is one.
     pub(crate) fn check_health(&self, container: &Arc<LocalContainer>, labels: &[(String, String)]) {
         let check = labels.iter().find(|(name, _)| name == health::HEALTH_LABEL);
         let Some(check) = check.and_then(|(_, text)| serde_json::from_str(text).ok()) else { return };
@@ -511,7 +513,7 @@ impl Engine {
         self.0.checks.start(&self.0.runtime, &container.id, check, changed);
     }
 
-    /// Changes a container's record, on disk first. Managers keep what a task's container is like.
+    /// Changes a container's record, on disk first. For a task, only the networks that a user has connected are stored.
     pub(crate) fn change(&self, entry: &ContainerEntry, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
         let before = entry.record();
         let mut record = LocalContainer::clone(&before);
@@ -539,7 +541,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// SIGKILL.
 const SIGKILL: i32 = 9;
 
-/// Why a request for a container was refused, as clients of Docker know it.
+/// Converts a refusal to the error text that Docker's clients expect.
 fn refused(record: &LocalContainer, refusal: Refusal) -> Error {
     let (id, name) = (&record.id, &record.name);
     Error::Conflict(match refusal {
@@ -554,7 +556,7 @@ fn refused(record: &LocalContainer, refusal: Refusal) -> Error {
     })
 }
 
-/// The end of a run that the runtime has lost.
+/// The exit status for a container that the runtime can't find.
 pub(crate) fn lost_exit(error: &skep_runtime::Error) -> Exit {
     Exit {
         code: 255,

@@ -1,5 +1,5 @@
-//! What is mounted in a container that does not run: volumes, directories and files of the node, and the files that the runtime
-//! writes. They are not in the container's own file system, and `docker cp` reaches them all the same.
+//! The mounts of a stopped container: volumes, bind mounts and the files that the runtime writes. They are not part of
+//! the container's file system, but `docker cp` must reach them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,14 @@ use tempfile::TempDir;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-/// Something that is mounted in a container.
+/// A mount of a container.
 #[derive(Debug)]
 pub(super) struct Mounted {
     /// Its path in the container.
     pub(super) target: PathBuf,
     /// The file or directory of the node.
     source: PathBuf,
-    /// A directory below the source, in which no link leads out of it.
+    /// A subdirectory of the source. Symbolic links can't lead out of the source.
     subpath: PathBuf,
     pub(super) read_only: bool,
 }

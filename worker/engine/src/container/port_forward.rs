@@ -1,4 +1,4 @@
-//! Connects to servers inside of containers.
+//! Connects to TCP servers inside of containers, for `skep service port-forward`.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::PathBuf;

@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
-/// Processes that are listed.
+/// Maximum number of listed processes.
 const MAX_PROCESSES: usize = 32_768;
 /// The command line of Skep's process that waits for a program of `docker exec`.
 const EXEC_HELPER: &str = "skep shim exec";
@@ -19,9 +19,9 @@ const TICKS: u64 = 100;
 /// A process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Process {
-    /// Its number on the node.
+    /// Process id on the node.
     pub pid: i32,
-    /// That of its parent.
+    /// Process id of the parent.
     pub parent: i32,
     /// User.
     pub uid: u32,
@@ -49,7 +49,7 @@ pub struct Process {
     pub threads: u32,
     /// Processor time.
     pub cpu: Duration,
-    /// When it started, since the machine did.
+    /// Start time, relative to the boot of the machine.
     pub started: Duration,
     /// Its memory.
     pub memory: ProcessMemory,
@@ -64,7 +64,7 @@ pub struct Process {
 pub struct ProcessMemory {
     /// Address space.
     pub virtual_kib: u64,
-    /// What is in memory.
+    /// Resident set size.
     pub resident_kib: u64,
 }
 
@@ -85,16 +85,16 @@ impl Engine {
     }
 }
 
-/// One that has ended meanwhile is none.
+/// Reads a process from `/proc`. `None` if it has exited meanwhile.
 fn read(pid: i32) -> Option<Process> {
     let file = |name: &str| fs::read(format!("/proc/{pid}/{name}")).ok();
     let text = |name: &str| Some(String::from_utf8_lossy(&file(name)?).into_owned());
     parse(&text("stat")?, &text("status")?, &file("cmdline")?)
 }
 
-/// From the text of proc_pid_stat(5), proc_pid_status(5) and proc_pid_cmdline(5).
+/// Parses proc_pid_stat(5), proc_pid_status(5) and proc_pid_cmdline(5).
 fn parse(stat: &str, status: &str, command: &[u8]) -> Option<Process> {
-    // The name may hold anything, also what looks like its end.
+    // The name can contain any character, including `)`.
     let (pid, rest) = stat.split_once(" (")?;
     let (name, rest) = rest.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_whitespace().collect();

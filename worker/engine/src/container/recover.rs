@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_PARALLEL_QUERIES: usize = 64;
 
 impl Engine {
-    /// Finds out what became of each container since the last daemon, supervises those that run, and starts those that
-    /// their restart policy brings back.
+    /// Reads the state of each container after a restart of the daemon. Supervises running containers, and starts
+    /// stopped containers if their restart policy requires it.
     pub async fn recover(&self) {
         if let Err(error) = self.0.runtime.restore_network_mounts().await {
             tracing::error!(%error, "network namespaces of running containers can't be mounted");
@@ -60,7 +60,7 @@ impl Engine {
             tracing::warn!(%error, "the default network stays as it was");
         }
         self.0.networks.add_named_bridges(&mut local);
-        // In one step: what runs must never be missing from the node's network.
+        // A single update, so that running containers never lose their networks.
         self.0.network.set_local(|current, _| *current = local);
         for entry in running {
             self.supervise(entry);
@@ -71,7 +71,7 @@ impl Engine {
                 wanted.push(entry);
             }
         }
-        // Those that ended, or were about to start, while no daemon ran.
+        // Applies automatic removal to containers that exited, or were about to start, while no daemon ran.
         for entry in self.all() {
             let _lock = entry.lock.lock().await;
             if !entry.phase().is_active() {
@@ -79,7 +79,7 @@ impl Engine {
             }
         }
         self.remove_lost_steps().await;
-        // Last: one that can't start yet must not hold up the daemon.
+        // Starts run in the background, so that a slow start does not delay the daemon.
         for entry in wanted {
             let engine = self.clone();
             self.0.jobs.tasks.spawn(async move {
@@ -180,7 +180,7 @@ impl Engine {
                 let id = entry.record().id.clone();
                 let until = Instant::now() + SHIM_TIMEOUT;
                 loop {
-                    // One that gets no processor time must not keep the daemon from starting.
+                    // A shim without CPU time must not block the start of the daemon.
                     let left = until.saturating_duration_since(Instant::now());
                     let state = tokio::time::timeout(left, runtime.state(&id)).await;
                     match state.unwrap_or_else(|_| Err(skep_runtime::Error::Stuck(id.clone()))) {
@@ -207,7 +207,7 @@ fn seen(state: &Result<State, skep_runtime::Error>) -> ShimState {
     }
 }
 
-/// The end of a container of which nothing is left; it keeps the time at which an earlier daemon noticed that.
+/// The exit status of a lost container. Keeps the time at which an earlier daemon noticed the loss.
 fn lost(record: &LocalContainer) -> Exit {
     let exit = lost_exit(&skep_runtime::Error::NotFound(record.id.clone()));
     let noticed = Timestamp::from_nanosecond(record.lost_ns.into()).ok().filter(|_| record.lost_ns != 0);

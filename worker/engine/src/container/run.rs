@@ -1,4 +1,4 @@
-//! One run of a user's container: from its start to its end, and what follows from the restart policy.
+//! Starts a user's container, waits for its exit, and restarts it if [`Policy::after_exit`] decides so.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -97,8 +97,8 @@ impl Engine {
         Ok(())
     }
 
-    /// What the runtime creates for a container of this image. `netns`: the network namespace to join; `None`: an empty
-    /// one of its own.
+    /// Builds the runtime's specification of a container. `netns`: the network namespace to join; `None`: a new, empty
+    /// namespace.
     pub(crate) async fn runtime_spec(
         &self,
         container: &LocalContainer,
@@ -119,7 +119,7 @@ impl Engine {
             let host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
             spec::plain_resolv_conf(container, host)
         });
-        // In the network of another container, that one's names are valid.
+        // A container that shares the network of another container also uses its names.
         let other = match container.network_mode() {
             LocalNetworkMode::Container => self.find(&container.network_container).ok().map(|other| other.record()),
             _ => None,
@@ -169,7 +169,7 @@ impl Engine {
         layers.map_err(|e| Error::failed(&format!("layers of image {}", image.id), &e))
     }
 
-    /// The node's address, as a container reaches it: that of a bridge that exists as long as the container runs.
+    /// The address at which a container reaches the node. It belongs to a bridge that exists while the container runs.
     fn node_address(&self, container: &LocalContainer) -> String {
         let first = container.networks.first().and_then(|at| self.0.networks.find(&at.network_id).ok());
         match first {
@@ -179,7 +179,7 @@ impl Engine {
         }
     }
 
-    /// The mounts of a container; its volumes are opened, and directories of the node created where that is asked for.
+    /// Prepares the mounts of a container: opens its volumes, and creates missing source directories if requested.
     async fn mounts(&self, container: &LocalContainer) -> Result<Vec<skep_runtime::Mount>> {
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         mounts.retain(|mount| mount.r#type() != MountType::Image);

@@ -1,5 +1,5 @@
-//! Turns the specification of a container and its image into what the runtime creates. Pure. Containers of users and of
-//! tasks are described by the same messages.
+//! Turns the specification of a container and its image into the runtime's specification. Pure. Containers of users and
+//! of tasks are described by the same messages.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -43,7 +43,7 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
     // A command in the specification replaces the image's entry point, and with it the image's own arguments.
     let mut args = match spec.command.as_slice() {
         [] => image.entrypoint.clone().unwrap_or_default(),
-        // The image's one is not wanted.
+        // The user has cleared the image's entry point.
         [nothing] if nothing.is_empty() => Vec::new(),
         command => command.to_vec(),
     };
@@ -95,7 +95,7 @@ fn environment(image: &[String], spec: &[String]) -> Vec<String> {
 }
 
 /// `/etc/resolv.conf`: the node's resolver inside the container's namespace, which knows the container's networks and
-/// forwards other questions.
+/// forwards other queries.
 pub fn resolv_conf(spec: &v1::ContainerSpec, node: &NodeDns) -> String {
     let dns = spec.dns.clone().unwrap_or_default();
     let mut search = if dns.search.is_empty() { node.search.clone() } else { dns.search };
@@ -113,7 +113,8 @@ pub fn resolv_conf(spec: &v1::ContainerSpec, node: &NodeDns) -> String {
     text
 }
 
-/// `/etc/resolv.conf` where the node's resolver can't be reached: the host's own, with what the specification says instead.
+/// `/etc/resolv.conf` where the node's resolver can't be reached: the host's file, with the overrides of the
+/// specification.
 pub(crate) fn plain_resolv_conf(container: &v1::LocalContainer, host: String) -> String {
     let dns = container.spec.as_ref().and_then(|spec| spec.dns.clone()).unwrap_or_default();
     let own = [("nameserver", &dns.nameservers), ("search", &dns.search), ("options", &dns.options)];
@@ -264,7 +265,7 @@ pub fn ulimit(limit: &v1::Ulimit) -> Ulimit {
 /// Refuses log drivers and options that have no effect.
 ///
 /// # Errors
-/// The first of them.
+/// The first unsupported driver or option.
 pub(crate) fn check_log(driver: Option<&v1::Driver>) -> Result<()> {
     let Some(driver) = driver else { return Ok(()) };
     let names = skep_common::log_driver::NAMES;
@@ -318,7 +319,7 @@ pub fn seccomp(spec: &v1::ContainerSpec) -> Seccomp {
     }
 }
 
-/// What the runtime needs to create a container, besides its description.
+/// The inputs of [`of_container`], besides the container's record.
 pub(crate) struct SpecInputs<'a> {
     /// Its image.
     pub(crate) image: &'a skep_image::Image,
@@ -326,17 +327,17 @@ pub(crate) struct SpecInputs<'a> {
     pub(crate) layers: Vec<PathBuf>,
     /// How the node resolves names.
     pub(crate) dns: &'a NodeDns,
-    /// Whose names it has: itself, or the container whose network it shares.
+    /// The container that provides the host names: this container, or the container whose network it shares.
     pub(crate) named: &'a v1::LocalContainer,
     /// The node's address, as the container reaches it.
     pub(crate) gateway: String,
     /// With the node's own network: its `/etc/resolv.conf`.
     pub(crate) host_resolver: Option<String>,
-    /// What is mounted in it.
+    /// The container's mounts.
     pub(crate) mounts: Vec<Mount>,
     /// The images that are mounted in it.
     pub(crate) trees: Vec<Tree>,
-    /// Whose namespaces it uses.
+    /// The namespaces that the container shares.
     pub(crate) namespaces: Namespaces,
     /// The server of its log driver.
     pub(crate) log_server: Option<Address>,
@@ -367,14 +368,14 @@ fn health_config(image: &Healthcheck) -> v1::HealthConfig {
     }
 }
 
-/// What the runtime creates for a container.
+/// Builds the runtime's specification of a container.
 pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -> Result<skep_runtime::ContainerSpec> {
     let wanted = record.spec.clone().unwrap_or_default();
     let process = process(&wanted, &given.image.config)?;
     let named = given.named.spec.clone().unwrap_or_default();
     let hostname = hostname(if wanted.hostname.is_empty() { given.named } else { record });
     let own = given.named.networks.iter().find(|n| !n.address.is_empty()).map(own_addresses).unwrap_or_default();
-    // The first name is the complete one.
+    // The first name is the fully qualified name.
     let domain = Some(&named.domainname).filter(|domain| !domain.is_empty());
     let short = hostname.split_once('.').map(|(short, _)| short.to_owned());
     let names = domain.map(|domain| format!("{hostname}.{domain}")).into_iter().chain([hostname.clone()]);

@@ -13,7 +13,7 @@ use crate::container::streams::WaitingClient;
 /// A container's state and its runs.
 #[derive(Debug, Clone, Default)]
 pub struct RunState {
-    /// Where it is.
+    /// The phase of the life cycle.
     pub phase: Phase,
     /// How the last run ended.
     pub exit: Option<Exit>,
@@ -27,10 +27,10 @@ pub struct RunState {
     pub(crate) delay: Option<Duration>,
 }
 
-/// What the engine knows of a container.
+/// A snapshot of a container's specification and state.
 #[derive(Debug, Clone)]
 pub struct ContainerInfo {
-    /// Who it belongs to.
+    /// The user or task that owns the container.
     pub owner: Owner,
     /// Its specification.
     pub record: Arc<LocalContainer>,
@@ -38,7 +38,7 @@ pub struct ContainerInfo {
     pub life: RunState,
 }
 
-/// A container that the engine has.
+/// A container in the engine's register.
 #[derive(Debug)]
 pub(crate) struct ContainerEntry {
     pub(crate) owner: Owner,
@@ -65,7 +65,7 @@ impl ContainerEntry {
     }
 
     fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<WaitingClient>> {
-        // A panic while the lock is held leaves a list that is valid.
+        // The list is still valid after a panic.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,7 +88,7 @@ impl ContainerEntry {
         ContainerInfo { owner: self.owner.clone(), record: self.record(), life: self.life.borrow().clone() }
     }
 
-    /// Only for [`super::Engine`], which writes it to disk first.
+    /// Replaces the record in memory. The caller writes it to disk first.
     pub(crate) fn set_record(&self, record: LocalContainer) {
         self.record.send_replace(Arc::new(record));
     }
@@ -105,7 +105,7 @@ impl ContainerEntry {
         self.life.borrow().phase
     }
 
-    /// Its process runs.
+    /// Records that the container's process has started.
     pub(crate) fn started(&self, pid: i32, started_ns: i64) {
         self.life.send_modify(|life| {
             life.phase = Phase::Running { pid, started_ns };
@@ -114,7 +114,7 @@ impl ContainerEntry {
         });
     }
 
-    /// The process of a task's container has ended. May be called again with the same end.
+    /// Records the exit of a task's container. Idempotent.
     pub(crate) fn exited(&self, exit: Exit) {
         self.life.send_modify(|life| {
             life.ends += u64::from(matches!(life.phase, Phase::Running { .. }));

@@ -28,7 +28,7 @@ pub struct Attachment {
     _reader: Reader,
 }
 
-/// Counts a client among those that read the output of a container.
+/// Counts a client as a reader of a container's output, until dropped.
 #[derive(Debug)]
 struct Reader(Arc<ContainerEntry>);
 
@@ -46,10 +46,10 @@ impl Drop for Reader {
 }
 
 impl Attachment {
-    /// A connection that is there already.
+    /// Wraps an established connection.
     pub(crate) fn connected_to(stream: UnixStream, entry: Arc<ContainerEntry>) -> Self {
         let (client, receiver) = oneshot::channel();
-        // The receiver is there.
+        // Can't fail: the receiver still exists.
         let _ = client.send(stream);
         Self { stream: receiver, _reader: Reader::new(entry) }
     }
@@ -61,8 +61,8 @@ impl Attachment {
         Self { stream, _reader: Reader::new(entry) }
     }
 
-    /// The container's streams, once it runs: output raw from a terminal, else in frames of stream (1 = output, 2 = errors),
-    /// three zeros, length (big-endian) and content. What is written is its input. `None`: it will not run.
+    /// Waits until the container runs, and returns its streams. Output of a terminal is raw; other output is framed as
+    /// in `skep_common::frames`. Written data goes to standard input. `None`: the container will not run.
     pub async fn stream(&mut self) -> Option<UnixStream> {
         (&mut self.stream).await.ok()
     }

@@ -1,4 +1,4 @@
-//! Pausing containers, and changing the limits of those that run.
+//! Pauses containers, and changes their resource limits.
 
 use skep_lifecycle::Request;
 use skep_proto::v1::{FineLimits, LocalRestartPolicy, ResourceRequirements};
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
-/// Changes of a container's limits. What is zero or empty stays as it is.
+/// Changes of a container's limits. Fields that are zero or empty change nothing.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Update {
     /// Memory, processors, processes.
@@ -95,10 +95,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Stops the processes of a container where they are, or lets them go on.
+    /// Freezes or thaws the processes of a container.
     ///
     /// # Errors
-    /// `Conflict` if it does not run, or is so already.
+    /// `Conflict` if the container does not run, or is already in the requested state.
     pub async fn pause(&self, reference: &str, paused: bool) -> Result<()> {
         let entry = self.find(reference)?;
         let _lock = entry.lock.lock().await;
@@ -111,7 +111,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Gives the terminal of a container so many rows and columns.
+    /// Resizes the terminal of a container.
     ///
     /// # Errors
     /// `Conflict` if it does not run.

@@ -30,7 +30,7 @@ pub(crate) fn free_subnet(taken: &[Ipv4Net], pools: &[Pool]) -> Result<Ipv4Net> 
     Ok(subnet.with_addr(subnet.host()))
 }
 
-/// The first free address after `last`, so that an address that was given back rests as long as possible.
+/// The first free address after `last`, so that a released address is reused as late as possible.
 pub(crate) fn free_address(gateway: &Ipv4Net, taken: &BTreeSet<Ipv4Addr>, last: Ipv4Addr) -> Result<Ipv4Addr> {
     let hosts = gateway.host_count().max(1);
     let begin = u32::from(last).saturating_sub(u32::from(gateway.network()));

@@ -1,4 +1,5 @@
-//! Addresses, ports and names of users' containers on the node's networks. Pure, but for the networks' own registry.
+//! Allocates addresses, ports and DNS names for containers on the node's own networks. Pure, except for the access to
+//! [`Networks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,11 +15,11 @@ use crate::network::bridges::{Networks, shown};
 use crate::network::node::{Local, Publisher, owner};
 use crate::network::task_connections::added_by_user;
 
-/// Ports that are given to containers which publish one without saying which.
+/// The range for published ports whose number the user did not choose.
 const DYNAMIC: std::ops::RangeInclusive<u16> = 32768..=60999;
 const DNS: u16 = 53;
 
-/// What a container got: its addresses and its ports.
+/// The addresses and ports that were allocated for a container.
 pub(crate) type Attached = (Vec<LocalAttachment>, Vec<PortConfig>);
 
 /// Attaches a container to its networks, with new addresses.
@@ -69,7 +70,7 @@ pub(crate) fn needs_proxy(address: IpAddr) -> bool {
     address.is_ipv6() && (address.is_loopback() || address.is_unspecified())
 }
 
-/// Refuses a port of an IPv6 address that could lead nowhere. The node's proxy forwards TCP only.
+/// Refuses a port of an IPv6 address that can't be forwarded. The node's proxy forwards TCP only.
 fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
     let has_ipv6 = |at: &LocalAttachment| networks.find(&at.network_id).is_ok_and(|network| network.ipv6.is_some());
     let has_ipv6 = record.networks.iter().any(has_ipv6);
@@ -86,7 +87,7 @@ fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
     }
 }
 
-/// A free address on a network; that of the container's last run, if possible.
+/// Allocates an address on a network. Prefers the address of the container's last run.
 fn address(local: &Local, networks: &Networks, at: &LocalAttachment) -> Result<String> {
     let network = networks.find(&at.network_id)?;
     if network.config_only {
@@ -160,7 +161,7 @@ pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Net
     let mut swarm_attachments = BTreeMap::new();
     for on_swarm in record.swarm_networks.iter().filter(|attachment| !attachment.network_id.is_empty()) {
         swarm_attachments.insert(on_swarm.network_id.clone(), on_swarm.service_id.clone());
-        // The swarm's part has the address.
+        // The address comes from the managers, and is filled in when the configuration is merged.
         let attachment =
             Attachment { address: Ipv4Addr::UNSPECIFIED, mac: None, link: on_swarm.link, aliases: Vec::new() };
         attachments.insert(on_swarm.network_id.clone(), attachment);
@@ -180,7 +181,7 @@ pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Net
         hostname: spec::hostname(record),
         networks: attachments,
         host_ports,
-        // On networks of the swarm alone, it gets out as tasks do.
+        // A container with swarm networks only uses the gateway bridge, like a task.
         gateway: record.networks.is_empty() && !record.swarm_networks.is_empty(),
         upstream: upstream(record),
     };
@@ -216,7 +217,7 @@ pub(crate) fn forget_unused(local: &mut Local) {
     local.networks.retain(|id, network| used.contains(id) || network.bridge().is_some_and(Bridge::is_named));
 }
 
-/// Who has a port, and on which address of the node; `None` = on all.
+/// The host address (`None` = all) and the owner of a published port.
 type Holder = (Option<IpAddr>, String);
 
 /// The ports of a container with those filled in that it leaves open.

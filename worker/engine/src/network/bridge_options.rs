@@ -74,7 +74,7 @@ fn is_link_name(name: &str, longest: usize) -> bool {
 /// Validates the values of options.
 ///
 /// # Errors
-/// The first option with such a value.
+/// The first option with an invalid value.
 pub fn check_options(options: &Options) -> Result<()> {
     mtu(options)?;
     connected(options)?;
@@ -100,12 +100,12 @@ pub(crate) fn link_name(options: &Options) -> Option<&str> {
     options.get(NAME).map(String::as_str).filter(|name| !name.is_empty())
 }
 
-/// The address at which containers of a network publish ports that name none; `None` = all addresses of the node.
+/// The default host address for published ports of a network; `None` = all addresses of the node.
 pub(crate) fn publishes_at(network: &LocalNetwork) -> Result<Option<Ipv4Addr>> {
     Ok(address(&network.options, PUBLISH_AT)?.filter(|address: &Ipv4Addr| !address.is_unspecified()))
 }
 
-/// What the node's network has to show of a bridge network.
+/// Converts a bridge network to the network driver's form.
 pub(crate) fn bridge(network: &LocalNetwork) -> Result<Bridge> {
     let options = &network.options;
     if flag(options, DEFAULT, false)? {

@@ -22,13 +22,13 @@ use crate::network::settings::{NetworkSettings, Pool};
 use crate::new_id;
 use crate::records::Records;
 
-/// The network of containers that name none.
+/// The network of containers that are created without `--network`.
 pub const DEFAULT_NETWORK: &str = "bridge";
-/// Names that mean something else.
+/// Names that users can't give to a network.
 const RESERVED: [&str; 6] = ["default", "host", "none", "null", "ingress", "container"];
 /// Name of Docker's gateway bridge, which users create with their own subnet before they join a swarm.
 const DOCKERS_GATEWAY: &str = "docker_gwbridge";
-/// MTU of networks that name none.
+/// The default MTU.
 const MTU: u32 = 1500;
 /// Maximum number of networks of one node. Each needs a subnet, and the default pool has 31.
 const MAX_NETWORKS: usize = 256;
@@ -46,7 +46,7 @@ pub struct NewNetwork {
     pub config_only: bool,
     /// The network from which this one takes subnet and options; empty: none.
     pub config_from: String,
-    /// Whether its containers have no way out.
+    /// Whether its containers have no external connectivity.
     pub internal: bool,
     /// Only shown: containers can join any network of their node.
     pub attachable: bool,
@@ -69,7 +69,7 @@ pub struct NewAddresses {
     pub range: Option<Ipv4Net>,
     /// Addresses that no container gets, by name.
     pub reserved: BTreeMap<String, String>,
-    /// IPv6 on it, with the prefix that the user wants or an empty one; `None`: its containers have no IPv6 addresses.
+    /// The IPv6 configuration; an empty prefix is generated. `None`: IPv6 is disabled.
     pub ipv6: Option<Ipv6>,
 }
 
@@ -110,7 +110,7 @@ impl Networks {
     }
 
     fn table(&self) -> MutexGuard<'_, NetworkTable> {
-        // A panic while the lock is held leaves maps that are valid.
+        // The maps are still valid after a panic.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -118,7 +118,7 @@ impl Networks {
         self.table().networks.values().cloned().collect()
     }
 
-    /// The network of that id, name, or unambiguous beginning of an id.
+    /// Finds a network by id, name or unique id prefix.
     pub(crate) fn find(&self, reference: &str) -> Result<Arc<LocalNetwork>> {
         let table = self.table();
         let by_name = || table.networks.values().find(|network| network.name == reference);
@@ -268,7 +268,7 @@ impl Networks {
         Ok(())
     }
 
-    /// Takes subnet and options from the network that was created for that.
+    /// Copies the subnet and options from the `--config-from` network.
     fn configure(&self, new: &mut NewNetwork) -> Result<()> {
         let config = self.find(&new.config_from)?;
         if !config.config_only || new.addresses.subnet.is_some() {
@@ -305,8 +305,8 @@ impl Networks {
         Ok(())
     }
 
-    /// An address for a container. `taken`: those in use on the network. `wanted`: the user's choice, or empty; `last`: that of
-    /// its last run, or empty.
+    /// Allocates an address for a container. `taken`: the addresses in use. `wanted`: the user's choice, or empty.
+    /// `last`: the address of the container's last run, or empty.
     pub(crate) fn address(
         &self,
         network: &LocalNetwork,
@@ -341,11 +341,11 @@ impl Networks {
     }
 }
 
-/// Refuses a network beside a link that the node does not have.
+/// Refuses a network whose parent link does not exist.
 pub(crate) fn check_parent(parent: &str) -> Result<()> {
     let links = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
     let exists = |wanted| links.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name.trim() == wanted));
-    // A VLAN of one that exists is made with the first container.
+    // A missing VLAN link of an existing parent is created for the first container.
     if exists(parent) || skep_netdrv::vlan_parts(parent).is_some_and(|(below, _)| exists(below)) {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Containers of users on the bridge networks of their node.
+//! Connects containers to networks and disconnects them. Also creates and removes the node's own networks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ fn never_on_host() -> Error {
 }
 
 impl Engine {
-    /// Puts a container on its networks; the path of its network namespace.
+    /// Attaches a container to its networks. Returns the path of its network namespace.
     pub(crate) async fn join_networks(&self, entry: &Arc<ContainerEntry>) -> Result<PathBuf> {
         let record = entry.record();
         let network = &self.0.network;
@@ -70,8 +70,8 @@ impl Engine {
         Ok(path)
     }
 
-    /// Attaches a container to one more network, also while it runs. One that does not run gets the new settings if it is on the
-    /// network already. `settings`: the id of the network in it is not used.
+    /// Attaches a container to one more network, also while it runs. A stopped container gets the new settings if it is
+    /// on the network already. `settings`: the id of the network in it is not used.
     ///
     /// # Errors
     /// `Conflict` if it is attached already, `Invalid` if it can't have more networks.
@@ -118,7 +118,7 @@ impl Engine {
         }
         let new = LocalAttachment { network_id: network.id.clone(), network: network.name.clone(), ..settings };
         if !running {
-            // A network that was removed since would keep it from starting.
+            // A network that no longer exists would prevent the start.
             let exists = |attachment: &LocalAttachment| self.0.networks.find(&attachment.network_id).is_ok();
             return self.change(&entry, |record| {
                 record.networks.retain(exists);
@@ -229,7 +229,7 @@ impl Engine {
         self.leave_swarm_networks(id);
     }
 
-    /// Tells the same of all networks of this node that a container is on.
+    /// Emits an event for each local network of a container.
     pub(crate) fn emit_network_events(&self, container: &LocalContainer, action: NetworkAction) {
         let predefined = match container.network_mode() {
             LocalNetworkMode::Host => Some(("host", "host")),
@@ -284,7 +284,7 @@ impl Engine {
         if let Some(entry) = self.all().iter().find(|entry| uses(entry)) {
             return Err(in_use(&entry.record().name));
         }
-        // Containers that are about to start have their addresses already, and get them in the same way.
+        // Also checks containers that are about to start. They allocate their addresses under the same lock.
         self.0.network.set_local(|local, _| {
             match local.sandboxes.values().find(|sandbox| sandbox.networks.contains_key(&network.id)) {
                 Some(sandbox) => Err(in_use(&node::owner(sandbox))),

@@ -1,5 +1,5 @@
-//! `--link`: a container gets the addresses of others as names and variables. Networks of users have names without it; on the
-//! default network it is the only way.
+//! `--link`: gives a container host names and environment variables for other containers. User-defined networks resolve
+//! names without it, but the default network does not.
 
 use skep_proto::v1::LocalContainer;
 
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach::protocol;
 
-/// Another container as this one knows it.
+/// A linked container.
 struct Linked<'a> {
     alias: &'a str,
     address: &'a str,

@@ -1,8 +1,7 @@
 //! Finds listeners on this node's own ports, whose traffic a published port would take.
 //!
-//! Decides, from what the kernel lists, whether a port is taken; what follows from that is for the callers: a task that
-//! would publish it on this host is refused, for one that every node publishes there is a warning. Never binds a socket
-//! itself, so that nobody else is refused meanwhile.
+//! Reads the kernel's socket lists. Callers refuse a host-mode port that is in use, and warn about an ingress port.
+//! This module never binds a socket, because that could make the bind of another program fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,13 +11,13 @@ use std::sync::{Mutex, PoisonError};
 
 use skep_net_plan::Protocol;
 
-/// The most bytes of one of the kernel's lists that are read: those that listen come first in it.
+/// Maximum number of bytes read from a socket list. Listening sockets come first in the list.
 const MAX_LIST: u64 = 8 << 20;
 /// State of a TCP socket that listens (the kernel's include/net/tcp_states.h), and of a UDP socket without a peer.
 const LISTENS: &str = "0A";
 const NO_PEER: &str = "07";
 
-/// The kernel's list of SCTP sockets, and the state there of one that listens.
+/// The kernel's list of SCTP sockets, and the state of a listening socket in it.
 const SCTP_LIST: &str = "/proc/self/net/sctp/eps";
 const SCTP_LISTENS: &str = "10";
 
@@ -30,15 +29,15 @@ pub(super) fn set_own(sockets: BTreeSet<u64>) {
     *OWN.lock().unwrap_or_else(PoisonError::into_inner) = sockets;
 }
 
-/// Ports that are listened on, each with the sockets that do.
+/// The listening sockets, by port.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Listeners(BTreeMap<(Protocol, u16), Vec<Socket>>);
 
-/// A socket that listens: its address (0.0.0.0 = all) and its number.
+/// A listening socket: its address (0.0.0.0 = all) and inode number.
 type Socket = (Ipv4Addr, u64);
 
 impl Listeners {
-    /// Those of this process's network namespace, which is the node's.
+    /// Reads the listeners of the node's network namespace.
     fn read() -> Self {
         let mut all = Self::default();
         for (protocol, path) in [
@@ -50,7 +49,7 @@ impl Listeners {
         ] {
             // Each read begins with a search through the kernel's tables.
             let mut text = Vec::with_capacity(64 << 10);
-            // What can't be read (no IPv6 here) has no listeners.
+            // An unreadable list, as on a kernel without IPv6, counts as empty.
             if let Ok(file) = fs::File::open(path) {
                 let _ = file.take(MAX_LIST).read_to_end(&mut text);
             }
@@ -115,7 +114,7 @@ fn tcp_or_udp(line: &str) -> Option<(&str, u16, Socket)> {
     Some((state, port, (ipv4_of(address)?, socket)))
 }
 
-/// The same of a line about an SCTP socket, which may have several addresses.
+/// Parses a line about an SCTP socket, which may have several addresses.
 fn sctp(line: &str) -> Option<(&str, u16, Socket)> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [_, _, _, state, _, port, _, socket, addresses @ ..] = fields.as_slice() else { return None };
@@ -127,7 +126,7 @@ fn sctp(line: &str) -> Option<(&str, u16, Socket)> {
 }
 
 /// The IPv4 address (0.0.0.0 = all) at which a socket bound to this address receives traffic; `None` = at none.
-/// Addresses are words of 32 bits, each as the machine holds it.
+/// Addresses are words of 32 bits, in host byte order.
 fn ipv4_of(address: &str) -> Option<Ipv4Addr> {
     if address.len() == 8 {
         return u32::from_str_radix(address, 16).ok().map(|word| Ipv4Addr::from(word.to_ne_bytes()));
@@ -142,8 +141,8 @@ fn ipv4_of(address: &str) -> Option<Ipv4Addr> {
     if address.is_unspecified() { Some(Ipv4Addr::UNSPECIFIED) } else { address.to_ipv4_mapped() }
 }
 
-/// Those of the ports that are listened on, each as a message: `port 80/tcp is in use on this node by nginx (pid 12)`.
-/// Reads files: not for async threads.
+/// Returns a message for each port that has a listener: `port 80/tcp is in use on this node by nginx (pid 12)`. Reads
+/// files: not for async threads.
 pub fn taken(ports: impl IntoIterator<Item = (Protocol, u16)>) -> Vec<String> {
     taken_at(ports.into_iter().map(|(protocol, port)| (None, protocol, port)))
 }
@@ -161,8 +160,8 @@ pub(crate) fn taken_at(ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol
     owners_at(ports).into_iter().map(said).collect()
 }
 
-/// Those of the ports on which a program serves other machines, each with the program: `nginx (pid 12)`. Docker also publishes a
-/// port for a service while a program listens on a loopback address.
+/// Returns the ports on which a program serves other machines, each with the program: `nginx (pid 12)`. Docker also
+/// publishes a port for a service while a program listens on a loopback address.
 pub fn owners(ports: impl IntoIterator<Item = (Protocol, u16)>) -> Vec<((Protocol, u16), String)> {
     let mut listeners = Listeners::read();
     listeners.leave_out_loopback();
@@ -175,7 +174,7 @@ fn owners_at(ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol, u16)>) -
     if ports.peek().is_none() { Vec::new() } else { Listeners::read().owners_at(ports) }
 }
 
-/// Who holds a socket, for a message: `nginx (pid 12)`, or "another process" when that can't be seen.
+/// The process that owns a socket, for a message: `nginx (pid 12)`, or "another process" when that can't be seen.
 fn holder(socket: u64) -> String {
     let wanted = format!("socket:[{socket}]");
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {

@@ -23,7 +23,7 @@ use crate::network::attach;
 use crate::network::proxy::Proxies;
 use crate::network::swarm::SwarmNetworks;
 
-/// MTU that stands for the underlay's on a node that is in no swarm and has no underlay.
+/// The underlay MTU that is assumed outside of a swarm.
 const LOCAL_MTU: u32 = 1500;
 /// How long a network stays in the kernel without containers: to make a bridge again takes longer than to start a container.
 const UNUSED_NETWORK_TTL: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ enum Swarm {
     Absent,
     /// The node was in a swarm when the last daemon ended. The kernel's state stays until the agent sets its part.
     Unknown,
-    /// What the agent wants.
+    /// The configuration from the agent.
     Known(Arc<Desired>),
 }
 
@@ -49,9 +49,9 @@ pub(crate) struct Local {
     pub(crate) networks: BTreeMap<String, Arc<Network>>,
     /// Sandboxes of users' containers, by container id.
     pub(crate) sandboxes: BTreeMap<String, Arc<Sandbox>>,
-    /// Their ports that are bound to one address of the node, by container id.
+    /// Published ports that are bound to one address of the node, by container id.
     pub(crate) bound_ports: BTreeMap<String, Vec<BoundPort>>,
-    /// Where requests to their ports may come from, by container id.
+    /// The allowed client subnets of published ports, by container id.
     pub(crate) sources: BTreeMap<String, skep_net_plan::Sources>,
     /// For containers on overlay networks: the id of the hidden service that holds the address, by container id and network
     /// id.
@@ -73,10 +73,10 @@ impl Local {
     }
 }
 
-/// Tells who publishes a port of this node for the swarm.
+/// Returns the service or task that publishes a port of this node.
 pub(crate) type Publisher<'a> = &'a dyn Fn(Protocol, u16) -> Option<String>;
 
-/// How errors name a user's container: its name comes first among its aliases.
+/// The name of a user's container for error messages: its first alias.
 pub(crate) fn owner(sandbox: &Sandbox) -> String {
     let name = sandbox.networks.values().find_map(|attachment| attachment.aliases.first());
     format!("container {}", name.unwrap_or(&sandbox.hostname))
@@ -108,7 +108,8 @@ struct Parts {
     resolvers: Vec<SocketAddr>,
 }
 
-/// Ports that users' containers publish stay theirs: they had them first, or they would have been refused.
+/// Removes ingress ports that a user's container publishes. The container had the port first, or it would not have
+/// started.
 fn yield_ports(desired: &mut Desired, local: &Local) {
     let taken: BTreeSet<(Protocol, u16)> =
         local.sandboxes.values().flat_map(|s| &s.host_ports).map(|port| (port.protocol, port.published)).collect();
@@ -204,8 +205,9 @@ fn merge(parts: &Parts) -> Option<Desired> {
     Some(desired)
 }
 
-/// A container that has internal networks only gets no gateway, and its DNS queries are not forwarded. The ingress network
-/// is no way out. A network in `added_to_tasks` can give a task a way out, but never removes it.
+/// A container that has internal networks only gets no gateway, and its DNS queries are not forwarded. The ingress
+/// network counts as internal here. A network in `added_to_tasks` can give a task external connectivity, but never
+/// removes it.
 fn confine(desired: &mut Desired, added_to_tasks: &BTreeMap<String, Arc<Sandbox>>) {
     let (mut internal, mut closed) = (BTreeSet::new(), BTreeSet::new());
     for (id, network) in &desired.networks {
@@ -237,7 +239,7 @@ fn confine(desired: &mut Desired, added_to_tasks: &BTreeMap<String, Arc<Sandbox>
 /// The names of the network namespaces that are pinned in a directory.
 fn open_in(directory: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
-    // A file without a namespace on it is what a crash or a reboot leaves; what can't be read counts as open.
+    // A crash or reboot leaves files without a namespace. An unreadable file counts as an open namespace.
     let stale = |error| matches!(error, NamespaceError::NotFound { .. } | NamespaceError::NotANamespace { .. });
     let open = entries.flatten().filter(|entry| !Namespace::open(&entry.path()).is_err_and(stale));
     open.filter_map(|entry| entry.file_name().into_string().ok()).collect()
@@ -311,7 +313,7 @@ impl NodeNetwork {
         self.0.addresses.send_replace(());
     }
 
-    /// Sets the node's own DNS servers, which containers ask for other names than those of their networks.
+    /// Sets the upstream DNS servers, which resolve all names outside of the containers' networks.
     pub(crate) fn set_resolvers(&self, resolvers: Vec<SocketAddr>) {
         self.change(|parts| parts.resolvers = resolvers);
     }
@@ -325,11 +327,11 @@ impl NodeNetwork {
         self.0.managers.borrow().clone()
     }
 
-    /// The same. A daemon that has just started waits until it is a member of its swarm again.
+    /// Like `managers`, but after a restart of the daemon it waits until the node has rejoined its swarm.
     pub(crate) async fn resumed_managers(&self) -> Option<Arc<dyn SwarmNetworks>> {
         if self.0.resumes.load(Ordering::Acquire) {
             let mut managers = self.0.managers.subscribe();
-            // Without them, the caller says what is missing.
+            // After the timeout, the caller reports the error.
             drop(tokio::time::timeout(ATTACH_TIMEOUT, managers.wait_for(Option::is_some)).await);
         }
         self.managers()
@@ -374,7 +376,7 @@ impl NodeNetwork {
         self.set_managers(None);
     }
 
-    /// Removes the swarm's part, and waits until the kernel shows none of it any more or `within` has passed.
+    /// Removes the swarm's part, and waits until its kernel objects are removed or `within` has passed.
     pub async fn leave_swarm(&self, within: Duration) {
         self.forget_swarm();
         let mut status = self.0.driver.status();
@@ -385,7 +387,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Changes the local part; the change is told who publishes a port of this node for the swarm.
+    /// Changes the local part. The function can look up the ports that the swarm publishes.
     pub(crate) fn set_local<T>(&self, change: impl FnOnce(&mut Local, Publisher<'_>) -> T) -> T {
         self.change(|parts| {
             let Parts { swarm, local, .. } = parts;
@@ -401,7 +403,7 @@ impl NodeNetwork {
         if self.0.forgets.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Must not keep the driver of a node that stops.
+        // A weak reference, so that this task does not keep the driver alive during shutdown.
         let network = Arc::downgrade(&self.0);
         tokio::spawn(async move {
             tokio::time::sleep(UNUSED_NETWORK_TTL).await;
@@ -428,7 +430,7 @@ impl NodeNetwork {
     fn change<T>(&self, change: impl FnOnce(&mut Parts) -> T) -> T {
         let mut parts = self.parts();
         let done = change(&mut parts);
-        // Published under the lock: of two changes the later one has to be the one that stays.
+        // Sent under the lock, so that an earlier change can't overwrite a later change.
         if let Some(desired) = merge(&parts) {
             self.0.desired.send_if_modified(|current| {
                 let changed = **current != desired;
@@ -442,7 +444,7 @@ impl NodeNetwork {
     }
 
     fn parts(&self) -> MutexGuard<'_, Parts> {
-        // A panic while the lock is held leaves values that are each valid by themselves.
+        // Each part is still valid after a panic.
         self.0.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -38,7 +38,7 @@ impl TaskAttachments {
     }
 
     fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.by_task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -105,7 +105,7 @@ impl Engine {
     }
 }
 
-/// The network as this node has it.
+/// Returns the node's `--config-only` network, and the swarm network with that configuration.
 fn of_node(networks: &Networks, at: &LocalAttachment) -> Result<(Arc<LocalNetwork>, LocalNetwork)> {
     let config = at.config.clone().unwrap_or_default();
     let found = networks.find(&config.name).ok().filter(|found| found.config_only);

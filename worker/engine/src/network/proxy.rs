@@ -31,7 +31,7 @@ type Forwards = BTreeMap<SocketAddr, SocketAddr>;
 fn wanted(local: &Local) -> Forwards {
     let mut forwards = Forwards::new();
     for (id, sandbox) in &local.sandboxes {
-        // A limit to some sources would not see the client's address.
+        // A source filter would see the proxy's address instead of the client's.
         let limited = local.sources.get(id);
         let is_open = |published| limited.is_none_or(|limited| !limited.contains_key(&(Protocol::Tcp, published)));
         for port in sandbox.host_ports.iter().filter(|port| port.protocol == Protocol::Tcp && is_open(port.published)) {
@@ -63,7 +63,7 @@ struct Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // At once: the task closes its socket later, and until then the port would count as taken.
+        // Done now, because the task closes its socket later, and the port would count as in use until then.
         let _ = shutdown(&self.listener, Shutdown::Both);
     }
 }
@@ -82,11 +82,11 @@ impl Proxies {
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Proxy>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts and ends proxies, so that they are those of the published ports.
+    /// Starts and stops proxies to match the published ports.
     pub(crate) fn show(&self, local: &Local) {
         let wanted = wanted(local);
         let mut running = self.running();

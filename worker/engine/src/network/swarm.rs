@@ -40,7 +40,8 @@ impl Engine {
             || self.all().iter().any(|entry| entry.record().swarm_networks.iter().any(has_it))
     }
 
-    /// Sorts the networks of a new container: those that this node does not have are the swarm's, if it is in one.
+    /// Resolves the networks of a new container. In a swarm, a name that is no local network is assumed to be a swarm
+    /// network.
     pub(crate) fn find_networks(&self, record: &mut LocalContainer) -> Result<()> {
         self.sort_networks(record)?;
         let limits = |label: &&String| [callers::ALLOW_LABEL, callers::DENY_LABEL].contains(&label.as_str());
@@ -69,7 +70,7 @@ impl Engine {
                     }
                     record.swarm_networks.push(on_swarm(attachment));
                 }
-                // Not as `NotFound`: clients would take that for the image, and pull it.
+                // Not `NotFound`: clients would assume that the image is missing, and pull it.
                 Err(_) => {
                     return Err(Error::Invalid(format!(
                         "network {} not found: create it with \"docker network create\"",

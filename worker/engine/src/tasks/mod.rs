@@ -43,13 +43,13 @@ pub struct TaskContainer {
     pub container: LocalContainer,
     /// Volumes, ports and addresses that no other task of this node may use at the same time, in words.
     pub exclusive: Exclusive,
-    /// Why it can't run on this node, whatever happens.
+    /// The reason, if the task can never run on this node.
     pub invalid: Option<String>,
     /// Whether the node starts it again while no manager can replace it.
     pub restart: Policy,
     /// Addresses, in its own namespace, that have to accept connections before it receives traffic.
     pub ready_at: Vec<SocketAddr>,
-    /// How long that may take; `None`: it receives traffic at once.
+    /// The timeout for `ready_at`; `None`: the task receives traffic at once.
     pub ready_within: Option<Duration>,
     /// The managers know that its process was started.
     pub was_started: bool,
@@ -77,15 +77,15 @@ pub fn task_container_id(task_id: &str) -> String {
     hex::encode(Sha256::digest(format!("skep container {task_id}")))
 }
 
-/// What the engine needs of the agent.
+/// The functions of the agent that the engine calls.
 pub trait Agent: Send + Sync + 'static {
-    /// Receives the newest status of a task. Called while the task changes: it has to return at once.
+    /// Receives the newest status of a task. Must not block.
     fn report(&self, task_id: &str, status: TaskStatus);
-    /// The task is gone.
+    /// Discards the status of a removed task.
     fn forget(&self, task_id: &str);
     /// Brings the image of a container to this node, if it is not here.
     fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
-    /// What that waits for at the moment, in words, if it is anything out of the ordinary.
+    /// Describes why the image transfer is delayed, if there is an unusual reason.
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String>;
     /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in time.
     fn files<'a>(
@@ -96,50 +96,50 @@ pub trait Agent: Send + Sync + 'static {
 
 /// The effects of a supervisor's commands. Every call may be repeated, and has a deadline.
 pub(crate) trait Steps: Send + Sync + 'static {
-    /// What is there already of a task; an error when that can't be found out.
+    /// Reads the current state of a task's container and sandbox.
     fn find(&self, task: &TaskContainer) -> impl Future<Output = Result<(TaskFacts, Process), Failure>> + Send;
-    /// The image is on this node.
+    /// Fetches the image if this node lacks it.
     fn ensure_image(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// The network namespace exists; refused while somebody else has a port that the task publishes on this node.
+    /// Creates the network namespace. Fails if a host-mode port of the task is in use.
     fn open_sandbox(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// The container's networks are connected.
+    /// Waits until the networks are connected.
     fn await_networks(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// The container exists.
+    /// Creates the container.
     fn create(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
     /// Its process runs.
     fn start(&self, task_id: &str) -> impl Future<Output = Result<Process, Failure>> + Send;
-    /// Whether its process accepts connections where it has to. One look, without waiting.
+    /// Probes once whether the process accepts connections on the required ports.
     fn is_ready(&self, task: &TaskContainer) -> impl Future<Output = bool> + Send;
-    /// What its health check says, which runs by itself while the process does; `None`: it has none.
+    /// Subscribes to the results of the health check; `None`: the container has no check.
     fn health(&self, task_id: &str) -> Option<watch::Receiver<Health>>;
     /// Its process has ended.
     fn wait(&self, task_id: &str) -> impl Future<Output = Result<Exit, Failure>> + Send;
     /// The signal that asks its process to end; `None` when the container can't be read.
     fn stop_signal(&self, task_id: &str) -> impl Future<Output = Option<i32>> + Send;
-    /// Its process was told to end and has ended.
+    /// Stops the process, and waits for its exit.
     fn stop(&self, task: &TaskContainer) -> impl Future<Output = Result<Exit, Failure>> + Send;
-    /// The network namespace is gone.
+    /// Removes the network namespace.
     fn close_sandbox(&self, task_id: &str) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// The container is created again in place of the one that ended; the output of that one stays.
+    /// Recreates a container that has exited, and keeps its log.
     fn recreate(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
     /// The container is gone.
     fn remove(&self, task_id: &str) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Tasks of which something is left on this node.
+    /// Lists the tasks that have a container or network namespace on this node.
     fn leftovers(&self) -> impl Future<Output = Result<Vec<String>, Failure>> + Send;
-    /// What the containers of tasks that have not ended use alone, by task.
+    /// The exclusive resources of tasks that have not ended, by task id.
     fn in_use(&self) -> impl Future<Output = Result<BTreeMap<String, Exclusive>, Failure>> + Send;
 }
 
 /// The process of a task's container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Process {
-    /// Its number on this node; 0 when there is none.
+    /// Process id on this node; 0: no process.
     pub(crate) pid: i32,
-    /// Since when it runs, in Unix nanoseconds; 0 when that is not known.
+    /// Start time in Unix nanoseconds; 0: unknown.
     pub(crate) started_ns: i64,
 }
 
-/// What is wanted of each task, for its supervisor.
+/// The channels that pass each task's desired state to its supervisor.
 type Wanted = HashMap<String, watch::Sender<Arc<TaskContainer>>>;
 
 /// The supervisors of one swarm's tasks.
@@ -170,11 +170,11 @@ impl<S: Steps> Supervisors<S> {
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Brings the supervisors in line with what is wanted: new tasks get one, and what is wanted no more is removed.
+    /// Starts supervisors for new tasks, and marks tasks that are no longer assigned for removal.
     fn reconcile(&self, tasks: &[Arc<TaskContainer>]) {
         let ids: BTreeSet<&str> = tasks.iter().map(|task| task.task_id.as_str()).collect();
         let mut wanted = self.wanted();
@@ -198,8 +198,8 @@ impl<S: Steps> Supervisors<S> {
         }
     }
 
-    /// Takes charge of what an earlier daemon left and nobody wants any more, so that it is removed. `false`: what there
-    /// is could not be found out.
+    /// Starts supervisors that remove unassigned tasks of an earlier daemon. Returns false if the tasks could not be
+    /// listed.
     async fn adopt_leftovers(&self) -> bool {
         let left = match self.steps.leftovers().await {
             Ok(left) => left,
@@ -261,7 +261,7 @@ impl<S: Steps> Supervisors<S> {
     }
 }
 
-/// Takes over what is wanted now. The desired state never goes back.
+/// Updates the desired container. The desired state only moves forward.
 fn update(entry: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
     if Arc::ptr_eq(entry, new) {
         return false;
@@ -305,8 +305,8 @@ impl Engine {
 }
 
 impl Tasks {
-    /// Sets which containers are wanted. Others are stopped and removed, unless they were never named: see
-    /// [`Tasks::adopt_leftovers`].
+    /// Sets the desired containers, and removes containers that an earlier call had set. For containers of an earlier
+    /// daemon, see [`Tasks::adopt_leftovers`].
     pub fn reconcile(&self, tasks: &[Arc<TaskContainer>]) {
         self.supervisors.reconcile(tasks);
     }

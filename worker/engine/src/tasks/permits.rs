@@ -11,12 +11,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// Containers for each core that are being started at a time, and as many that are being removed.
 pub(super) const PER_CORE: usize = 8;
 
-/// How long a start may wait for its networks before others come first.
+/// How long a start keeps its permit while it waits for its networks.
 const NETWORKS: Duration = Duration::from_secs(1);
-/// How long a process may take to stop before others are told to stop as well: many use up their grace period.
+/// How long a stop keeps its permit. Many processes use their whole grace period.
 const STOP: Duration = Duration::from_millis(100);
 
-/// What a turn is for.
+/// The operation that a permit allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PermitKind {
     Start,
@@ -41,7 +41,7 @@ pub(super) struct Permits {
     removals: Semaphore,
 }
 
-/// One of the tasks that are being started or removed now.
+/// The permission to start or remove one task.
 #[derive(Debug)]
 pub(super) struct Permit<'a> {
     pub(super) kind: PermitKind,
@@ -54,7 +54,7 @@ impl Permits {
         Self { per_kind, starts: Semaphore::new(per_kind), removals: Semaphore::new(per_kind) }
     }
 
-    /// Waits for a turn, in the order of the calls. `None` once the node stops.
+    /// Waits for a permit, in the order of the calls. `None` once the node stops.
     pub(super) async fn take(&self, kind: PermitKind) -> Option<Permit<'_>> {
         let semaphore = match kind {
             PermitKind::Start => &self.starts,
@@ -64,7 +64,7 @@ impl Permits {
     }
 }
 
-/// The turn that a task needs for a command.
+/// The permit that a task needs for a command.
 pub(super) fn needed(command: Command) -> Option<PermitKind> {
     use Command::{CloseSandbox, CreateContainer, OpenSandbox, RemoveContainer, RenewContainer, StartContainer};
     match command {
@@ -74,12 +74,12 @@ pub(super) fn needed(command: Command) -> Option<PermitKind> {
     }
 }
 
-/// How long a task may keep its turn while it carries out a command.
+/// How long a task may keep its permit while it carries out a command.
 pub(super) fn kept_for(command: Command) -> Duration {
     match command {
         Command::AwaitNetworks => NETWORKS,
         Command::StopContainer => STOP,
-        // These are work for the machine, each with a limit of its own.
+        // These commands use CPU and disk, and each has its own timeout.
         _ => Duration::MAX,
     }
 }

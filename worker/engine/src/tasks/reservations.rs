@@ -1,5 +1,5 @@
-//! What the tasks of this node use alone, so that a task starts only after the one that used the same volume, port or
-//! address has ended. What is in use is decided by [`skep_lifecycle::conflict`].
+//! Reserves exclusive resources, so that a task starts only after the previous user of its volumes, ports and addresses
+//! has ended. [`skep_lifecycle::conflict`] detects the conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use super::Steps;
 /// Pause before the containers of this node are listed again, after that has failed.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The exclusive resources of this node's tasks.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     used: watch::Sender<ReservedResources>,
-    /// What an earlier daemon left has been read.
+    /// Whether the reservations of an earlier daemon have been loaded.
     found: OnceCell<()>,
 }
 
 #[derive(Debug, Default)]
 struct ReservedResources {
     by_task: BTreeMap<String, Exclusive>,
-    /// Tasks that ended before that was read: what is read of them may be older.
+    /// Tasks that ended before the loading finished. Their loaded reservations are stale.
     ended: BTreeSet<String>,
 }
 
 impl Reservations {
-    /// Waits until no other task uses any of this.
+    /// Waits until no other task uses the resources, and reserves them.
     pub(super) async fn take(&self, steps: &impl Steps, task_id: &str, wanted: &Exclusive) {
         self.found.get_or_init(|| self.find(steps)).await;
         let mut used = self.used.subscribe();
@@ -48,7 +48,7 @@ impl Reservations {
         }
     }
 
-    /// Reads what the containers use that an earlier daemon left.
+    /// Loads the reservations of an earlier daemon's containers.
     async fn find(&self, steps: &impl Steps) {
         let found = loop {
             match steps.in_use().await {
@@ -65,7 +65,7 @@ impl Reservations {
         });
     }
 
-    /// The task has ended, and nothing of it is left that others could disturb.
+    /// Releases the resources of a task that has ended.
     pub(super) fn release(&self, task_id: &str) {
         self.used.send_if_modified(|used| {
             if !self.found.initialized() {
@@ -75,7 +75,7 @@ impl Reservations {
         });
     }
 
-    /// What a task has to wait for, in words.
+    /// Describes the conflict that a task waits for.
     pub(super) fn blocker(&self, task_id: &str, wanted: &Exclusive) -> Option<String> {
         let used = self.used.borrow();
         let (item, other) = conflict(task_id, wanted, &used.by_task)?;

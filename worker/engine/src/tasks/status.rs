@@ -8,10 +8,10 @@ use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
 use super::Process;
 
-/// Characters of an error that managers are told; they refuse statuses over 8 KiB.
+/// Maximum length of a reported error in characters. Managers refuse statuses over 8 KiB.
 const MAX_ERROR: usize = 1024;
 
-/// What a task is waiting for while a command is carried out; `None` where waiting is all there is to do.
+/// Describes a command for the task's status; `None` if the command may wait indefinitely.
 pub(super) fn step(command: Command) -> Option<&'static str> {
     Some(match command {
         Command::EnsureImage => "reading the image",

@@ -1,4 +1,5 @@
-//! The steps of a task's container on this node: image, network namespace, container.
+//! Executes the steps of a task on this node: fetches the image, and creates and removes the network namespace and the
+//! container.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -32,10 +33,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long one step of a container may take: more than the runtime allows itself.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Label under which the record of a task's container keeps what the task uses alone, one item a line.
+/// Label of the runtime's record that lists the task's exclusive resources, one per line.
 const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
 
-/// Labels of such records that are not the container's.
+/// Internal labels, which users do not see.
 const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LABEL, VOLUMES_LABEL, EXCLUSIVE_LABEL];
 
 /// The steps of the tasks of one swarm.
@@ -58,7 +59,7 @@ impl NodeSteps {
     }
 
     fn unchecked(&self) -> MutexGuard<'_, HashMap<String, (Arc<LocalContainer>, Labels)>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.unchecked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -66,7 +67,7 @@ impl NodeSteps {
         self.engine.forget_tasks();
     }
 
-    /// The process of a container has ended.
+    /// Records the exit of a container's process.
     async fn ended(&self, id: &str, exit: &Result<skep_runtime::Exit, skep_runtime::Error>) {
         self.engine.0.checks.stop(id);
         self.engine.0.volumes.ended(id);
@@ -81,7 +82,7 @@ impl NodeSteps {
         }
     }
 
-    /// Enters a container that the runtime has in the engine's register. `labels`: those of the runtime's record.
+    /// Registers an existing container with the engine. `labels`: the labels of the runtime's record.
     async fn register_task(
         &self,
         task: &TaskContainer,
@@ -104,7 +105,7 @@ impl NodeSteps {
     }
 
     fn images(&self) -> MutexGuard<'_, HashMap<String, Image>> {
-        // A panic while the lock is held leaves a map that is valid.
+        // The map is still valid after a panic.
         self.images.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -122,7 +123,7 @@ impl NodeSteps {
         });
     }
 
-    /// The image of a task's specification, which comes from elsewhere if this node lacks it.
+    /// Returns the image of a task. Fetches it, and mounted images, if this node lacks them.
     async fn wanted_image(&self, task: &TaskContainer) -> Result<Image, Failure> {
         let spec = task.container.spec.clone().unwrap_or_default();
         for mount in spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image) {
@@ -155,7 +156,7 @@ impl NodeSteps {
         })
     }
 
-    /// What the runtime creates for a task.
+    /// Builds the runtime's specification of a task's container.
     async fn spec(&self, task: &TaskContainer, image: &Image) -> Result<skep_runtime::ContainerSpec, Failure> {
         let files = self.agent.files(&task.task_id).await.map_err(rejected)?;
         let netns = if is_on_host_network(task) { HOST_NETWORK.into() } else { self.sandbox_path(&task.task_id) };
@@ -220,7 +221,7 @@ impl Steps for NodeSteps {
         }
         facts.image = facts.container != Container::Absent;
         if let Ok(record) = runtime.inspect(&id).await {
-            // Of one that no manager assigns any more, not even the name is known.
+            // A task that is no longer assigned has no name, and is not registered.
             if !task.container.name.is_empty() {
                 self.register_task(
                     task,
@@ -259,7 +260,7 @@ impl Steps for NodeSteps {
 
     async fn open_sandbox(&self, task: &TaskContainer) -> Result<(), Failure> {
         let network = self.engine.network();
-        // Before it is on a network: from then on the port's traffic would be the task's.
+        // Checks the ports first: once the task is attached, it receives their traffic.
         let ports: Vec<_> = task.container.ports.iter().filter_map(host_port).map(|(_, port)| port).collect();
         for port in &ports {
             if let Some(owner) = network.local_publisher(port.protocol, port.published) {
@@ -296,7 +297,7 @@ impl Steps for NodeSteps {
         let found = self.images().get(&task.task_id).cloned();
         let image = match found {
             Some(image) => image,
-            // It was found by an earlier daemon.
+            // An earlier daemon has fetched the image.
             None => self.wanted_image(task).await?,
         };
         let spec = self.spec(task, &image).await?;
@@ -311,7 +312,7 @@ impl Steps for NodeSteps {
         let runtime = self.engine.runtime();
         let record = runtime.inspect(&task.container.id).await;
         let labels = record.map_err(|e| failed(format!("the container can't be read: {}", error_chain(&e))))?.labels;
-        // The image's name may mean another one by now.
+        // The name may refer to another image by now.
         let image = labels.into_iter().find(|(name, _)| name == spec::IMAGE_LABEL).map(|(_, image)| image);
         let image = image.ok_or_else(|| failed("the container's record does not name its image".to_owned()))?;
         let spec = self.spec(task, &self.image(&image).await?).await?;
@@ -413,7 +414,7 @@ impl Steps for NodeSteps {
         let runtime = self.engine.runtime();
         let mut left = Vec::new();
         for id in runtime.list().await.map_err(|e| failed(error_chain(&e)))? {
-            // One that names no task may be a user's: it stays.
+            // A container without a task label may belong to a user, and is kept.
             if let Ok(record) = runtime.inspect(&id).await {
                 left.extend(record.labels.into_iter().find(|(name, _)| name == spec::TASK_LABEL).map(|(_, task)| task));
             }
@@ -421,7 +422,7 @@ impl Steps for NodeSteps {
         if let Ok(entries) = std::fs::read_dir(self.engine.network().sandboxes()) {
             left.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
         }
-        // Those of users are named by the container's id.
+        // The sandboxes of users' containers are named after the container id.
         left.retain(|id| !is_local(id));
         Ok(left)
     }
@@ -430,7 +431,7 @@ impl Steps for NodeSteps {
         let runtime = self.engine.runtime();
         let mut used = BTreeMap::new();
         for id in runtime.list().await.map_err(|e| failed(error_chain(&e)))? {
-            // One that can't be read is taken down by its supervisor.
+            // The supervisor removes an unreadable container.
             let Ok(record) = runtime.inspect(&id).await else { continue };
             let label = |wanted: &str| record.labels.iter().find(|(name, _)| name == wanted).map(|(_, value)| value);
             let (Some(task), Some(items)) = (label(spec::TASK_LABEL), label(EXCLUSIVE_LABEL)) else { continue };
@@ -443,7 +444,7 @@ impl Steps for NodeSteps {
     }
 }
 
-/// Where a container is, from what the runtime says.
+/// Converts the runtime's state of a container.
 fn life(state: State) -> RunState {
     let (phase, exit) = match state {
         State::Running { pid, started_at } => {
@@ -485,7 +486,7 @@ fn ended(exit: skep_runtime::Exit) -> Exit {
     Exit { code: exit.code, oom_killed: exit.oom_killed, error: exit.error, at_ns }
 }
 
-/// A container of which nothing is left has ended too: nothing would be found by waiting for it.
+/// Treats a missing container as exited.
 fn exit_or_gone(exit: Result<skep_runtime::Exit, skep_runtime::Error>) -> Result<Exit, Failure> {
     match exit {
         Ok(exit) => Ok(ended(exit)),
@@ -497,7 +498,7 @@ fn exit_or_gone(exit: Result<skep_runtime::Exit, skep_runtime::Error>) -> Result
     }
 }
 
-/// What failed and why. The cause comes first, since lists of tasks show only the beginning.
+/// Formats an error. The cause comes first, since lists of tasks show only the beginning.
 fn explained(what: &str, error: &skep_runtime::Error) -> String {
     match error {
         // Without the container's id, which users of services do not know.

@@ -33,19 +33,19 @@ pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A step that takes longer is named in the task's status.
 pub(super) const SLOW: Duration = Duration::from_secs(5);
-/// How long one step of a start may take: more than any limit within it.
+/// Timeout of one step of a start. Longer than all timeouts inside of a step.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long a task may wait for its turn: a node starts thousands of containers in that time.
+/// How long a task may wait for a permit: a node starts thousands of containers in that time.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Pause between two looks whether a process accepts connections: this long at first, doubled up to [`PROBE_INTERVAL_MAX`].
+/// First interval between readiness probes. It doubles up to [`PROBE_INTERVAL_MAX`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// How long balancers may take to forget a task that is unhealthy, before it is stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is wanted of the task now.
+/// Receives the desired state of the task.
 type Wanted = watch::Receiver<Arc<TaskContainer>>;
 
 /// Why a supervisor has ended.
@@ -58,7 +58,7 @@ pub(super) enum Ended {
 /// How a step has ended.
 enum Outcome {
     Done(Result<(), Failure>),
-    /// Something else may be wanted now.
+    /// The desired state may have changed.
     Interrupted,
     DaemonStops,
 }
@@ -75,7 +75,7 @@ pub(super) struct Supervisor<'a, S> {
     pub(super) stop: &'a CancellationToken,
 }
 
-/// What a supervisor knows of its task, and its place among those that are started or removed at a time.
+/// The observed state of a task, and its permit.
 struct Progress<'a> {
     facts: TaskFacts,
     process: Process,
@@ -94,7 +94,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
             if command == Command::Forget || (command == Command::Rest && state.is_terminal()) {
                 self.reservations.release(self.id);
             }
-            // Nobody asks any more for the status of a task that is to be gone.
+            // Managers do not need the status of a task that is being removed.
             let report = (task.desired != Desired::Gone).then(|| {
                 let status = status(&task.container.id, state, &progress.facts, progress.process);
                 if trouble.is_empty() { status } else { TaskStatus { error: trouble.clone(), ..status } }
@@ -130,7 +130,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
                 }
                 Outcome::Done(Err(failure)) => {
                     if command == Command::CreateContainer {
-                        // It may exist in part, or still be in creation: it has to be removed in any case.
+                        // The container may exist partly, so it must be removed in any case.
                         progress.facts.container = Container::Created;
                     }
                     tracing::info!(task.id = self.id, command = ?command, error = failure.message, "task failed");
@@ -143,13 +143,13 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         }
     }
 
-    /// Where the task is when its supervision begins. `None`: the daemon stops.
+    /// Determines the task's state when supervision begins. `None`: the daemon stops.
     async fn resume(&self, wanted: &mut Wanted) -> Option<Progress<'a>> {
         let (mut facts, process) = self.take_up(wanted).await?;
         let task = Arc::clone(&wanted.borrow());
         facts.failure = facts.failure.take().or_else(|| lost(&task, &facts));
         if let (Container::Exited(exit), Sandbox::Open | Sandbox::Attached) = (&facts.container, facts.sandbox) {
-            // It ended while no daemon was there to see it.
+            // The container exited while no daemon ran.
             Action::of_exit(exit.code, exit.oom_killed).for_each(|action| self.emit(&task, action));
         }
         if facts.container == Container::Running {
@@ -158,7 +158,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         Some(Progress { facts, process, permit: None })
     }
 
-    /// Takes the turn that the command needs, and gives back one that it does not need.
+    /// Acquires the permit that the command needs, and releases a permit that it does not need.
     async fn acquire_permit(
         &self,
         command: Command,
@@ -167,8 +167,8 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         report: Option<&TaskStatus>,
     ) -> Outcome {
         let Some(kind) = permits::needed(command) else {
-            // Connecting to the networks is part of a start, which keeps its turn until the container runs: the first
-            // tasks are not kept waiting for the last.
+            // A start keeps its permit while it connects to the networks, so that early tasks do not wait for later
+            // tasks.
             if command != Command::AwaitNetworks {
                 *entry = None;
             }
@@ -197,7 +197,8 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         Outcome::Done(Ok(()))
     }
 
-    /// Carries out a command. Waiting ends when something else is wanted or the daemon stops; work is finished first.
+    /// Executes a command. A change of the desired state or a shutdown interrupts commands that wait, but not commands
+    /// that change something.
     async fn perform(
         &self,
         command: Command,
@@ -248,8 +249,8 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         }
     }
 
-    /// Waits for a step. If that takes long, the task's status says what it waits for, which may change. `reason` is `None` for
-    /// steps that are no reason to worry, however long they take.
+    /// Waits for a step. If that takes long, the task's status says what it waits for, which may change. `reason` is
+    /// `None` for steps that may take any time.
     async fn explained<T>(
         &self,
         report: Option<&TaskStatus>,
@@ -271,8 +272,8 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         step.await
     }
 
-    /// What is there already of the task. What stays unreadable can't be judged: it is never started, only taken down.
-    /// `None`: the daemon stops.
+    /// Reads the existing state of the task. If it stays unreadable, the task is removed and never started. `None`: the
+    /// daemon stops.
     async fn take_up(&self, wanted: &mut Wanted) -> Option<(TaskFacts, Process)> {
         let begun = Instant::now();
         let mut pause = RETRY;
@@ -315,7 +316,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         facts.exited(exit);
     }
 
-    /// Looks once whether the process is healthy and accepts connections.
+    /// Probes once whether the process is healthy and accepts connections.
     async fn readiness(&self, task: &TaskContainer) -> Readiness {
         let health = self.steps.health(self.id).map(|health| health.borrow().status);
         match health {
@@ -330,7 +331,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         }
     }
 
-    /// Waits until the health check of the process fails for good.
+    /// Waits until the container becomes unhealthy.
     async fn unhealthy(&self) {
         let Some(mut health) = self.steps.health(self.id) else { return std::future::pending().await };
         if health.wait_for(|health| health.status == HealthStatus::Unhealthy).await.is_err() {
@@ -339,8 +340,8 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         }
     }
 
-    /// Waits until the process is healthy, and accepts connections or has had its time for that, which an earlier daemon may
-    /// have begun.
+    /// Waits until the process is healthy, and either accepts connections or has reached its readiness timeout. The
+    /// timeout continues across restarts of the daemon.
     async fn await_ready(&self, task: &TaskContainer, process: Process) -> Readiness {
         let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(process.started_ns));
         let until = Instant::now() + task.ready_within.unwrap_or_default().saturating_sub(running);
@@ -427,7 +428,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
         Ok(())
     }
 
-    /// The commands that stop, renew or remove what is there.
+    /// Executes the commands that stop, recreate or remove a container.
     async fn take_down(
         &self,
         command: Command,
@@ -468,7 +469,7 @@ impl<'a, S: Steps> Supervisor<'a, S> {
     }
 }
 
-/// Something else is wanted; nothing can be any more once the daemon stops.
+/// The outcome of a wait that a new desired state or a shutdown has interrupted.
 fn interrupted(changed: Result<(), watch::error::RecvError>) -> Outcome {
     changed.map_or(Outcome::DaemonStops, |()| Outcome::Interrupted)
 }

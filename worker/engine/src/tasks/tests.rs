@@ -1,4 +1,4 @@
-//! A task's life with steps that only remember that they were taken.
+//! Tests of the supervisor with fake steps that record their calls.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::sync::Mutex;
@@ -19,7 +19,7 @@ struct Fake {
     found: TaskFacts,
     unreadable: AtomicBool,
     recreates_badly: bool,
-    /// What creations wait for, and how many do now and did at most.
+    /// Blocks creations, and counts the current and the maximum number of blocked calls.
     gate: Option<Semaphore>,
     making: AtomicUsize,
     most: AtomicUsize,
@@ -117,7 +117,7 @@ impl Steps for Fake {
     }
 }
 
-/// Remembers what it was told.
+/// Records events.
 #[derive(Default)]
 struct Memory(Mutex<Vec<Action>>);
 
@@ -389,7 +389,7 @@ async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started()
     assert_eq!(*world.steps.done.lock().unwrap(), ["remove", "close"]);
 }
 
-/// Hears nothing.
+/// Ignores all events.
 struct NoObserver;
 
 impl Observer for NoObserver {
@@ -460,13 +460,13 @@ async fn concurrent_starts_are_limited() {
     };
     let done = |step: &str| steps.done.lock().unwrap().iter().filter(|done| **done == step).count();
     let all = limit * 3;
-    // Who comes first is first: what is assigned at once begins in no order.
+    // Permits are granted in order, but tasks that are assigned together start in any order.
     supervisors.reconcile(&assigned(0..limit, TaskState::Running));
     until("so many are being made", &|| steps.making.load(Ordering::SeqCst) == limit).await;
     supervisors.reconcile(&assigned(0..all, TaskState::Running));
     until("the rest is ready for its turn", &|| done("image") == all).await;
     assert_eq!((done("open"), done("start")), (limit, 0), "those that wait hold nothing");
-    // One that is not wanted any more waits no longer.
+    // A task that is no longer assigned stops waiting.
     supervisors.reconcile(&assigned(0..all - 1, TaskState::Running));
     until("it is gone", &|| done("remove") == 0 && supervisors.wanted().len() == all - 1).await;
     steps.gate.as_ref().unwrap().add_permits(all);
@@ -571,7 +571,7 @@ async fn a_successor_starts_after_the_task_that_had_its_volume_has_ended() {
         let wanted = task(id, state);
         Arc::new(TaskContainer { exclusive: data.clone(), ..TaskContainer::clone(&wanted) })
     };
-    // An earlier daemon started the first one; what the managers want of it comes after the successor.
+    // An earlier daemon started the first task. Its assignment arrives after that of its successor.
     let in_use = BTreeMap::from([("t0".to_owned(), data.clone())]);
     let world = World::quiet(Fake { in_use, ..Fake::default() });
     let (old, new) = (with_data("t0", TaskState::Running), with_data("t1", TaskState::Running));

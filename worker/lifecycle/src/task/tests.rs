@@ -111,7 +111,7 @@ fn without_managers_the_node_follows_the_restart_policy_itself() {
         ((Condition::OnFailure, 1, true, 2, false), Command::AwaitRestart(RECONNECT_GRACE)),
         ((Condition::OnFailure, 1, true, 3, false), Command::CloseSandbox),
         ((Condition::Never, 1, true, 0, false), Command::CloseSandbox),
-        // They came back during the pause.
+        // The managers became reachable during the restart delay.
         ((Condition::Always, 1, false, 1, true), Command::CloseSandbox),
     ];
     for ((restart, code, without_manager, restarts, passed), command) in table {
@@ -210,7 +210,7 @@ proptest! {
         let (mut facts, mut desired, mut reported) = (TaskFacts { policy, ..TaskFacts::default() }, Desired::Ready, TaskState::New);
         for (wish, fails, without_manager, steps) in wishes {
             facts.without_manager = without_manager;
-            // Wishes move forward only: the managers never take a stop back.
+            // Desired states only move forward: the managers never revoke a stop.
             desired = desired.max(all[wish]);
             for _ in 0..steps {
                 let said = next(desired, &facts);

@@ -1,4 +1,4 @@
-//! Every field of a description has a value of its own here, so that one that goes to another's place is seen.
+//! Each field has a distinct value in these tests, so that swapped fields are detected.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 use skep_image::Image;
@@ -13,7 +13,7 @@ fn pairs<T: FromIterator<(String, String)>>(pairs: &[(&str, &str)]) -> T {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-/// An image that says other things than the descriptions.
+/// An image whose settings differ from the specifications.
 fn image() -> Image {
     let config = ImageConfig {
         entrypoint: Some(words(&["/image-entrypoint"])),
