@@ -44,7 +44,7 @@ pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: b
     }
 }
 
-/// Whether a path in a container is a directory. Fails if the path ends with a slash, but is none.
+/// Whether a path in a container is a directory. Fails if the path ends with a slash, but is not a directory.
 async fn is_directory(client: &Client, container: &str, inside: &str) -> Result<bool> {
     match client
         .stream(&container_path(container, "archive"), &[("path", &format!("{}/", inside.trim_end_matches('/')))])

@@ -1,4 +1,4 @@
-//! Says why a service fails: which task, on which node, and what it wrote at last.
+//! Explains why a service fails: the task, its node, and the end of its log.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -80,7 +80,7 @@ pub(crate) fn choose(
     Ok(Addresses { listen, advertise, data_path })
 }
 
-/// What has to be true for an advertised address that this machine does not have, as behind NAT. `None`: it has the address.
+/// The warning for an advertised address that this machine does not have, as behind NAT. `None`: it has the address.
 pub(crate) fn foreign(addresses: &Addresses, interfaces: &[Interface]) -> Option<String> {
     let Addresses { advertise, data_path, .. } = addresses;
     let is_here = |ip: IpAddr| interfaces.iter().any(|interface| interface.address == ip);

@@ -1,4 +1,5 @@
-//! What a backup of a swarm contains, and the new swarm that a manager makes of it. Pure, except for the keys of the new manager.
+//! Reads the backup of a swarm, and plans the swarm that is restored from it. Pure, except for the keys of the new
+//! manager.
 
 use std::net::IpAddr;
 use std::time::Duration;

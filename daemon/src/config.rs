@@ -303,7 +303,7 @@ pub enum Error {
         name: &'static str,
         /// The invalid value.
         value: String,
-        /// What a valid value looks like.
+        /// A description of the valid values.
         advice: &'static str,
     },
 }

@@ -56,7 +56,8 @@ impl Drop for DockerPaths {
     }
 }
 
-/// Creates a symbolic link, or replaces one that leads nowhere or to the same target. Returns false if something else is there.
+/// Creates a symbolic link, or replaces a link that is dangling or has the same target. Returns false if something else
+/// is there.
 fn link(path: &Path, target: &Path) -> io::Result<bool> {
     match fs::read_link(path) {
         Ok(found) if found == target => return Ok(true),

@@ -21,7 +21,7 @@ pub(crate) fn read(settings: &Dns) -> std::io::Result<NodeDns> {
     std::fs::read_to_string(RESOLV_CONF).map(|text| chosen(settings, parse(&text)))
 }
 
-/// Tells the engine each change, until cancelled.
+/// Passes each change to the engine, until cancelled.
 pub(crate) async fn follow(engine: Engine, settings: Dns) {
     let mut known = None;
     loop {

@@ -39,7 +39,7 @@ const MAX_AUTHORIZATIONS: usize = 10_000;
 const CHUNK_SIZE: usize = 256 << 10;
 const QUEUED_CHUNKS: usize = 4;
 
-/// What a node offers to other nodes.
+/// The gRPC services for other nodes.
 pub(crate) struct NodeServices {
     pub(crate) images: Arc<Store>,
     pub(crate) worker: Worker,

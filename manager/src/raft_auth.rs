@@ -198,7 +198,7 @@ mod tests {
             let proof = BASE64_STANDARD.encode(root.prove_member("a", 1).unwrap());
             authorizer.is_proven("a", 1, &proof.parse().unwrap())
         });
-        // The former one, the current one, the next one, the one of the node's own certificate, and an unknown one.
+        // The former, current and next CA, the CA of the node's own certificate, and an unknown CA.
         assert_eq!(accepted.collect::<Vec<_>>(), [true, true, true, true, false]);
     }
 

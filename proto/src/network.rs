@@ -1,4 +1,4 @@
-//! What the options of a network mean.
+//! Interprets the options and addresses of a network.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,8 +16,8 @@ pub fn ipv6_range(ipv6: Option<&Ipv6>, subnet: Ipv4Net) -> Option<Ipv6Range> {
     Ipv6Range::new(ipv6?.prefix.parse().ok()?, subnet)
 }
 
-/// The addresses that a container shows for one of a network's IPv4 subnet: IPv4, IPv6 or both, in this order. None for a
-/// text that is no address.
+/// Derives a container's addresses from its allocated IPv4 address: IPv4, IPv6 or both, in this order. Empty if the
+/// address is invalid.
 pub fn shown(ipv6: Option<&Ipv6>, subnet: &str, address: &str) -> Vec<IpNet> {
     let (Ok(subnet), Ok(address)) = (subnet.parse::<Ipv4Net>(), address.parse::<Ipv4Addr>()) else { return Vec::new() };
     let v4 = ipv6.is_none_or(|ipv6| !ipv6.only).then(|| IpNet::from(subnet.with_addr(address)));
@@ -36,20 +36,20 @@ pub fn subnet_of(first: &str, more: &[String], address: &str) -> String {
 
 /// The option that limits the size of packets.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-/// What it may be: IPv6 needs 1280 bytes, and IPv4 works with less.
+/// The valid MTUs: IPv6 needs 1280 bytes, and IPv4 works with less.
 const MTUS: std::ops::RangeInclusive<u32> = 576..=65_535;
 
 /// The largest packet of a network in bytes, as its options limit it.
 ///
 /// # Errors
-/// A value that is no size of a packet.
+/// The value is not a valid MTU.
 pub fn mtu(options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
     let Some(text) = options.get(MTU) else { return Ok(None) };
     let mtu = text.parse().ok().filter(|mtu| MTUS.contains(mtu));
     mtu.map(Some).ok_or_else(|| format!("invalid MTU {text:?}: use {} to {}", MTUS.start(), MTUS.end()))
 }
 
-/// Whether a network is encrypted: the option is there, and does not say no.
+/// Whether a network is encrypted: the option is present and not false.
 pub fn is_encrypted(options: &BTreeMap<String, String>) -> bool {
     options.get(ENCRYPTED).is_some_and(|value| !["0", "f", "false"].contains(&value.to_lowercase().as_str()))
 }

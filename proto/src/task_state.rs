@@ -40,8 +40,8 @@ impl Task {
         !self.node_id.is_empty() && self.observed() >= TaskState::Assigned && !self.observed().is_terminal()
     }
 
-    /// Its program failed. One that was lost with its node did not: that is no reason to slow a service down, to avoid a node
-    /// or to stop an update.
+    /// Whether the task's program failed. A task that was lost with its node does not count: that is no reason to slow
+    /// a service down, to avoid a node or to stop an update.
     pub fn has_failed(&self) -> bool {
         let failed = matches!(self.observed(), TaskState::Failed | TaskState::Rejected);
         failed && !self.status().lost

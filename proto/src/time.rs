@@ -10,7 +10,7 @@ pub fn unix_ns(at: SystemTime) -> i64 {
     }
 }
 
-/// A timestamp as Unix nanoseconds; 0 for what the messages can't carry.
+/// A timestamp as Unix nanoseconds; 0 if it is out of range.
 pub fn timestamp_ns(at: jiff::Timestamp) -> i64 {
     i64::try_from(at.as_nanosecond()).unwrap_or(0)
 }

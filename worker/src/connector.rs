@@ -1,4 +1,4 @@
-//! What a worker needs from its caller to reach other nodes. The daemon implements it.
+//! The interface through which a worker connects to other nodes. The daemon implements it.
 
 use futures::future::BoxFuture;
 use skep_proto::v1::NodeDescription;

@@ -66,7 +66,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for secrets and configs: after a restart of the daemon, they arrive with the first assignment.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a worker stores in its run directory.
+/// The file in the run directory that stores the assignments.
 const ASSIGNMENTS: &str = "assignments";
 const REMOVED_NODES: &str = "removed-nodes";
 

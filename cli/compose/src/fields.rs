@@ -1,4 +1,4 @@
-//! Takes the values of a mapping one after the other. What remains has no effect or is a mistake, and is reported.
+//! Takes the values of a mapping one after the other. The remaining keys are unsupported or misspelt, and are reported.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -22,7 +22,7 @@ pub type Read<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
 
 /// Where a project comes from.
 pub struct Sources<'a> {
-    /// The Compose files; later ones change what earlier ones say.
+    /// The Compose files; later files override earlier files.
     pub files: Vec<PathBuf>,
     /// The directory to which relative paths in the files refer; `None`: the directory of the first file.
     pub directory: Option<PathBuf>,
@@ -189,7 +189,7 @@ impl Loader<'_> {
     }
 }
 
-/// Removes the services whose profiles are not active, and what others say about them if they don't need them.
+/// Removes the services whose profiles are not active, and optional dependencies on them.
 fn remove_inactive(document: &mut Value, active: &[String]) -> Result<()> {
     let Some(services) = document.get_mut("services").and_then(Value::as_object_mut) else {
         return Err(Error::new("services", "the project has no services"));

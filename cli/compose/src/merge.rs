@@ -29,7 +29,7 @@ fn merge_at(key: &str, base: &mut Value, over: Value) {
                 }
             }
         }
-        // A key without a value says nothing about it.
+        // A key without a value overrides nothing.
         (base, over) if !over.is_null() || base.is_null() => *base = over,
         _ => {}
     }

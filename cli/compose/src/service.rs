@@ -18,7 +18,7 @@ const SHARED_MEMORY: &str = "/dev/shm";
 /// The network of a service that names none.
 const DEFAULT_NETWORK: &str = "default";
 
-/// What a service waits for before it is created.
+/// The condition of a `depends_on` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// A container of the other service has started.

@@ -28,7 +28,7 @@ pub struct Stack {
     pub ignored: Vec<String>,
 }
 
-/// What services refer to, by the keys of the Compose file.
+/// The objects that services can refer to, by their keys in the Compose file.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     pub(crate) networks: BTreeMap<String, String>,

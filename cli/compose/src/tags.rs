@@ -66,7 +66,8 @@ impl Tags {
         self.removed.iter().for_each(|path| remove(document, path));
     }
 
-    /// Removes what the document replaces or removes from the one before it. `prefix`: where that one is in the project.
+    /// Applies the `!reset` and `!override` tags to the previous document. `prefix`: the path of that document in the
+    /// project.
     pub(crate) fn remove_earlier(&self, earlier: &mut Value, prefix: &[&str]) {
         for path in self.removed.iter().chain(&self.replaced) {
             if path.len() > prefix.len() && path.iter().zip(prefix).all(|(key, wanted)| key == wanted) {

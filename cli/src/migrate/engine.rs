@@ -11,7 +11,7 @@ use crate::client::{Client, container_path, escape, is_not_found};
 use crate::output::{self, error_text, line};
 use crate::value::At;
 
-/// What to do about images that are not found.
+/// The advice for images that are not found.
 pub(super) const UNKNOWN_IMAGE_STORE: &str = "Docker's images were not found. Those in a registry are pulled when a task needs them; for \
                                               others, while Docker runs: docker save IMAGE | skep load";
 
@@ -196,7 +196,7 @@ async fn create(client: &Client, container: &Container) -> Result<String> {
         Ok::<(), anyhow::Error>(())
     };
     if let Err(error) = complete.await {
-        // The error of the first failure says more than one of the removal.
+        // The first error is more useful than an error of the removal.
         let _ = client.delete(&format!("/containers/{id}"), &[("force", "1")]).await;
         return Err(error);
     }

@@ -114,7 +114,7 @@ enum Step {
     Start,
 }
 
-/// What is missing before the machine can join. Fails if that can't be done.
+/// The steps that are needed before the machine can join. Fails if that can't be done.
 fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Result<Vec<Step>, Hinted> {
     let mut steps = Vec::new();
     if facts.program.is_empty() {

@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a copy of the program may take: 32 MB through a slow line.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
-/// Interval between two looks for the connection's socket.
+/// Interval between checks for the connection's socket.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Options after those of the user, whose values have precedence: a machine that does not answer is noticed.
@@ -30,7 +30,7 @@ pub(super) struct Ssh {
     target: String,
     /// Options of each command.
     options: Vec<String>,
-    /// The process that has the connection.
+    /// The ssh process that owns the shared connection.
     master: Child,
     directory: tempfile::TempDir,
     root: Root,
@@ -156,7 +156,7 @@ impl Ssh {
         command.args(self.arguments(script)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
         if let Some(mut input) = child.stdin.take() {
-            // A command that has ended already says more than this error.
+            // If the command has exited, its own error is more useful than this write error.
             let _ended = input.write_all(self.root.input().0.as_bytes()).await;
         }
         let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
@@ -203,7 +203,7 @@ impl Ssh {
     }
 }
 
-/// What to do after a frequent error of `ssh`.
+/// The hint for a common error of `ssh`.
 fn hint(said: &str, target: &str) -> Option<String> {
     if said.contains("Host key verification failed") {
         // Without a terminal, ssh can't ask whether the key of a new machine is right.

@@ -61,7 +61,7 @@ fn describe(revision: &Value, before: Option<&Value>, is_newest: bool, width: us
 /// Lists of files in a container's specification, with the members that have their names and versions.
 const FILES: [(&str, &str, &str); 2] = [("Configs", "ConfigName", "ConfigID"), ("Secrets", "SecretName", "SecretID")];
 
-/// What differs between two revisions. The ids of configs and secrets say nothing to people.
+/// The differences between two revisions, with the names of configs and secrets instead of their ids.
 fn compare(before: &Value, after: &Value) -> Vec<Difference> {
     let mut found = differences(&with_names(before), &with_names(after));
     for (list, name, id) in FILES {

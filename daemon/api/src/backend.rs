@@ -1,6 +1,6 @@
-//! What the API needs from the node. Traits describe what has several implementations: the daemon, and the in-memory swarm of
-//! tests. The cluster's objects are the messages of
-//! `skep.v1`, so a manager's gRPC service can be used directly as [`Control`].
+//! The node's facilities that the API calls. Traits are used for facilities with several implementations: the daemon,
+//! and the in-memory swarm of tests. The cluster's objects are the messages of `skep.v1`, so a manager's gRPC service
+//! can be used directly as [`Control`].
 //!
 //! The methods return boxed futures instead of using `async_trait`: its `Send` bounds on every method made the compiler
 //! check the whole manager again for each method, which doubled this crate's compile time.
@@ -156,7 +156,7 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// Warnings for `docker info`. Expensive, so only `/info` calls it.
     fn warnings(&self) -> BoxFuture<'_, Vec<String>>;
 
-    /// What has to be true so that other nodes reach this one at its advertised address; `None` if the machine has that address.
+    /// A warning that the advertised address must be forwarded to this node; `None` if the machine has that address.
     fn address_warning(&self) -> Option<String> {
         None
     }

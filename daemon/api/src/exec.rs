@@ -72,7 +72,8 @@ async fn start(
     let OptionalJson(body) = OptionalJson::<models::ExecStartConfig>::from_request(request, &()).await?;
     let body = body.unwrap_or_default();
     let detached = body.detach.unwrap_or(false);
-    // Whether the output has frames is what this request says, as with Docker; the program's terminal is that of the first one.
+    // As with Docker, this request decides whether the output is framed, and the create request decides whether the
+    // process has a terminal.
     let raw = body.tty.unwrap_or(false);
     let config = api.engine()?.inspect_exec(&id).await?.config;
     let keys = config.program.tty.then(|| DetachKeys::parse(&config.detach_keys)).transpose()?;

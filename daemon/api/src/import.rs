@@ -121,7 +121,7 @@ async fn resolve_image(api: &Api, service: &mut v1::Service) {
 /// Converts the body of the request. Objects that Skep does not support are in [`Import::refused`].
 ///
 /// # Errors
-/// The body is not what this request takes. The text contains no secret.
+/// The body is invalid. The text contains no secret.
 pub fn read(body: Value) -> Result<Import, String> {
     let body: Body = serde_json::from_value(body).map_err(|error| match error.classify() {
         serde_json::error::Category::Data => "the request's body has a field with a wrong type".to_owned(),

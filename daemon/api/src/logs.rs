@@ -83,7 +83,7 @@ pub(super) async fn of_tasks(
     Ok(answer(api, version, format, batches, origin))
 }
 
-/// What `details` adds before a line.
+/// The prefix of a line with `details`.
 fn joined(attributes: &BTreeMap<String, String>) -> String {
     let pair = |(name, value): (&String, &String)| format!("{}={}", escape(name), escape(value));
     attributes.iter().map(pair).collect::<Vec<_>>().join(",") + " "

@@ -227,7 +227,7 @@ async fn services(api: &Api, control: &Control, network_id: &str) -> Result<Valu
     }
     let containers = attachments(api, control, network_id).await?;
     if !containers.is_empty() {
-        // They belong to no service.
+        // These endpoints belong to no service.
         found.insert(String::new(), json!({ "VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": containers }));
     }
     Ok(Value::Object(found))

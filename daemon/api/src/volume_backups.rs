@@ -1,6 +1,6 @@
 //! `/volumes/{name}/backup`, `backups` and `restore`: backups of volumes. Only Skep has these requests.
 //!
-//! A backup or restore answers with lines of JSON: what has been done, each second, and at the end the result or an error.
+//! A backup or restore answers with lines of JSON: the progress every second, and at the end the result or an error.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,11 +47,11 @@ struct Request {
     container: String,
     schedule: String,
     time_zone: String,
-    /// Of a restore: the beginning of the snapshot's id.
+    /// For a restore: a prefix of the snapshot's id.
     snapshot: String,
-    /// Of a restore: the volume that was backed up, if it is another one.
+    /// For a restore: the source volume, if it has another name.
     from: String,
-    /// Of a restore: replaces the content of the volume.
+    /// For a restore: replaces the content of the volume.
     force: bool,
 }
 
@@ -93,7 +93,7 @@ fn check_node(params: &Params) -> Result<(), ApiError> {
     }
 }
 
-/// Says where else a volume may be.
+/// Adds a hint that the volume may be on another node.
 fn explain(error: Error) -> ApiError {
     match error {
         Error::NoVolume(name) => ApiError::not_found(format!(

@@ -34,7 +34,7 @@ pub struct Settings {
     pub bridge_mtu: u32,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -53,9 +53,9 @@ pub enum Severity {
 pub struct Finding {
     /// The area of the check, such as `kernel`.
     pub check: &'static str,
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What was found.
+    /// The description of the finding.
     pub message: String,
     /// What to do; empty if nothing needs to be done.
     pub advice: String,

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
 
-/// What was read about a machine. `None`: it could not be read, usually for want of root's rights.
+/// The observed state of a machine. `None`: the value could not be read, usually because that needs root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
     /// Whether the checks ran as root.
@@ -21,7 +21,7 @@ pub struct Machine {
     pub firewall: Option<Firewall>,
     /// The network link that the default route uses.
     pub uplink: Option<Uplink>,
-    /// What was read about the system clock.
+    /// The state of the system clock.
     pub clock: Clock,
     /// The routes of other programs, without default routes.
     pub routes: Vec<Route>,
@@ -182,6 +182,6 @@ pub struct Disk {
 pub struct Memory {
     /// How much memory is installed.
     pub total: u64,
-    /// What programs can still get without swapping.
+    /// The memory that is available without swapping.
     pub available: u64,
 }

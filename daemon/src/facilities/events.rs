@@ -11,7 +11,7 @@ use skep_api::EventHub;
 use skep_api::backend::{Event, Scope};
 use skep_api::convert::network::predefined_network_id;
 
-/// Publishes what happens to containers.
+/// Publishes the engine's events.
 pub(crate) struct EventsFacility(pub(crate) Arc<EventHub>);
 
 impl Observer for EventsFacility {
@@ -79,7 +79,7 @@ fn of_container(event: &skep_engine::Event) -> Event {
     let container = &event.container;
     let spec = container.spec.clone().unwrap_or_default();
     let mut attributes = spec.labels;
-    // What an earlier daemon left of a task has an id only.
+    // The leftover task of an earlier daemon has only an id.
     let known =
         [("image", spec.image), ("name", container.name.clone())].into_iter().filter(|(_, text)| !text.is_empty());
     let (action, more) = action(&event.action);

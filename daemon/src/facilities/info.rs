@@ -1,4 +1,4 @@
-//! What the node knows about itself.
+//! Information about this node, for the Engine API.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::{addresses, docker_paths};
 use skep_api::backend::{GatewayFacts, NodeFacts, NodeInfo, Software};
 
-/// Facts as the API wants them.
+/// Provides the node's information in the API's form.
 pub(crate) struct InfoFacility(pub(crate) Arc<Node>);
 
 impl NodeInfo for InfoFacility {

@@ -33,7 +33,7 @@ pub(super) struct PendingJoin {
     cancel: CancellationToken,
 }
 
-/// What a node needs to join. The addresses were checked. Stored until the join has ended.
+/// The parameters of a join. The addresses were checked. Stored until the join has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Plan {
     token: String,
@@ -47,10 +47,10 @@ struct Plan {
 enum JoinFailure {
     /// No manager answered: another attempt may succeed.
     NoManager(String),
-    /// The same, and a machine is there that refused the connection.
+    /// No manager answered, and a machine refused the connection.
     Refused(String),
-    /// A manager's answer was no use, for example because the manager stopped meanwhile. The client gets the error. A join in the
-    /// background tries again.
+    /// The request to a manager failed, for example because the manager stopped meanwhile. The client gets the error. A
+    /// join in the background tries again.
     Attempt(Failure),
     Final(Failure),
 }

@@ -1,7 +1,7 @@
-//! What one restarted task of a large service costs: the bytes that each node is sent, and the planning of the leader. The
-//! managers' code is the real one (planner, state, assignments); nodes are sessions without a socket whose tasks do what they
-//! are told. Run with `cargo run --release -p skep-plan --example restart`; the numbers of restarts,
-//! nodes and endpoints may follow.
+//! Measures the cost of one restarted task of a large service: the bytes that each node is sent, and the planning of
+//! the leader. The managers' code is the real one (planner, state, assignments); nodes are sessions without a socket
+//! whose tasks do what they are told. Run with `cargo run --release -p skep-plan --example restart`; the numbers of
+//! restarts, nodes and endpoints may follow.
 #![allow(clippy::print_stdout, clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use skep_proto::id;
 use skep_proto::v1::*;
 use skep_state::State;
 
-/// What is measured unless other numbers are given.
+/// The default parameters of the measurement.
 const RESTARTS: usize = 50;
 const ENDPOINTS: u64 = 10_000;
 const SECOND: i64 = 1_000_000_000;
@@ -28,7 +28,7 @@ struct Cluster {
     now: i64,
     planner: Planner,
     inputs: Inputs,
-    /// What the leader took for each round since this was emptied, and what a planner without memory took.
+    /// The duration of each round, for the leader's incremental planner and for a new planner.
     planned: Vec<(Duration, Duration)>,
 }
 
@@ -133,7 +133,7 @@ impl Cluster {
         decided
     }
 
-    /// Tasks that a node has go one state further.
+    /// Advances each assigned task by one state.
     fn work(&mut self) -> bool {
         use TaskState::{Accepted, Assigned, Preparing, Running, Starting};
         let on_their_way = self.state.tasks().filter(|t| (Assigned..Running).contains(&t.observed()));

@@ -1,8 +1,9 @@
 //! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress network,
 //! and the services on these networks. A node receives nothing else.
 //!
-//! [`NodeAssignments`] has what only one node receives. The content of a network (nodes, services and endpoints) is the same
-//! for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the dispatcher of each manager.
+//! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
+//! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
+//! dispatcher of each manager.
 
 mod delta;
 mod network;

@@ -1,4 +1,5 @@
-//! Tracks what has changed since a step of the planner last ran, so that the step looks at that only.
+//! Tracks the objects that have changed since a step of the planner last ran, so that the step processes only these
+//! objects.
 //!
 //! This only saves time: a step that looks at all objects comes to the same result. An object stays dirty for the next round
 //! if the step decided something, because the managers' log may refuse the action, or if the step waits for a point in time.
@@ -61,7 +62,7 @@ pub(crate) struct DirtyServices {
     coupled: BTreeSet<String>,
 }
 
-/// What a step found out about a service.
+/// The result of a step for one service.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Outcome {
     /// The step decided something or waits for a point in time, so it has to look again.

@@ -29,7 +29,7 @@ impl Reserved {
         Self { managers, data_path: defaults::data_path_port(state) }
     }
 
-    /// What the cluster uses the port for.
+    /// The purpose for which the cluster reserves the port.
     pub(crate) fn user_of(&self, port: u32, protocol: Protocol) -> Option<&'static str> {
         match protocol {
             Protocol::Tcp if self.managers.contains(&port) => Some("the managers"),

@@ -1,7 +1,7 @@
 //! Decides whether and when a task that ended by itself is restarted: another task is created in its slot.
 //!
-//! Each task carries what the next decision has to know about the tasks before it in its slot, so that a decision does not depend
-//! on the number of ended tasks that are kept.
+//! Each task stores the restart history of its slot, so that decisions do not depend on the number of ended tasks that
+//! are kept.
 
 use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState, UpdateState};
 

@@ -41,7 +41,7 @@ pub fn is_paused(service: &Service) -> bool {
     matches!(service.spec().mode, Some(Mode::ReplicatedJob(job)) if job.total_completions == 0)
 }
 
-/// What a decision about new runs depends on.
+/// The input of the decision about new runs.
 #[derive(Debug, Clone, Copy)]
 struct Request {
     now_ns: i64,
@@ -147,7 +147,7 @@ fn of_run(service: &Service, number: u64) -> Service {
     service
 }
 
-/// Records the end of a run when all its slots have one. Returns whether it has ended.
+/// Records the end of a run when all its slots have ended. Returns whether the run has ended.
 fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &mut JobRun, now_ns: i64) -> bool {
     let is_done = |key: SlotKey<'_>| slots.get(&key).is_some_and(|slot| slot.state == SlotState::Done);
     let ended = match service.spec().mode {

@@ -355,8 +355,9 @@ fn needs_new_task(old: &TaskSpec, new: &TaskSpec) -> bool {
     comparable(old) != comparable(new)
 }
 
-/// A specification without what needs no new tasks. Clients write the same specification differently: some leave out groups of
-/// settings that have only defaults, and the order of aliases has no meaning.
+/// Normalises a specification, and removes the fields whose change needs no new tasks. Clients write the same
+/// specification differently: some leave out groups of settings that have only defaults, and the order of aliases has
+/// no meaning.
 fn comparable(spec: &TaskSpec) -> TaskSpec {
     let mut spec = TaskSpec { placement: None, restart: None, ..spec.clone() };
     spec.log_driver = without_defaults(spec.log_driver.take());

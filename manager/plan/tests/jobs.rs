@@ -17,7 +17,8 @@ fn completed(w: &World) -> usize {
     w.tasks("job").iter().filter(|t| t.observed() == TaskState::Complete && t.spec_version == run).count()
 }
 
-/// Ends what runs until nothing follows; each place fails once. Returns the most tasks that ran at the same time.
+/// Ends running tasks until the job creates no more; each slot fails once. Returns the maximum number of concurrent
+/// tasks.
 fn run(w: &mut World) -> usize {
     let (mut most, mut failed) = (0, std::collections::BTreeSet::new());
     for _ in 0..60 {
@@ -51,7 +52,7 @@ fn a_job_runs_until_so_many_tasks_have_succeeded_and_again_when_it_is_forced() {
             assert!(w.plan().actions.is_empty());
             w.update("job", |s| s.task.as_mut().unwrap().force_update += 1);
         }
-        // More of the same run: what has succeeded counts.
+        // Scaling up continues the run: completed tasks count.
         run(&mut w);
         let total_completions = total_completions + 2;
         w.update("job", |s| s.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions })));
@@ -59,7 +60,7 @@ fn a_job_runs_until_so_many_tasks_have_succeeded_and_again_when_it_is_forced() {
         assert_eq!(w.ready("job").len() as u64, max_concurrent.min(2));
         run(&mut w);
         assert_eq!(completed(&w) as u64, total_completions);
-        // Fewer: nothing runs, and the job is complete.
+        // After scaling down, no task runs and the job is complete.
         w.update("job", |s| {
             s.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions: 1 }));
         });
@@ -119,7 +120,7 @@ fn scheduled(labels: &[(&str, &str)]) -> ServiceSpec {
     spec
 }
 
-/// Turns until a task of the job runs, with another leader each time.
+/// Runs rounds until a task of the job runs, with another leader each time.
 fn next_run(w: &mut World) -> Task {
     for _ in 0..300 {
         w.turn(500, 5);

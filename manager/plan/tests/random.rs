@@ -1,4 +1,4 @@
-//! Whatever happens in whatever order: no address is doubled, no slot served twice, everything converges.
+//! Property tests with random events: addresses are unique, no slot runs twice, and the cluster converges.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod world;
@@ -21,7 +21,7 @@ proptest! {
         for op in ops {
             run(&mut world, op);
         }
-        // All is well again.
+        // All faults end.
         world.failing_images.clear();
         for node in 0..NODES {
             let worker = world.workers.get_mut(&format!("node{node}")).unwrap();

@@ -1,4 +1,4 @@
-//! What is refused before anything is stored, each with the name of the field: a table of specs that no node can run.
+//! Tests that invalid specifications are refused with the name of the field.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod world;
@@ -74,7 +74,7 @@ fn logging(spec: &mut ServiceSpec, name: &str, option: (&str, &str)) {
     task(spec).log_driver = Some(Driver { name: name.into(), options: map(&[option]) });
 }
 
-/// Field, and a spec that is wrong there.
+/// Field names, each with a change that makes the field invalid.
 const WRONG: &[(&str, Change)] = &[
     ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[(" ", "x")])),
     ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[("a", "\0")])),
@@ -186,7 +186,7 @@ fn wrong_specs_are_refused_at_creation_and_at_update() {
     let old = w.state.service("web-id").unwrap();
     let empty = world();
     for (number, (field, change)) in WRONG.iter().enumerate() {
-        // The mode of a service is for life, so a change of it is refused as such.
+        // The mode of a service is immutable, so the error is about the change.
         let update = replicated(&changed(change));
         let updated = update.then(|| validate::service(&w.state, changed(change), Some(old.as_ref())));
         for error in std::iter::once(validate::service(&empty.state, changed(change), None)).chain(updated) {
@@ -283,7 +283,7 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         ("10.0.1.0/24", "10.0.1.7"),
         ("172.20.0.0/16", "172.20.0.7"),
         ("172.21.0.0/28", "172.21.0.7"),
-        // Where its containers' way to the outside begins.
+        // The subnet of the node's gateway bridge.
         ("10.0.3.0/24", "10.0.2.0/23"),
     ] {
         let error = network(subnet).expect_err(subnet);
@@ -311,7 +311,8 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         let error = several(&subnets, ipv6).expect_err(word);
         assert!(error.contains(word), "{error}");
     }
-    // 10.0.0.0/24 is the mesh's, in the next one lives a node, and two are its containers'.
+    // 10.0.0.0/24 belongs to the ingress network, the next subnet contains a node, and two more belong to its
+    // containers.
     assert_eq!(network(""), Ok("10.0.4.0/24".to_owned()));
 }
 
@@ -338,7 +339,7 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
     assert_eq!(joining(&w, "192.168.1.0/24"), Ok(()));
     let refused = joining(&w, "10.0.0.0/16").unwrap_err().to_string();
     assert!(refused.contains("on 10.0.0.0/16, which overlaps with 10.0."), "{refused}");
-    // The first machine is there already: others of its network are welcome.
+    // A node of this subnet is already a member, so others from the same subnet may join.
     let mut node = w.state.nodes().next().unwrap().as_ref().clone();
     node.description.get_or_insert_default().networks = vec!["10.0.0.0/16".into()];
     w.must(vec![put(object::Kind::Node(node))]);

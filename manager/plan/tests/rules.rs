@@ -1,4 +1,4 @@
-//! What is accepted, what is given out, and what a node is told.
+//! Tests of validation, allocation and assignments.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod world;
@@ -398,7 +398,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::InUse(_))));
         w.remove("web");
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::Draining(_))));
-        // What the API does then.
+        // The API does the same.
         let network = w.state.network("old").unwrap();
         w.must(vec![put(object::Kind::Network(Network { removing: true, ..network.as_ref().clone() }))]);
         assert!(w.state.find_network("net").is_err() && w.state.find_network("old").is_err());

@@ -36,7 +36,7 @@ impl RootKey {
         let (_, certificate) =
             X509Certificate::from_der(certificate_der).map_err(|e| Error::Certificate(e.to_string()))?;
         let key = certificate.public_key();
-        // Only a root of a user has another key than ECDSA P-256.
+        // Only a root CA that a user supplied can have another key type than ECDSA P-256.
         let algorithm: &'static dyn VerificationAlgorithm = match key.parsed() {
             Ok(PublicKey::RSA(_)) => &RSA_PKCS1_2048_8192_SHA256,
             Ok(PublicKey::EC(point)) if point.key_size() == 384 => &ECDSA_P384_SHA384_ASN1,

@@ -41,7 +41,7 @@ pub(crate) enum Error {
     Token(#[from] token::Error),
 }
 
-/// What a request changes.
+/// The change of the CA that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CaChange {
     /// The CA is already the requested one, or none was requested.
@@ -54,7 +54,7 @@ enum CaChange {
     Generate,
 }
 
-/// Decides what a request changes. `forced`: a client wants another root CA, whichever.
+/// Decides what a request changes. `forced`: a client wants a newly generated root CA.
 fn requested(cluster: &Cluster, forced: bool, given: Option<&v1::RootCa>) -> Result<CaChange, Error> {
     let Some(given) = given else { return Ok(if forced { CaChange::Generate } else { CaChange::Nothing }) };
     let is_given = |other: &v1::RootCa| {

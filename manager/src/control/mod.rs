@@ -164,7 +164,7 @@ impl Control {
 
 /// An attempt of a call that changes the state.
 pub(crate) struct Call {
-    /// The same for all attempts. Also the id of the object that the call creates.
+    /// The id of the call, which is equal in all attempts. It is also the id of the object that the call creates.
     id: String,
     /// Who made the call: `NAME@NODE`. Empty: not known.
     author: String,

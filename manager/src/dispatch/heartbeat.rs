@@ -54,8 +54,8 @@ impl Heartbeats {
         self.0.has_pending.notify_one();
     }
 
-    /// Records that the leader has received these generations. Not those without a heartbeat: a new leader ignores them if it has
-    /// not heard of the node yet.
+    /// Records that the leader has received these generations. Generations without a heartbeat are skipped: a new
+    /// leader ignores them if it has not heard of the node yet.
     pub(super) fn record_reported(&self, leadership: u64, beats: &[NodeBeat]) {
         let mut reported = self.0.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if reported.leadership != leadership {

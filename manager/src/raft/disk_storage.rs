@@ -41,7 +41,7 @@ pub(crate) struct DiskStorage {
     closing: AtomicBool,
 }
 
-/// What the tables must contain.
+/// The durable state that the tables must contain.
 struct Durable {
     anchor: Anchor,
     position: LogPosition,

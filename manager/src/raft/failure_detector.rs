@@ -92,7 +92,7 @@ fn port_state(connected: io::Result<()>) -> PortState {
     }
 }
 
-/// What a follower observes of its leader.
+/// The leader's activity, as a follower observes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LeaderActivity {
     /// When the leader's last message arrived.
@@ -164,7 +164,7 @@ impl FailureDetector {
 /// This manager's role and its leader.
 type Role = openraft::metrics::RaftServerMetrics<TypeConfig>;
 
-/// What a follower does next about its leader.
+/// The next action of a follower's failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Wait for this time or until there is a new sign.

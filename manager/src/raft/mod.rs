@@ -474,7 +474,8 @@ impl Raft {
         self.inner.member_status.cancel_join()
     }
 
-    /// The leader of a new cluster with the state of this one looks for this node, which then stops unless its group works.
+    /// Records that the leader of a new cluster, which was created from this cluster's state, has contacted this node.
+    /// The node stops unless its group still works.
     pub fn supersede(&self) {
         self.inner.pool.record_announced();
     }

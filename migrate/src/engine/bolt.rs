@@ -53,7 +53,7 @@ impl Element {
 /// Called with the flags, the key and the value of an element.
 type Visit<'a> = dyn FnMut(u64, &[u8], &[u8]) + 'a;
 
-/// What describes a database.
+/// The meta page of a database.
 struct Meta {
     page_size: usize,
     root: u64,
@@ -196,7 +196,7 @@ mod tests {
             std::fs::write(file.path(), content).unwrap();
             Database::read(file.path()).and_then(|database| database.unwrap().bucket("volumes"))
         };
-        // One of both descriptions is enough.
+        // One valid meta page is enough.
         let mut damaged = whole.clone();
         damaged[20] ^= 1;
         assert!(read(&damaged).is_ok());

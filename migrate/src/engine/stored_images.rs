@@ -38,7 +38,7 @@ pub struct StoredImage {
     pub blobs: Vec<PathBuf>,
 }
 
-/// What an index or manifest refers to.
+/// The references in an index or manifest.
 #[derive(Default, Deserialize)]
 struct Document {
     #[serde(default)]

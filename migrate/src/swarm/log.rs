@@ -31,7 +31,7 @@ pub(super) struct Log {
     pub(super) snapshot: Option<(u64, Vec<u8>)>,
     /// The committed entries after the snapshot, by index.
     pub(super) entries: BTreeMap<u64, RaftEntry>,
-    /// What the manager wrote about itself.
+    /// The manager's own metadata.
     pub(super) metadata: Vec<u8>,
 }
 

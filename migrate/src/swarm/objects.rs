@@ -36,7 +36,7 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// What a manager writes about itself at the start of its log.
+/// The manager's identity at the start of its log.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Member {
     #[prost(string, tag = "2")]

@@ -41,7 +41,7 @@ pub enum Hold {
     All,
 }
 
-/// What a note is about.
+/// The category of a note.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoteKind {
     /// Something behaves differently.
@@ -53,7 +53,7 @@ pub enum NoteKind {
 /// A difference between the old and the new swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// What the note is about.
+    /// The category.
     pub kind: NoteKind,
     /// The object, such as `service web`.
     pub object: String,

@@ -1,4 +1,4 @@
-//! Records what was taken over, so that it can be undone. Written before each step, and removed after the way back.
+//! Records what was taken over, so that it can be undone. Written before each step, and removed after `--undo`.
 
 use std::path::{Path, PathBuf};
 

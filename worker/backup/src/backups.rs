@@ -17,7 +17,7 @@ use crate::history::{Histories, History, Run};
 use crate::plan::{DEFAULT_ENV_FILE, Plan, parse_env};
 use crate::repository::{Id, Location, Repository, Snapshot, Summary};
 
-/// Maximum time between two looks at the schedules. New volumes are found within this time.
+/// Maximum time between two checks of the schedules. New volumes are found within this time.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
 /// containers start one after the other.
@@ -62,7 +62,7 @@ impl std::fmt::Debug for Secrets {
 /// A backup or restore that runs. It is cancelled when this is dropped.
 #[derive(Debug)]
 pub struct Work<T> {
-    /// What has been done.
+    /// The progress so far.
     pub progress: watch::Receiver<Summary>,
     /// The result.
     pub result: JoinHandle<Result<T>>,
@@ -76,7 +76,7 @@ impl<T> Work<T> {
     }
 }
 
-/// What the code of a [`Work`] gets.
+/// The context that is passed to the function of a [`Work`].
 struct Context {
     stop: CancellationToken,
     progress: watch::Sender<Summary>,
@@ -98,7 +98,7 @@ pub struct Restored {
     pub id: Id,
     /// Where and when it was made.
     pub snapshot: Snapshot,
-    /// What was written.
+    /// Statistics of the written data.
     pub summary: Summary,
 }
 
@@ -175,7 +175,7 @@ impl Backups {
             let is_new = this.0.engine.volume(volume).is_err();
             let restored = this.restore_snapshot(volume, location, choice, force, context).await;
             if restored.is_err() && is_new {
-                // Nobody uses it, as it is empty and new. It does not exist if there is no such snapshot.
+                // The volume is new and empty, so no container uses it. It was not created if the snapshot is missing.
                 let _ = this.0.engine.remove_volume(volume).await;
             }
             restored
@@ -217,7 +217,8 @@ impl Backups {
         }
     }
 
-    /// Starts the backups that are due. Returns the time until the next look. `refused`: volumes whose labels are not valid.
+    /// Starts the backups that are due. Returns the time until the next check. `refused`: volumes whose labels are not
+    /// valid.
     async fn run_due(&self, refused: &mut BTreeSet<String>) -> Duration {
         let volumes = self.0.engine.volumes();
         self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
@@ -241,7 +242,7 @@ impl Backups {
             }
             let is_busy = |busy: &BTreeSet<String>| busy.len() >= MAX_PARALLEL || busy.contains(&volume.name);
             if is_busy(&self.busy()) {
-                // The end of each backup leads to the next look.
+                // The schedules are checked again after each backup.
                 continue;
             }
             let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
@@ -302,7 +303,7 @@ impl Backups {
             (false, true) => tracing::info!(volume, snapshot, size, added, "volume backed up"),
             (false, false) => tracing::error!(volume, snapshot, error, "volume backed up, with an error"),
         }
-        // The next daemon makes up for a backup that the stop of this one interrupted.
+        // The next daemon repeats a backup that the shutdown has interrupted.
         if !run.snapshot.is_empty() || !self.0.stop.is_cancelled() {
             self.0.histories.add(volume, run.clone());
         }

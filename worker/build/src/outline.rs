@@ -1,4 +1,4 @@
-//! What a build can be given: `docker build --call outline`. Pure.
+//! Lists the parameters of a build, for `docker build --call outline`. Pure.
 
 use std::collections::BTreeMap;
 

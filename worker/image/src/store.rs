@@ -262,7 +262,7 @@ impl Store {
         Staging::new(&self.tmp())
     }
 
-    /// The names of all images. If they are lost, the images are there without a name: pulling or tagging gives them one.
+    /// The names of all images. If this record is lost, the images are untagged until they are pulled or tagged again.
     pub(crate) fn references(&self) -> Result<References> {
         let path = self.references_path();
         match record::read_either(&path, &copy_of(&path), parse) {
@@ -294,7 +294,8 @@ impl Store {
         read_json(&self.record_path(id))?.ok_or_else(|| Error::NotFound(id.to_string()))
     }
 
-    /// What is known of an unpacked layer; `None`: there is none, or its record is damaged and the next load replaces it.
+    /// The record of an unpacked layer; `None`: the layer is missing, or its record is damaged and the next load
+    /// replaces it.
     pub(crate) fn layer_file(&self, chain_id: &Digest) -> Result<Option<LayerFile>> {
         let path = self.layer_path(chain_id);
         let file: Option<LayerFile> = match read_json(&path.join(LAYER_FILE)) {

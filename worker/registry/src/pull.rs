@@ -29,7 +29,7 @@ const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.d
                       application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json";
 const DIGEST: &str = "docker-content-digest";
 
-/// What a registry returns for a name.
+/// The descriptor and platforms that a registry returns for an image name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Distribution {
     /// Descriptor of the manifest or index.

@@ -227,7 +227,7 @@ devices:
     fn cdi_names_are_resolved() {
         let spec = applied(&["/dev/fuse", "vendor.com/gpu=0", "gpu=all"]).unwrap();
         let devices: Vec<_> = spec.security.devices.iter().map(|device| device.target.to_str().unwrap()).collect();
-        // The path keeps its place, and what both names need is there once.
+        // Edits that both device names need appear only once, and the path keeps its position.
         assert_eq!(devices, ["", "/dev/control", "/dev/gpu0"]);
         assert_eq!(spec.security.devices[2].source, Path::new("/dev/dri/card0"));
         assert_eq!((spec.process.env.len(), spec.filesystem.mounts.len(), spec.hooks.len()), (1, 1, 1));

@@ -599,7 +599,7 @@ impl Runtime {
             }
             match tokio::time::timeout_at(deadline, ask(&dirs, request)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                // The shim may have exited: the next check of the files tells.
+                // The shim may have exited: the next check of its files detects that.
                 Ok(Err(_)) if tokio::time::Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(10)).await
                 }

@@ -478,7 +478,7 @@ mod tests {
         for (first, second) in [
             ("/etc", "/etc/hosts"),
             ("/proc", CGROUP),
-            // What a user wants can't cover the kernel's.
+            // A user's mount can't cover the kernel's file systems.
             ("/etc/hosts", "/proc"),
         ] {
             assert!(position(&places, first) < position(&places, second), "{first} {second}");

@@ -24,7 +24,7 @@ const CHUNK: usize = 64 << 10;
 const MAX_RECORD: usize = 256 << 10;
 /// How often the files are read without an inotify event, in case an event was missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same without inotify, because the limit of watches is reached.
+/// The polling interval if inotify is unavailable because the limit of watches is reached.
 const POLL: Duration = Duration::from_millis(100);
 
 /// The stream that a line was written to.

@@ -1,9 +1,9 @@
 //! The default seccomp profile: which system calls a container may make.
 //!
-//! A table of facts: the default that container users know from elsewhere (an allow list; what isn't on it fails with
-//! EPERM, and calls that are newer than the filter fail with ENOSYS), written as data. Decides the filter from the capabilities and compiles it; loads nothing. Called by the
-//! client, once per set of capabilities: adding the rules takes the library some ten milliseconds of processor time, far
-//! too much for every container, and a container and what is exec'd in it get the very same program.
+//! The default profile is an allow list: other system calls fail with EPERM, and calls that are newer than the filter
+//! fail with ENOSYS. This module selects the rules for a set of capabilities and compiles them, but does not load the
+//! filter. The client compiles each filter once, because that takes tens of milliseconds. A container and its exec
+//! processes get the same filter.
 
 mod profile;
 

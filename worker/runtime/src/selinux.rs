@@ -54,7 +54,7 @@ pub struct Labels {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Relabel {
-    /// They keep their labels.
+    /// The files keep their labels.
     #[default]
     No,
     /// A label that all containers can access.

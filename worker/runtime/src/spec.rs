@@ -240,7 +240,7 @@ pub enum Mount {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Propagation {
-    /// Not at all.
+    /// Mounts do not propagate.
     #[default]
     Private,
     /// From the host to the container.
@@ -258,7 +258,7 @@ pub enum Namespace {
     Own,
     /// The host's.
     Host,
-    /// The one at this path, for example another container's.
+    /// The namespace at this path, for example another container's.
     Of(PathBuf),
 }
 

@@ -46,7 +46,7 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// Updates the groups to another set of assignments. Costs only what differs.
+    /// Updates the groups to another set of assignments. The cost is proportional to the difference.
     pub(super) fn update(&mut self, items: &Items) -> Changed {
         let last = std::mem::replace(&mut self.items, items.clone());
         let mut changed = Changed::default();

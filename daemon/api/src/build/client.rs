@@ -1,4 +1,4 @@
-//! What a build requests from the client that started it.
+//! The requests of a build to the client that started it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use futures::future::BoxFuture;
 use skep_registry::Credentials;
 
-/// What a build can request from its client: a BuildKit session, or the request itself.
+/// The client of a build: a BuildKit session, or the request itself.
 pub(crate) trait Client: Send + Sync + 'static {
     /// Returns a secret; `None`: the client has no secret with that id.
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>>;

@@ -15,7 +15,7 @@ use crate::Api;
 
 /// The version of all answers.
 const VERSION: &str = "1.0.0";
-/// Names of the questions, and what they are for.
+/// Names and descriptions of the subrequests.
 const QUESTIONS: [(&str, &str); 4] = [
     ("frontend.subrequests.describe", "List the questions that can be asked"),
     ("frontend.outline", "List the build arguments, secrets and caches of a target"),

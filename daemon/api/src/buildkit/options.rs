@@ -58,7 +58,7 @@ pub(super) fn read(attributes: &HashMap<String, String>, names: &str) -> Result<
             },
             pull: get("image-resolve-mode") == Some("pull"),
             network: network(get("force-network-mode").unwrap_or_default())?,
-            // The client says that with the build, not to the frontend.
+            // The client sends this setting with the build request, not as an option of the frontend.
             allow_host_network: false,
             hosts: hosts(&get("add-hosts").unwrap_or_default().replace('=', ":"))?,
             platform: platform(platforms)?,

@@ -331,7 +331,7 @@ mod tests {
         for (name, expected) in [
             ("Memory", json!(7)),
             ("NanoCpus", json!(5)),
-            // As given: clients compare it with what they want.
+            // Returned unchanged, because clients compare it with their request.
             ("CapAdd", json!(["net_admin"])),
             ("ExtraHosts", json!(["a:192.0.2.1", "b:192.0.2.1"])),
             ("Init", json!(true)),

@@ -122,7 +122,7 @@ fn tls_out(description: &v1::NodeDescription) -> models::TlsInfo {
     }
 }
 
-/// What the managers know of a node's life.
+/// Converts the status of a node.
 pub fn status_out(status: &v1::NodeStatus) -> models::NodeStatus {
     models::NodeStatus {
         state: Some(match status.state() {

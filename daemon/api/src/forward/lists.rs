@@ -60,7 +60,7 @@ pub(super) async fn volumes(
     Ok(list(json!({ "Volumes": all, "Warnings": missing }), &missing))
 }
 
-/// What the containers of all nodes use.
+/// The resource usage of the containers of all nodes.
 pub(super) async fn usage(
     api: &Api,
     routes: Router,

@@ -3,7 +3,7 @@
 use http::{Method, Uri};
 use serde_json::{Map, Value};
 
-/// What can follow a container's name in a path. The longest comes first.
+/// The path suffixes that can follow a container's name in a path. The longest comes first.
 const ACTIONS: [&str; 20] = [
     "attach/ws",
     "port-forward",
@@ -68,7 +68,7 @@ impl ContainerPath {
     }
 }
 
-/// What can follow a volume's name in a path.
+/// The path suffixes that can follow a volume's name in a path.
 const VOLUME_ACTIONS: [&str; 3] = ["backup", "backups", "restore"];
 
 /// Splits the path of a request about a volume that is named with its node: `/volumes/n2/data` into `n2` and `/volumes/data`.

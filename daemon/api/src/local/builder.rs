@@ -307,12 +307,12 @@ async fn checkout(
     git::checkout(repository, token.as_deref(), &scratch, to).await
 }
 
-/// What builds need of this node.
+/// The node's facilities for builds.
 struct Sandbox {
     node: Arc<Node>,
     client: Arc<dyn Client>,
     workspace: Arc<Workspace>,
-    /// Of each command.
+    /// The resource limits of each command.
     limits: StepLimits,
 }
 
@@ -357,8 +357,8 @@ impl Facilities for Sandbox {
         })
     }
 
-    /// From its registry, else from a manager that has it. One that is here counts when the registry can't say whether there
-    /// is a newer one.
+    /// Pulls an image from its registry, or else from a manager. Uses the local image if the registry can't be asked
+    /// for a newer version.
     fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let registries = &self.node.registries;

@@ -1,4 +1,4 @@
-//! Parts of a container's description, as the API wants them.
+//! Converts parts of a container's state to the API's form.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(super) fn plain_network(name: &str) -> ContainerNetwork {
     ContainerNetwork { name: name.to_owned(), id: predefined_network_id(name), ..ContainerNetwork::default() }
 }
 
-/// A container's place on a bridge network; it has an address while it runs.
+/// A container's attachment to a bridge network. It has an address only while the container runs.
 pub(super) fn local_network(network: &LocalNetwork, attachment: &LocalAttachment, running: bool) -> ContainerNetwork {
     let gateway: Option<skep_net_plan::Ipv4Net> = network.gateway.parse().ok();
     let allocated = if running { attachment.address.clone() } else { String::new() };
@@ -63,7 +63,7 @@ pub(super) fn mac(address: &str) -> String {
     mac.unwrap_or_default()
 }
 
-/// What went through the links of a process's network, without the one to itself.
+/// The traffic counters of a process's network namespace, without loopback.
 pub(super) fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     let link = |line: &str| {

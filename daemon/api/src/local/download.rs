@@ -6,17 +6,17 @@ use std::time::{Duration, SystemTime};
 use reqwest::{Client, header, redirect};
 use tokio::io::AsyncWriteExt;
 
-/// For a connection to be made, its TLS handshake included.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(10);
-/// For the next bytes.
+/// Timeout for each read.
 const READ: Duration = Duration::from_secs(60);
 const REDIRECTS: usize = 10;
-/// Bytes of one file.
+/// Maximum size of a file in bytes.
 const MAX_FILE: u64 = 64 << 30;
 
 /// A client for servers that a build names.
 pub(super) fn client() -> Result<Client, String> {
-    // Another part of the process may have chosen one already.
+    // Another part of the process may have installed a crypto provider already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = Client::builder()
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
@@ -26,8 +26,8 @@ pub(super) fn client() -> Result<Client, String> {
     client.build().map_err(|error| skep_common::error_chain(&error))
 }
 
-/// Downloads a file to a path that does not exist yet; its name, if the server tells one. The file has the time that the
-/// server states.
+/// Downloads a file to a new path, and sets its modification time from the response. Returns the file name from the
+/// server, if any.
 pub(super) async fn download(url: &str, to: &Path) -> Result<Option<String>, String> {
     let wrong =
         |error: &dyn std::error::Error| format!("{url} can't be downloaded: {}", skep_common::error_chain(error));

@@ -81,7 +81,7 @@ fn candidates(reference: &str) -> Vec<String> {
     }
 }
 
-/// The commit that a list of references gives one of the names. That of an annotated tag is `peeled`.
+/// Finds the commit for one of the names in a list of references. For an annotated tag, that is the `peeled` id.
 fn find(listed: &[u8], names: &[String]) -> Result<Option<String>, String> {
     let (mut rest, mut found) = (listed, Vec::new());
     while let Some(packet) = packet(&mut rest)? {
@@ -218,7 +218,7 @@ pub(super) async fn checkout(
     Ok(commit)
 }
 
-/// The same without the files of submodules, whose directories stay empty.
+/// Checks out one repository without the files of submodules, whose directories stay empty.
 async fn checkout_one(
     repository: &Repository,
     token: Option<&str>,

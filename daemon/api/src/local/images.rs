@@ -49,7 +49,8 @@ impl Images {
         tokio::task::spawn_blocking(move || work(&store)).await?.map_err(|error| failure(&error))
     }
 
-    /// All images. One that came here for a task has the name that its service uses, unless that name means another image here.
+    /// All images. An image that was fetched for a task has the name that its service uses, unless that name means
+    /// another image here.
     pub(crate) async fn list(&self) -> Result<Vec<Image>, Failure> {
         let mut images = self.blocking(Store::list).await?;
         for (name, id) in self.names_of_tasks() {

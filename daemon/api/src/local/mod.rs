@@ -26,7 +26,7 @@ pub(crate) use registries::{Pull, Registries};
 use crate::EventHub;
 use crate::backend::{Cluster, NodeInfo};
 
-/// What builds, registries and containers need.
+/// The state that builds, registries and containers share.
 struct Node {
     engine: Engine,
     store: Arc<Store>,

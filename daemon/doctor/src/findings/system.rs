@@ -22,7 +22,7 @@ const CLOCK_ERROR: Duration = Duration::from_secs(3600);
 
 const INSTALL_KERNEL: &str = "Install the distribution's standard kernel with its modules, and restart the machine.";
 
-/// The name of a feature, how bad it is that it is missing and why, and what to do.
+/// The name of a feature, the severity and effect of its absence, and advice.
 fn feature(feature: Feature) -> (&'static str, Severity, &'static str, &'static str) {
     let needed = |name| (name, Error, "Skep needs it", INSTALL_KERNEL);
     match feature {

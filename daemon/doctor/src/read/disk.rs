@@ -38,7 +38,7 @@ fn kind(mounts: &str, directory: &Path) -> String {
     found.map(|(_, kind)| kind).unwrap_or_default()
 }
 
-/// Creates an overlay of two directories, as each container has one, in no place where others could see it.
+/// Tests overlayfs with a mount of two directories that other processes can't see.
 fn try_overlay(directory: &Path) -> Result<(), String> {
     let place = directory.join(format!(".skep-doctor-{}", std::process::id()));
     let result = overlay(&place);

@@ -37,7 +37,7 @@ pub(super) fn bound(
     let reason = reason(table, at, group, full);
     let why = match (before, reason) {
         (Some(before), reason) if reason != Reason::NotReady => {
-            // Why its container does not end, if the node has said so.
+            // The reason why the container does not stop, if its node has reported one.
             let error = Some(before.status().error.as_str()).filter(|error| !error.is_empty());
             let error = error.map(|error| format!(": {error}")).unwrap_or_default();
             format!("task {} has not ended on node {name}{error}", before.name)

@@ -23,7 +23,7 @@ pub(super) fn check(container: &ContainerSpec) -> Result<(), Error> {
     container.dns.as_ref().map_or(Ok(()), check_dns)
 }
 
-/// The host name as it stands in the spec. Where placeholders are, only what stands around them can be judged.
+/// Validates a host name. If it has placeholders, only the text around them is checked.
 fn check_hostname(name: &str) -> Result<(), Error> {
     const FIELD: &str = "TaskTemplate.ContainerSpec.Hostname";
     if name.is_empty() {

@@ -1,4 +1,4 @@
-//! What becomes of services when simulated workers carry out the plan.
+//! Tests of the planner with simulated workers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod nodes;

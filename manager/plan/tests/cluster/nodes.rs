@@ -206,7 +206,7 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
         w.state.addresses_of("net-id").filter(|(_, owner)| matches!(owner, skep_state::Owner::Task(_))).count(),
         0
     );
-    // Nor may a node that is not there get one.
+    // An absent node must not get a task either.
     let spec = place.task.as_mut().unwrap();
     spec.placement = Some(Placement::of_attachment("gone"));
     let service = Service { id: "other".into(), spec: Some(place), ..Service::default() };

@@ -1,4 +1,4 @@
-//! Where tasks go, and what keeps them waiting.
+//! Tests of task placement and of the reasons for pending tasks.
 
 use super::*;
 
@@ -101,7 +101,7 @@ fn more_replicas_than_the_nodes_can_run_are_refused() {
     assert!(refused.contains("2001 replicas are more than the nodes of this cluster can run"), "{refused}");
     assert!(refused.contains("there are 2 nodes"), "{refused}");
     w.create("all", spec("all", 2000)).unwrap();
-    // Nodes go; who asks for less than there is, is not asked for more nodes.
+    // After nodes are removed, scaling down is still accepted.
     let old = Service { spec: Some(spec("was", 2500)), previous_spec: Some(spec("was", 4500)), ..Service::default() };
     for (replicas, accepted) in [(1, true), (2000, true), (2500, true), (4500, true), (4501, false)] {
         let answer = skep_plan::validate::service(&w.state, spec("was", replicas), Some(&old));
@@ -141,7 +141,7 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     assert!(!waiting.is_empty());
     let status = waiting[0].status.as_ref().unwrap();
     assert!(status.message.starts_with("network tiny has no free address left in 10.99.0.0/29"), "{status:?}");
-    // Clients show what is an error, and no more.
+    // Clients display only the error field.
     assert_eq!(status.error, status.message);
     assert!(w.ready("web").iter().all(|task| task.status.as_ref().unwrap().error.is_empty()));
 }

@@ -20,7 +20,7 @@ fn cut_off(w: &mut World, node: &str, answer: PortAnswer) {
     (worker.connected, worker.answer) = (false, answer);
 }
 
-/// What the nodes of a network are told of a task there.
+/// Whether the nodes of a network are told to send requests to a task.
 fn gets_requests(w: &World, task: &str) -> bool {
     skep_plan::assignment::network_items(&w.state, "net-id").into_iter().any(|item| match item.kind {
         Some(assignment::Kind::Endpoint(endpoint)) => endpoint.task_id == task && endpoint.ready,
@@ -134,7 +134,7 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
     let (_, why) = waiting(&w);
     assert!(why.contains(&format!("its volumes are on node host-{}", old.node_id)), "{why}");
     assert!(why.contains("bring the node back"), "{why}");
-    // It is back, and its container takes a while to stop.
+    // The node is back, and its container takes a while to stop.
     let worker = w.workers.get_mut(&old.node_id).unwrap();
     (worker.connected, worker.last_beat) = (true, w.now);
     w.settle();
@@ -157,7 +157,7 @@ fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
     let (_, why) = waiting(&w);
     assert_eq!(w.ready("db"), []);
     assert!(why.contains(&format!("its volumes are on node host-{home}")) && why.contains("another volume"), "{why}");
-    // As the message says.
+    // Follows the advice in the message.
     w.update("db", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().mounts[0].source = "new".into());
     w.rest(20);
     let elsewhere = w.ready("db")[0].node_id.clone();

@@ -13,16 +13,16 @@ use skep_state::State;
 pub const MS: i64 = 1_000_000;
 pub const SECOND: i64 = 1000 * MS;
 
-/// A worker as it really is, whatever the managers think.
+/// The real state of a worker, which may differ from the managers' view.
 #[derive(Debug, Default)]
 pub struct Worker {
     pub connected: bool,
     /// Its balancers are slow: it acknowledges nothing.
     pub slow: bool,
     pub last_beat: i64,
-    /// What its machine answers while it sends no heartbeats.
+    /// The result of a probe of its machine while it sends no heartbeats.
     pub answer: PortAnswer,
-    /// It has said that it leaves.
+    /// The worker has announced that it leaves.
     pub left: bool,
     pub acknowledged: u64,
     /// Tasks whose container exists, with their addresses.
@@ -36,11 +36,11 @@ pub struct World {
     pub index: u64,
     pub now: i64,
     pub workers: BTreeMap<String, Worker>,
-    /// States at which a task starts to fail.
+    /// Images whose tasks fail.
     pub failing_images: BTreeSet<String>,
-    /// Those whose tasks run, but accept no connections.
+    /// Images whose tasks run, but accept no connections.
     pub late_images: BTreeSet<String>,
-    /// Those whose tasks run until their health check has failed.
+    /// Images whose tasks run until their health check has failed.
     pub unhealthy_images: BTreeSet<String>,
     ids: u64,
     planner: Planner,
@@ -118,7 +118,7 @@ impl World {
         self.workers.insert(id.into(), worker);
     }
 
-    /// Applies what has to be accepted.
+    /// Applies a change that the state must accept.
     pub fn must(&mut self, actions: Vec<Action>) {
         let reply = self.apply(actions, false);
         assert_eq!(reply.refusal, None);
@@ -180,7 +180,7 @@ impl World {
         self.planner = Planner::default();
     }
 
-    /// Plans with what was remembered of earlier rounds, which must make no difference.
+    /// Plans incrementally. The result must equal that of a new planner.
     pub fn plan(&mut self) -> Plan {
         fn next(ids: &mut u64) -> String {
             *ids += 1;
@@ -267,7 +267,7 @@ impl World {
                 });
             }
         }
-        // What is not assigned any more leaves no trace.
+        // Tasks that are no longer assigned are removed.
         worker.running.retain(|task, _| present.contains(task));
         if !reports.is_empty() {
             let reply = self.apply(reports, true);
@@ -275,7 +275,7 @@ impl World {
         }
     }
 
-    /// One round of everybody.
+    /// Runs one round of the leader and of all workers.
     pub fn turn(&mut self, ms: i64, steps: usize) {
         self.now += ms * MS;
         self.settle();
@@ -287,7 +287,7 @@ impl World {
         self.settle();
     }
 
-    /// Turns until nothing changes any more for longer than any delay in use.
+    /// Runs rounds until the state is stable for longer than any configured delay.
     pub fn rest(&mut self, turns: usize) {
         for _ in 0..turns {
             self.turn(500, 5);
@@ -318,8 +318,8 @@ impl World {
         self.apply(vec![Action { kind: Some(action::Kind::Task(change)) }], true);
     }
 
-    /// Nothing that may receive traffic was told to stop in this step: either every live balancer had forgotten it, or
-    /// they had five seconds, or its node is down.
+    /// Checks that no task was stopped while it could receive traffic: all live balancers had removed it, five seconds
+    /// had passed, or its node is down.
     fn check_stops(&self, before: &State) {
         let up = |n: &Node| n.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
         for task in self.state.tasks().filter(|t| t.desired_state() > TaskState::Running && !t.networks.is_empty()) {

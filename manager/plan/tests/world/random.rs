@@ -1,4 +1,4 @@
-//! Random histories of a cluster, and what has to hold at every moment of them.
+//! Random histories of a cluster, and their invariants.
 
 use std::collections::BTreeMap;
 

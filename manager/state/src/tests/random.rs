@@ -1,4 +1,4 @@
-//! Any commands at all: determinism, indexes, snapshots, and states that never go back.
+//! Property tests with random commands: determinism, indexes, snapshots, and states that never go back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::subnet::parse_address;
 use crate::tables::{Named, Owner};
 
-/// A command of actions that fit often, but not always.
+/// A random command, which is often but not always valid.
 #[derive(Debug, Clone)]
 enum Op {
     PutNode(u8),
@@ -265,7 +265,7 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
 fn check_forward(before: &State, after: &State) -> Result<(), TestCaseError> {
     for (id, new) in &after.tasks {
         let Some(old) = before.tasks.get(id) else { continue };
-        // A task that was removed and made again under the same id is another one.
+        // A task that was recreated with the same id counts as a new task.
         if old.meta.map(|m| m.created_ns) != new.meta.map(|m| m.created_ns) {
             continue;
         }

@@ -23,7 +23,7 @@ use super::{Repository, invalid, key};
 /// Marks the snapshots of this program.
 const TAG: &str = "skep";
 
-/// What a backup read and wrote.
+/// Statistics of a backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Files, links and devices.

@@ -38,7 +38,7 @@ pub(super) struct Bucket {
     stop: CancellationToken,
 }
 
-/// What a request does.
+/// The operation of a request.
 enum Action {
     Get { range: Option<(u64, usize)> },
     Put(Vec<u8>),

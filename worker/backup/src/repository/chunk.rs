@@ -1,4 +1,4 @@
-//! Cuts files into chunks where their content says so: an insertion changes one chunk, and not all that follow.
+//! Content-defined chunking: an insertion into a file changes one chunk, and not all later chunks.
 //!
 //! The limits and the rolling hash are restic's, so that both programs cut the same file at the same places.
 

@@ -116,7 +116,7 @@ pub(super) struct Lock {
     pub(super) pid: u32,
 }
 
-/// What a blob contains.
+/// The type of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum BlobKind {

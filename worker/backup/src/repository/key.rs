@@ -93,7 +93,7 @@ impl Key {
         })
     }
 
-    /// Reads the key of a repository. `None`: the password is another one.
+    /// Reads the key of a repository. `None`: the password is wrong.
     pub(super) fn unlock(file: &KeyFile, password: &str) -> io::Result<Option<Self>> {
         let memory = file.n.saturating_mul(u64::from(file.r)).saturating_mul(128);
         if file.kdf != "scrypt" || !file.n.is_power_of_two() || memory > MAX_MEMORY || file.p > MAX_P {

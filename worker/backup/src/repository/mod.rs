@@ -92,7 +92,7 @@ pub(crate) struct Repository {
     /// The name of this node.
     hostname: String,
     lock: Option<OwnLock>,
-    /// Ends what the repository is used for.
+    /// Cancels the operations on the repository.
     stop: CancellationToken,
 }
 
@@ -106,7 +106,7 @@ impl Repository {
     /// Opens a repository. `create`: a missing one is created. Cancelling `stop` ends all work with an error.
     ///
     /// # Errors
-    /// There is none, or it has another password, or can't be read.
+    /// The repository does not exist or can't be read, or the password is wrong.
     pub(crate) fn open(location: &Location, hostname: &str, create: bool, stop: CancellationToken) -> io::Result<Self> {
         let Location { target, password, settings } = location;
         if password.is_empty() {
@@ -173,7 +173,7 @@ impl Repository {
         Ok(found)
     }
 
-    /// Reads where all blobs are. Those of lost pack files do not count, so that the next backup stores them again.
+    /// Loads the index of blobs. Ignores blobs of lost pack files, so that the next backup stores them again.
     fn load_index(&mut self) -> io::Result<()> {
         (self.packs, self.blobs) = (Vec::new(), HashMap::new());
         self.cache.clear();
@@ -318,12 +318,12 @@ fn cancelled() -> io::Error {
     io::Error::other("it was cancelled")
 }
 
-/// An error in data or in what the user gave.
+/// An error for invalid data or input.
 fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }
 
-/// An error with what was attempted.
+/// Adds the failed operation to an error.
 fn with_context(what: &str, error: &dyn std::error::Error) -> io::Error {
     io::Error::other(format!("{what}: {}", skep_common::error_chain(error)))
 }

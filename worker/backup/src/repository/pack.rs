@@ -106,7 +106,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes what is left. Only then, a snapshot may refer to the blobs.
+    /// Writes the buffered blobs. A snapshot may refer to the blobs only afterwards.
     pub(super) fn finish(&mut self, repository: &mut Repository) -> io::Result<()> {
         self.write_pack(repository, BlobKind::Data)?;
         self.write_pack(repository, BlobKind::Tree)?;

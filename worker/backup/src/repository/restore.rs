@@ -43,7 +43,7 @@ impl Repository {
     /// Finds a snapshot by the beginning of its id; without an id, the newest one of `/NAME`.
     ///
     /// # Errors
-    /// There is none, or several fit.
+    /// No snapshot matches, or several do.
     pub(crate) fn find(&self, name: &str, id: &str) -> io::Result<(Id, Snapshot)> {
         let mut all = self.snapshots()?;
         if !id.is_empty() {
@@ -60,7 +60,7 @@ impl Repository {
         all.retain(|(_, snapshot)| snapshot.is_of(name));
         let nodes: BTreeSet<&str> = all.iter().map(|(_, snapshot)| snapshot.hostname.as_str()).collect();
         if nodes.len() > 1 {
-            // Each has its own volume of this name, or the volume has moved. Only the user knows.
+            // Either each machine has its own volume with this name, or the volume has moved. The user must choose.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             return Err(invalid(format!(
                 "several nodes have backed up volume {name} ({nodes})\nHint: choose one with --snapshot"

@@ -11,7 +11,7 @@ use super::{invalid, with_context};
 /// Maximum size of a file that is read as a whole, in bytes. Index files of large repositories have some megabytes.
 pub(super) const MAX_FILE: u64 = 512 << 20;
 
-/// What a file of a repository is for.
+/// The type of a repository file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Key,

@@ -28,7 +28,7 @@ fn open(directory: &Path, create: bool) -> io::Result<Repository> {
 fn fill(directory: &Path) {
     let inner = directory.join("inner");
     fs::create_dir(&inner).unwrap();
-    // No chunk of it is like another one.
+    // All chunks of this file differ.
     let large: Vec<u8> = (0..700_000_u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()).collect();
     fs::write(directory.join("large"), &large).unwrap();
     fs::hard_link(directory.join("large"), inner.join("same")).unwrap();
@@ -129,7 +129,7 @@ fn a_directory_comes_back_as_it_was() {
         let there = temp.path().join("by-restic");
         restic(&["restore", "latest", "--target", there.to_str().unwrap()]);
         assert_eq!(describe(&there.join("data")), describe(&source));
-        // It cuts files at the same places, and finds all data in the repository.
+        // restic cuts files at the same places, and finds all data in the repository.
         let backup = restic(&["backup", source.to_str().unwrap()]).unwrap();
         let added = backup.lines().find(|line| line.contains("Added to the repo")).unwrap_or_default().to_owned();
         assert!(added.contains(" KiB") || added.contains(" B "), "{backup}");

@@ -59,7 +59,7 @@ pub enum Kind {
 /// How concurrent builds share a cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Sharing {
-    /// They use the same directory.
+    /// The builds use the same directory.
     #[default]
     Shared,
     /// Each gets its own directory.

@@ -34,7 +34,8 @@ pub(super) fn attributes(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(), Error>
     fchmod(fd, Mode::from_raw_mode(entry.mode as RawMode)).map_err(io_error("set the mode of", &entry.path))
 }
 
-/// The same for entries that can't be opened. Using the name is safe, because the staging directory is private.
+/// Sets the attributes of entries that can't be opened. Using the name is safe, because the staging directory is
+/// private.
 pub(super) fn node_attributes(dir: BorrowedFd<'_>, name: &[u8], entry: &Entry, mode: bool) -> Result<(), Error> {
     let (uid, gid) = owner(entry.uid, entry.gid, &entry.path)?;
     chownat(dir, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)

@@ -52,7 +52,7 @@ impl Tree {
     }
 }
 
-/// What is at a name, links not followed; none if nothing is.
+/// Looks up a directory entry without following symbolic links. `None`: it does not exist.
 pub(crate) fn lookup(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<Stat>, Errno> {
     match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(stat)),

@@ -35,7 +35,7 @@ const NSFS_MAGIC: u64 = 0x6e73_6673;
 /// The most compiled seccomp filters that are kept. One has about 8 KB.
 const MAX_FILTERS: usize = 32;
 
-/// What all clones of a [`super::Runtime`] share.
+/// The state that all clones of a [`super::Runtime`] share.
 pub(super) struct Inner {
     pub(super) config: Config,
     pub(super) cgroup_parent: PathBuf,
@@ -414,7 +414,7 @@ fn read_shim_pid(dirs: &Dirs) -> Result<Option<ProcessId>> {
     read(&dirs.shim_pid()).map_err(io_error("read", &dirs.shim_pid()))
 }
 
-/// What the container's files say; `None`: the container has no exit status and no live shim.
+/// The state according to the container's files; `None`: the container has no exit status and no live shim.
 pub(super) fn found(dirs: &Dirs) -> Result<Option<Liveness>> {
     let ended = || {
         let exit = read_exit(dirs)?.map(Liveness::Exited);

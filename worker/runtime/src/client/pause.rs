@@ -25,7 +25,7 @@ impl Runtime {
             return Ok(());
         }
         let unpaused = self.unpause(id).await;
-        // It may have ended meanwhile.
+        // The container may have exited meanwhile.
         if self.is_paused(id) { unpaused } else { Ok(()) }
     }
 

@@ -36,7 +36,7 @@ use crate::spec::{ContainerSpec, Mount, Namespace, Tree};
 /// Message to the shim: the container is ready to start. Any other message is an error.
 pub(super) const READY: &[u8] = b"\0";
 
-/// What process 1 gets from the shim.
+/// The data that the shim passes to process 1.
 pub(super) struct InitProcess<'a> {
     pub(super) request: &'a CreateRequest,
     pub(super) cgroups: &'a Cgroups,

@@ -249,7 +249,7 @@ mod tests {
         run("first\n");
         run("second\n");
         assert_eq!(numbers(&log_dir).unwrap(), [1], "short runs share a file");
-        // As a crash leaves it.
+        // A crash leaves the file in this state.
         let mut file = OpenOptions::new().append(true).open(log_dir.join(file_name(1))).unwrap();
         file.write_all(b"{\"log\":\"tor").unwrap();
         run("third\n");

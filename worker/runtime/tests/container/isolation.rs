@@ -1,4 +1,4 @@
-//! What a container can see and do.
+//! Tests of the isolation of containers.
 
 use std::collections::HashMap;
 use std::os::fd::AsRawFd;
