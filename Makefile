@@ -1,4 +1,4 @@
-# What one does with a checkout. `make` alone lists the targets.
+# Builds, tests and installs Skep. `make` alone lists the targets.
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -28,12 +28,12 @@ BUILD_PACKAGES := ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev 
 RELEASE_PACKAGES := binutils git rpm
 RELEASE_PACKAGES += $(if $(filter x86_64,$(ARCH)),gcc-aarch64-linux-gnu libc6-dev-arm64-cross,gcc-x86-64-linux-gnu libc6-dev-amd64-cross)
 TEST_PACKAGES  := busybox-static bzip2 docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
-# Another package of Docker would be removed for Debian's.
+# Installing Debian's Docker package would remove another installed one.
 TEST_PACKAGES  += $(if $(shell command -v dockerd),,docker.io)
-# What the kernel here lacks is tried on another one, in a virtual machine.
+# Features that the host's kernel lacks are tested with this kernel, in a virtual machine.
 TEST_PACKAGES  += $(if $(shell command -v qemu-system-x86_64),,$(if $(filter x86_64,$(ARCH)),qemu-system-x86))
 TEST_KERNEL    := $(OUT)/test-kernel
-# Clients of the Engine API that are tried as they come.
+# Unmodified clients of the Engine API for tests.
 TEST_PACKAGES  += $(if $(shell command -v pip3),,python3-pip) $(if $(shell command -v npm),,npm)
 TEST_CLIENTS   := $(OUT)/test-clients
 PYTHON_SDK     := 7.1.0
@@ -58,10 +58,10 @@ MINUTES ?= 10
 DURATION ?= 60
 # The version from which `make test-upgrade` replaces nodes: a tag or commit.
 FROM ?= $(shell git describe --tags --abbrev=0 2>/dev/null)
-# Its sources. Not below this directory, whose settings of cargo would count twice.
+# The sources of that version. They are outside of this directory, because cargo would apply both configurations.
 EARLIER := $(or $(TMPDIR),/tmp)/skep-earlier
 
-# How long `make fuzz` tries each target, and what libFuzzer needs to see which code an input reaches.
+# How long `make fuzz` tries each target, and the coverage flags for libFuzzer.
 SECONDS ?= 300
 FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-module -C llvm-args=-sanitizer-coverage-level=4 \
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
@@ -123,7 +123,7 @@ mkdir -p cache/archives/partial && \
 	rm -rf cache root/usr/share/doc root/usr/share/man root/usr/share/locale root/usr/include
 endef
 
-setup-build: ## install what building needs and is missing
+setup-build: ## install missing build dependencies
 	$(call install-missing,$(BUILD_PACKAGES))
 	@if ! command -v "$(CARGO)" >/dev/null; then \
 		install="curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none"; \
@@ -142,7 +142,7 @@ setup-build: ## install what building needs and is missing
 		exit 1; \
 	fi
 
-setup-test: setup-build ## install what the tests need and is missing
+setup-test: setup-build ## install missing test dependencies
 	$(call install-missing,$(TEST_PACKAGES))
 	@if [ "$(ARCH)" = x86_64 ] && [ ! -e "$(TEST_KERNEL)" ] && command -v apt-get >/dev/null; then \
 		package=$$(apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/^ *Depends: \(linux-image-.*\)/\1/p' | head -n 1); \
@@ -192,7 +192,7 @@ release: setup-build ## make packages, archives and the installation script for 
 	$(call install-missing,$(RELEASE_PACKAGES))
 	@PROFILE="$(or $(PROFILE),release)" ARCHS="$(ARCHS)" FORMATS="$(FORMATS)" RELEASES="$(RELEASES)" CARGO="$(CARGO)" deploy/release/release.sh
 
-demo: build ## a cluster of three nodes on this machine, shown at work and taken down again (root)
+demo: build ## create a cluster of three nodes on this machine, demonstrate it, and remove it (root)
 	./target/skep lab demo
 
 test: setup-test compile-tests ## run every test (root, for those that make namespaces and containers)
@@ -309,7 +309,7 @@ install: ## put the built program with its unit, settings, manual pages and comp
 		systemctl daemon-reload; echo "start it with: systemctl enable --now skep"; \
 	fi
 
-uninstall: ## remove what install put in place; data and settings stay
+uninstall: ## remove the installed files; data and settings stay
 	rm -f "$(DESTDIR)$(PREFIX)/bin/skep" "$(DESTDIR)$(UNITDIR)/skep.service" "$(DESTDIR)$(ZSHDIR)/_skep" \
 		"$(DESTDIR)$(PREFIX)/share/bash-completion/completions/skep" \
 		"$(DESTDIR)$(PREFIX)/share/fish/vendor_completions.d/skep.fish" \

@@ -27,7 +27,7 @@ const MIN_NAME: usize = 17;
 /// Columns of a terminal whose size is not known.
 const WIDTH: usize = 80;
 
-/// What a line of the table stands for.
+/// The grouping of the table's rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Group {
     #[default]
@@ -36,7 +36,7 @@ pub(crate) enum Group {
     Node,
 }
 
-/// What the lines are sorted by.
+/// The sort key of the rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Order {
     #[default]

@@ -93,7 +93,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 args.filters.push("scope=swarm".to_owned());
             }
             let volumes = client.get("/volumes", &[("filters", &filters(&args.filters)?)]).await?;
-            // Docker has no such column, so it is only there if it says something.
+            // Docker has no such column, so it is shown only if it has a value.
             let has_backups = volumes.list("Volumes").iter().any(|volume| !volume.at("Status.Backup").is_null());
             let list = List {
                 headers: &[

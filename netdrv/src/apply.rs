@@ -422,7 +422,7 @@ async fn flush_in(netns: &OpenNamespace, flushes: &[Flush]) -> Result<()> {
     let namespace = netns.namespace.clone();
     let wanted: Vec<_> =
         flushes.iter().map(|f| (filter(f), f.destination == Some(CalledAddress::Own), f.unanswered)).collect();
-    // The kernel filters by what all flushes have in common.
+    // The kernel filters by the fields that all flushes have in common.
     let protocol = flushes.first().and_then(|f| f.protocol).filter(|p| flushes.iter().all(|f| f.protocol == Some(*p)));
     let v6 = flushes.iter().any(|flush| flush.family == Family::Ip6);
     let shared = Filter { v6, protocol: protocol.map(|p| p.number()), ..Filter::default() };

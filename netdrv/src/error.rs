@@ -87,7 +87,7 @@ pub enum Error {
     /// Sandboxes of an earlier daemon could not be read yet.
     #[error("gateway addresses wait until sandboxes of an earlier daemon can be read ({sandboxes}); trying again")]
     UnreadSandboxes {
-        /// Their ids.
+        /// The ids of the sandboxes.
         sandboxes: String,
     },
     /// A helper thread panicked or was cancelled.

@@ -74,7 +74,7 @@ struct Dns {
     data: watch::Sender<Arc<DnsData>>,
 }
 
-/// What the last round read about the node.
+/// The node's properties, as the last round read them.
 #[derive(Default)]
 struct KernelFacts {
     /// The data-path address and its link's MTU.

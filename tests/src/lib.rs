@@ -59,7 +59,7 @@ impl Cluster {
         Self::swarm(what, nodes, managers, None, ClusterPermit::wait())
     }
 
-    /// The same with a data disk of `size` bytes in each node.
+    /// Like [`Cluster::up`], with a data disk of `size` bytes in each node.
     pub fn with_disks(what: &str, nodes: usize, managers: usize, size: u64) -> Result<Self> {
         Self::swarm(what, nodes, managers, Some(size), ClusterPermit::wait())
     }
@@ -77,7 +77,7 @@ impl Cluster {
         )
     }
 
-    /// The same with virtual machines as nodes.
+    /// Like [`Cluster::up`], with virtual machines as nodes.
     pub fn of_virtual_machines(what: &str, nodes: usize, managers: usize) -> Result<Self> {
         let plan =
             Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk: None, virtual_machines: true };

@@ -142,7 +142,7 @@ pub(super) async fn changes(client: &Client, stack: &Stack, existing: &Existing,
     for change in changes.iter_mut().filter(|change| change.kind == "service") {
         let service = stack.services.iter().find(|service| service.name == change.name);
         let (Some(service), Action::Update(..)) = (service, &change.action) else { continue };
-        // Only what decides about volumes: the ids of secrets and networks may not exist yet.
+        // Sends only the fields that affect volumes: the ids of secrets and networks may not exist yet.
         let mut spec = json!({ "Name": service.name, "Mode": service.spec["Mode"] });
         for path in ["ContainerSpec.Image", "ContainerSpec.Mounts", "Placement"] {
             let path = format!("TaskTemplate.{path}");

@@ -1,4 +1,4 @@
-//! What the cluster has of a stack.
+//! Reads the existing objects of a stack from the cluster.
 
 use std::collections::BTreeMap;
 

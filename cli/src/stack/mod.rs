@@ -228,7 +228,7 @@ async fn objects(client: &Client, kind: &str, stack: &str) -> Result<Vec<Value>>
 /// The services of a stack.
 ///
 /// # Errors
-/// It has none.
+/// The stack has no services.
 async fn services(client: &Client, stack: &str) -> Result<Vec<Value>> {
     let found = objects(client, "services", stack).await?;
     if found.is_empty() {

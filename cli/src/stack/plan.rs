@@ -1,4 +1,4 @@
-//! What a deployment changes. Pure.
+//! Computes the changes of a deployment. Pure.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +85,7 @@ impl Change {
     }
 }
 
-/// Compares a stack with what exists. `prune`: what the stack does not have any more is removed.
+/// Compares a stack with its existing objects. `prune`: removes objects that are no longer in the stack.
 pub(super) fn changes(wanted: &Stack, existing: &Existing, prune: bool) -> Vec<Change> {
     let mut changes = Vec::new();
     let own = |objects: &[Object]| -> BTreeMap<String, Option<Value>> {

@@ -1,7 +1,7 @@
 //! Encryption with a password, in the format of the program `age` (<https://age-encryption.org/v1>), so that a backup can also be
 //! opened without Skep: `age --decrypt FILE`.
 //!
-//! Not with the `age` crate, which brings 30 others, most of them for translations.
+//! The `age` crate is not used, because it has 30 further dependencies, most of them for translations.
 
 use anyhow::{Result, bail};
 use base64::Engine as _;
@@ -12,7 +12,7 @@ use ring::{hkdf, hmac};
 const VERSION: &str = "age-encryption.org/v1";
 /// Binary logarithm of the cost of a guess. 17 needs 128 MiB and some tenths of a second, as OWASP recommends.
 const WORK_FACTOR: u8 = 17;
-/// A file with a higher one would need more than 1 GiB.
+/// A higher work factor would need more than 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
 /// Size of the encrypted pieces in bytes, without their tags.
 const CHUNK: usize = 64 << 10;

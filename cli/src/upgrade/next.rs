@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use skep_api::ProgramFacts;
 
-/// What a node does in the swarm. In the order of the upgrade.
+/// The role of a node. The variants are in the order of the upgrade.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     #[default]
@@ -15,7 +15,7 @@ pub(super) enum Role {
     Leader,
 }
 
-/// What a node answers about its program.
+/// A node's report about its program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProgramReport {
     Facts(ProgramFacts),
@@ -37,13 +37,13 @@ pub(super) struct Member {
 /// The digests of the new programs by architecture.
 pub(super) type Targets = BTreeMap<String, String>;
 
-/// What has to be done with a node.
+/// The upgrade state of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum State {
     /// It runs the new program.
     Current,
     Outdated,
-    /// It stays as it is. With the reason.
+    /// The node is skipped, for this reason.
     Skipped(String),
     /// Its program can't be replaced, and the upgrade must not go on. With the reason.
     Blocked(String),

@@ -148,7 +148,7 @@ pub(crate) fn interfaces(subnet: Ipv4Net, address: Ipv4Addr, ipv6: Option<Ipv6>)
     v4.into_iter().chain(v6)
 }
 
-/// The same without prefix lengths.
+/// The addresses without prefix lengths.
 pub(crate) fn addresses(address: Ipv4Addr, ipv6: Option<Ipv6>) -> impl Iterator<Item = IpAddr> {
     interfaces(Ipv4Net::from(address), address, ipv6).map(|interface| interface.addr())
 }
@@ -178,7 +178,7 @@ pub struct Bridge {
     pub container_links: String,
     /// Routing of IPv4 between its containers and other networks.
     pub ipv4_routing: Routing,
-    /// The same for IPv6.
+    /// The routing of IPv6.
     pub ipv6_routing: Routing,
     /// Links of the node through which other machines can also reach published ports at the container's address.
     pub trusted_links: Vec<String>,

@@ -22,7 +22,7 @@ use crate::slots::{Frontend, Slots};
 /// The address that a client connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CalledAddress {
-    /// This one.
+    /// The given address.
     Address(IpAddr),
     /// Any address of the namespace itself, loopback included.
     Own,

@@ -588,7 +588,7 @@ pub struct ObservedTable {
 }
 
 impl ObservedTable {
-    /// What is read from the kernel after `table` has been applied.
+    /// The state that the kernel reports after `table` has been applied.
     #[must_use]
     pub fn of(table: &Table) -> Self {
         Self {

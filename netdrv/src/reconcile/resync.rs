@@ -34,9 +34,9 @@ const ETHERNET_MTU: u32 = 1500;
 pub(crate) enum Resync {
     /// None.
     None,
-    /// Those for which the kernel reported changes.
+    /// The namespaces for which the kernel reported changes.
     Notified,
-    /// Those with notifications, the node's own, and the next ones in turn.
+    /// The namespaces with notifications, the node's own namespace, and the next namespaces in round-robin order.
     Scheduled,
 }
 

@@ -20,7 +20,7 @@ pub async fn http_get(from: &Namespace, to: SocketAddr, timeout: Duration) -> Re
     get(connect, to, timeout).await
 }
 
-/// The same over SCTP.
+/// Sends a request over SCTP.
 pub async fn sctp_get(from: &Namespace, to: SocketAddr, timeout: Duration) -> Result<Answer> {
     let from = from.clone();
     let connect = move || from.run(|| sctp::connect(to, timeout))?;

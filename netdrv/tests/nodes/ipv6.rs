@@ -64,7 +64,7 @@ async fn services_with_ipv6() -> Result<()> {
         }
         let by_ipv4 = http_get(&t1, (VIP, 80).into(), Duration::from_secs(1)).await;
         ensure!(by_ipv4.is_ok() != only, "{by_ipv4:?}");
-        // What the kernel shows is recognised: one loss is one repair.
+        // The driver recognises its objects in the kernel: one removed object causes exactly one repair.
         let (before, balancer) = (c.status(0).repaired, Handle::open(&c.balancer(0, "id-app")?)?);
         let virtual_address = IpNet::from(IpAddr::from(VIP6));
         balancer.delete_address(balancer.index("br0").await?, virtual_address).await?;

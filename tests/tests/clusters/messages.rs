@@ -1,5 +1,5 @@
-//! What `skep` answers to people. Each topic is a session at a terminal; its transcript is kept in `messages/`, so that a
-//! changed text is seen in review.
+//! Snapshot tests of the output of `skep`. Each topic is a session at a terminal; its transcript is kept in
+//! `messages/`, so that a changed text is seen in review.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use skep_deploy::lab::Stage;
 use skep_tests::{Cluster, eventually, program};
 use tempfile::TempDir;
 
-/// What differs between two runs or machines, and what the transcript has instead.
+/// Patterns for text that differs between runs or machines, with their replacements.
 const FILTERS: [(&str, &str); 13] = [
     (r"/run/skep-lab/[^/]+/n\d/", "/run/skep/"),
     (r"SWMTKN-1-[0-9a-z]{50}-[0-9a-z]{25}", "<token>"),
@@ -36,7 +36,7 @@ struct Terminal<'a> {
     filters: Vec<(Regex, &'static str)>,
     variables: Vec<(&'static str, String)>,
     transcript: String,
-    /// Topics whose transcript is not the one that is kept.
+    /// Topics whose transcript differs from the snapshot.
     changed: Vec<&'static str>,
 }
 
@@ -107,7 +107,7 @@ impl<'a> Terminal<'a> {
         replace(&align(&text, replace).unwrap_or(text))
     }
 
-    /// Compares the transcript with the one that is kept.
+    /// Compares the transcript with its snapshot.
     fn end(&mut self, topic: &'static str) {
         let transcript = std::mem::take(&mut self.transcript);
         let mut settings = insta::Settings::clone_current();
@@ -121,7 +121,7 @@ impl<'a> Terminal<'a> {
     }
 }
 
-/// Replaces what differs in each cell of a table, whose columns are as wide as that was. `None`: this is no table.
+/// Applies the filters to each cell of a table, and aligns the columns again. `None`: the text is not a table.
 fn align(text: &str, replace: impl Fn(&str) -> String) -> Option<String> {
     let header = text.lines().next()?;
     let label = Regex::new("[A-Z]+( [A-Z]+)*").ok()?;

@@ -273,8 +273,8 @@ fn komodo() -> Vec<Call> {
     ]
 }
 
-/// Whether an answer has what a pattern names: members of objects; for each element of an array one that matches; `~text`: a
-/// text with this part; `*`: anything but nothing.
+/// Whether an answer has what a pattern names: members of objects; for each element of an array one that matches;
+/// `~text`: a text with this part; `*`: any non-empty value.
 fn contains(answer: &Value, pattern: &Value) -> bool {
     match (answer, pattern) {
         (_, Value::Null) => true,

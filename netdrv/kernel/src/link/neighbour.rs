@@ -142,7 +142,7 @@ fn fdb_message(entry: &Fdb) -> NeighbourMessage {
         }
         FdbTarget::Bridge => {
             message.header.flags = NeighbourFlags::Controller;
-            // "Static" in the bridge's words: permanent would make it an address of the bridge itself.
+            // The bridge calls this state "static". "Permanent" would make it an address of the bridge itself.
             message.header.state = NeighbourState::Noarp;
         }
     }

@@ -163,7 +163,7 @@ pub(super) fn update_frontend(
     }
 }
 
-/// The same for one address family: that of `called`, the address that clients connect to.
+/// Updates a frontend for one address family: that of `called`, the address that clients connect to.
 fn update_family(
     network: &Overlay,
     namespace: &mut NamespaceState,

@@ -127,7 +127,7 @@ pub(super) fn attach(
     namespace.links.insert(name, link);
 }
 
-/// Permanent neighbour entries of a container. They prevent that another container claims its address by ARP.
+/// Permanent neighbour entries of a container. They keep other containers from claiming its address by ARP.
 fn neighbour_keys(topology: &Topology, lease: Ipv4Addr) -> impl Iterator<Item = (String, IpAddr)> {
     addresses(lease, topology.gateway_ipv6()).map(|address| (topology.config.gateway_bridge.clone(), address))
 }
@@ -286,7 +286,7 @@ impl MemberRules {
     }
 }
 
-/// Prevents that forwarding for containers makes the node a router between its other links.
+/// Keeps the forwarding for containers from making the node a router between its other links.
 fn no_routing_between_others(topology: &Topology) -> Vec<Rule> {
     if topology.router {
         return Vec::new();

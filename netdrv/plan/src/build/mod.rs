@@ -163,7 +163,7 @@ fn id_hash(id: &str) -> String {
     format!("{:010x}", (hash ^ (hash >> 40)) & 0xff_ffff_ffff)
 }
 
-/// What the plan depends on besides the desired value. The driver observes it.
+/// The observed inputs of the plan, which the driver reads from the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Facts {
     /// The underlay's MTU in bytes.

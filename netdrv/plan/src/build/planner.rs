@@ -1,4 +1,4 @@
-//! Plans each [`Desired`] value from the plan before it, at the cost of what changed.
+//! Plans each [`Desired`] value incrementally, from the previous plan.
 //!
 //! For every changed service, sandbox and peer, the planner removes its old entries from the [`OwnerMap`]s and inserts
 //! the new ones. Then it writes each key that changed into the planned namespaces. The first plan takes the same path:
@@ -41,7 +41,7 @@ impl Planner {
         &self.config
     }
 
-    /// The same result as [`plan`](super::plan), at the cost of what changed since the last call.
+    /// Returns the same result as [`plan`](super::plan), but processes only the changes since the last call.
     pub fn next(&mut self, desired: &Arc<Desired>, facts: &Facts) -> NodePlan {
         let topology = Topology::new(desired, &self.config, facts);
         let (state, replaced) = match self.state.take() {
@@ -124,7 +124,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Namespaces {
     planned: BTreeMap<NamespaceId, PlannedNamespace>,
-    /// Those that differ from `planned`, until the current plan is complete.
+    /// The namespaces that differ from `planned`, until the current plan is complete.
     edited: BTreeMap<NamespaceId, NamespaceState>,
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// How long requests to other nodes may fail after a node was lost or has returned. The managers detect a lost node
 /// after four seconds.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
-/// The same if other faults delay managers and daemons.
+/// The recovery time if other faults delay managers and daemons.
 pub(crate) const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(25);
 
 /// Failures of a node with less time between them belong to the same outage, because requests to other tasks succeed.
