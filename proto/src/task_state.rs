@@ -3,12 +3,12 @@
 use crate::v1::{Task, TaskState};
 
 impl TaskState {
-    /// Past this state nothing of the task runs any more.
+    /// Whether the task has ended.
     pub fn is_terminal(self) -> bool {
         self >= TaskState::Complete
     }
 
-    /// The word that the Engine API and the tables use.
+    /// The name of the state in the Engine API and in tables.
     pub fn word(self) -> &'static str {
         match self {
             TaskState::New => "new",
@@ -35,7 +35,7 @@ impl Task {
         self.status().state()
     }
 
-    /// A node has it, and it may still run there.
+    /// Whether the task is assigned to a node and may still run there.
     pub fn occupies_node(&self) -> bool {
         !self.node_id.is_empty() && self.observed() >= TaskState::Assigned && !self.observed().is_terminal()
     }
@@ -47,12 +47,12 @@ impl Task {
         failed && !self.status().lost
     }
 
-    /// Wanted in service: neither asked to stop nor taken out of the balancers.
+    /// Whether the task should serve requests: it was neither told to stop nor removed from the balancers.
     pub fn in_service(&self) -> bool {
         self.desired_state() <= TaskState::Running && self.drain_version == 0
     }
 
-    /// May receive new connections.
+    /// Whether the task may receive new connections.
     pub fn is_ready(&self) -> bool {
         self.in_service() && self.observed() == TaskState::Running && !self.status().unready
     }

@@ -5,7 +5,7 @@ use serde_json::Value;
 /// Lists that a later file replaces instead of extending.
 const REPLACED: [&str; 3] = ["command", "entrypoint", "test"];
 
-/// Puts `over` on top of `base`. Both have only long forms.
+/// Merges `over` into `base`. Both use only the long syntax.
 pub(crate) fn merge(base: &mut Value, over: Value) {
     merge_at("", base, over);
 }

@@ -33,7 +33,7 @@ impl Context<'_> {
     pub(crate) fn name(&self, key: &str, fields: &mut Fields<'_>) -> Result<(String, bool)> {
         let mut named = fields.text("name")?;
         let is_external = match fields.take("external") {
-            // An old form: the name is below it.
+            // The legacy syntax has the name in `external.name`.
             Some(Value::Object(old)) => {
                 named = old.get("name").and_then(Value::as_str).map(str::to_owned).or(named);
                 true

@@ -49,7 +49,7 @@ impl Ids {
     /// Looks up all objects of a stack.
     ///
     /// # Errors
-    /// One does not exist.
+    /// An object does not exist.
     pub(super) async fn read(client: &Client, stack: &Stack) -> Result<Self> {
         let mut ids = Self::default();
         for (kind, all) in [("networks", &stack.networks), ("secrets", &stack.secrets), ("configs", &stack.configs)] {

@@ -11,7 +11,7 @@ use tokio::io::DuplexStream;
 use crate::node::Node;
 use skep_api::backend::{Cluster, Control, EngineNode, Failure, Import, Init, Join, Refused, Restore, TaskContainer};
 
-/// Membership as the API wants it.
+/// Provides the swarm membership to the API.
 pub(crate) struct ClusterFacility(pub(crate) Arc<Node>);
 
 impl Cluster for ClusterFacility {

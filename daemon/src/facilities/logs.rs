@@ -10,7 +10,7 @@ use tokio_stream::StreamExt;
 use crate::node::Node;
 use skep_api::backend::{BoxStream, Failure, TaskLogs};
 
-/// Logs as the API wants them.
+/// Provides the logs of tasks to the API.
 pub(crate) struct LogsFacility(pub(crate) Arc<Node>);
 
 impl TaskLogs for LogsFacility {

@@ -41,7 +41,7 @@ pub enum Error {
     /// No such machine.
     #[error("there is no machine {0:?} in this lab; it has n1 to n{1}, and outside")]
     Machine(String, usize),
-    /// A machine on two sides at once.
+    /// A machine is in two groups of a partition.
     #[error("machine {0} is on two sides of the partition")]
     Twice(String),
     /// The partition has only one side.

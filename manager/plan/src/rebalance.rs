@@ -60,7 +60,7 @@ pub fn moves(state: &State, service: &Service, now_ns: i64) -> Result<Vec<TaskMo
     if tasks.iter().any(|task| !task.host_ports.is_empty()) {
         return Err("its tasks publish ports of their nodes");
     }
-    // An update that has to begin comes first.
+    // A pending update takes precedence.
     let ingress = state.ingress().map(|network| network.id.clone());
     let is_steady = |task: &&Arc<Task>| {
         let spec = state.task_spec(&task.service_id, task.spec_version);
@@ -117,7 +117,7 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) {
                     next.moving = moves.into_iter().take(parallelism).map(|task| task.task_id).collect();
                 }
             },
-            // A change of the service or its tasks is looked at again.
+            // A change of the service or its tasks triggers another check.
             Err(_) => {}
         }
     }

@@ -127,7 +127,7 @@ fn an_automatic_move_waits_until_nodes_have_stayed_for_a_minute() {
     let mut w = uneven(|s| drop(s.annotations.as_mut().unwrap().labels.insert("skep.rebalance".into(), "auto".into())));
     w.rest(100);
     assert_eq!(on_nodes(&w)["node2"], 0);
-    // A node that comes back starts the minute again.
+    // A returning node restarts the one-minute delay.
     w.workers.get_mut("node3").unwrap().connected = false;
     w.rest(30);
     w.workers.get_mut("node3").unwrap().connected = true;

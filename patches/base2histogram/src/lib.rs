@@ -2,8 +2,8 @@
 //! precisions: 26 MB, most of the memory of an idle manager. openraft uses one precision, and Skep does not read the
 //! statistics.
 //!
-//! Written afresh with the names that openraft calls: counts per power of two, percentiles to that precision. Remove it,
-//! and its line in the workspace's manifest, when the original makes only the tables that are asked for.
+//! Written from scratch with the names that openraft calls: counts per power of two, percentiles to that precision.
+//! Remove it, and its line in the workspace's manifest, when the original makes only the tables that are asked for.
 #![forbid(unsafe_code)]
 
 use std::fmt;

@@ -1,8 +1,8 @@
 //! Replaces the crate of the same name, which openraft uses to format log messages. The original depends on a time zone
 //! database that takes long to compile, for a function that openraft does not call.
 //!
-//! Written afresh with the names that openraft calls. Remove it, and its line in the workspace's manifest, when the
-//! original can be built without time zones.
+//! Written from scratch with the names that openraft calls. Remove it, and its line in the workspace's manifest, when
+//! the original can be built without time zones.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;

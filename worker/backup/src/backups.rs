@@ -266,7 +266,7 @@ impl Backups {
     }
 
     fn busy(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        // A panic while the lock is held leaves a set that is valid.
+        // The set is still valid after a panic.
         self.0.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -37,9 +37,9 @@ pub struct Run {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
-    /// The last one with a snapshot.
+    /// The last backup that created a snapshot.
     pub last_good: Option<Run>,
-    /// All of them, oldest first.
+    /// The recent backups, oldest first.
     pub runs: Vec<Run>,
 }
 

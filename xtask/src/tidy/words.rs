@@ -4,6 +4,7 @@ use crate::world::World;
 
 /// Banned words, and what to write instead. In names, `last_words` and `LastWords` count as "last words".
 const BANNED: &[(&str, &str)] = &[
+    ("afresh", "again, from scratch"),
     ("anew", "again, or a verb such as \"recreate\""),
     ("bury", "remove, reap"),
     ("farewell", "the last message, the last assignment"),
@@ -11,13 +12,17 @@ const BANNED: &[(&str, &str)] = &[
     ("goodbye", "the close message, stop"),
     ("hands", "the agent, the engine; as a verb: passes"),
     ("in the clear", "unencrypted"),
+    ("in vain", "without success, timed out"),
     ("laid at", "attributed to"),
     ("last words", "standard error, the last message"),
     ("newcomer", "new node, new endpoint"),
     ("pardoned", "ignored, allowed"),
+    ("patience", "timeout, deadline"),
+    ("put right", "repair"),
     ("stillborn", "failed before start"),
     ("stood still", "was suspended"),
     ("whoever", "the caller, the node: name the subject"),
+    ("written down", "recorded, stored"),
 ];
 
 /// This file contains the banned words.

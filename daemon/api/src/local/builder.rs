@@ -372,7 +372,7 @@ impl Facilities for Sandbox {
                 registries.pull(found, &Transfer::default()).await.map(drop).map_err(|error| error.to_string())
             };
             match pulled.await {
-                // The user wants no other than the registry's.
+                // The user has requested the registry's version of the image.
                 Err(error) if always && registries.store().resolve(name).is_ok() => {
                     Err(format!("{error}; this node has {name}: build without --pull to use it"))
                 }
@@ -405,7 +405,7 @@ impl Facilities for Sandbox {
     }
 }
 
-/// A command of the builder as the engine takes it.
+/// Converts a command of the builder to the engine's form.
 fn step(command: Execution) -> BuildStep {
     let (network, bridge) = match command.network {
         Network::Default => (LocalNetworkMode::Bridge, String::new()),

@@ -134,7 +134,7 @@ impl Archiver<'_> {
             let before = known.get(name.as_bytes()).copied();
             match self.entry(directory, &name, before, depth) {
                 Ok(node) => nodes.extend(node),
-                // A process removed or replaced it since the directory was read.
+                // A process removed or replaced the entry since the directory was read.
                 Err(error) if is_gone(&error) => {}
                 Err(error) => return Err(root::at("read", Path::new(&name), error)),
             }

@@ -38,7 +38,7 @@ impl Chunker {
         mut chunk: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         self.buffer.clear();
-        // The bytes of the buffer that are no end of a chunk.
+        // The part of the buffer that contains no chunk boundary.
         let mut searched = 0;
         loop {
             let read = file.by_ref().take(READ as u64).read_to_end(&mut self.buffer)?;

@@ -71,7 +71,7 @@ impl Key {
         opened.ok().map(|()| content)
     }
 
-    /// The file that gives this key to those who know a password.
+    /// Encrypts this key with a password, and returns the key file.
     pub(super) fn protect(&self, password: &str, hostname: &str) -> io::Result<KeyFile> {
         let salt: [u8; 64] = rand::random();
         let encode = |bytes: &[u8]| STANDARD.encode(bytes);

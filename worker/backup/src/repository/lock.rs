@@ -41,7 +41,7 @@ impl Repository {
         result
     }
 
-    /// Waits until the lock is possible: nodes that share a repository often have the same schedule.
+    /// Waits for the lock: nodes that share a repository often have the same schedule.
     fn acquire(&mut self, exclusive: bool) -> io::Result<()> {
         let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
         loop {

@@ -33,7 +33,7 @@ struct Restorer<'a> {
     into: &'a Root,
     /// The directory that is being restored.
     path: PathBuf,
-    /// The first path of each file that has several.
+    /// The first restored path of each file with several hard links.
     links: HashMap<(u64, u64), PathBuf>,
     summary: Summary,
     progress: &'a mut dyn FnMut(Summary),

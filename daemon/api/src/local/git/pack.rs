@@ -12,7 +12,7 @@ pub(super) type Id = [u8; 20];
 const MAX_SIZE: usize = 1 << 30;
 /// Names of the object types by their numbers, from 1.
 const KINDS: [&str; 4] = ["commit", "tree", "blob", "tag"];
-/// Types of objects that are stored as differences: the base is named by its distance, or by its id.
+/// Types of delta objects: the base is identified by its offset, or by its id.
 const BY_DISTANCE: u8 = 6;
 const BY_ID: u8 = 7;
 
@@ -25,7 +25,7 @@ pub(super) struct Pack {
     size: usize,
 }
 
-/// An object that is stored as a difference.
+/// An object that is stored as a delta of another object.
 struct Delta {
     position: usize,
     base: Base,
@@ -109,7 +109,7 @@ impl Pack {
                 }
             }
         }
-        // A base may come later, or be a difference itself.
+        // A base may come later, or be a delta itself.
         while !deltas.is_empty() {
             let before = deltas.len();
             for delta in std::mem::take(&mut deltas) {
@@ -171,7 +171,7 @@ fn too_large() -> String {
     format!("its files have more than {} GiB: clone the repository, and build in its directory", MAX_SIZE >> 30)
 }
 
-/// Applies a difference: copies of parts of the base, and new bytes.
+/// Applies a delta: copies of parts of the base, and new bytes.
 fn apply(base: &[u8], mut changes: &[u8], most: usize) -> Result<Vec<u8>, String> {
     let changes = &mut changes;
     let (before, after) = (number(changes, 0, 0)?, number(changes, 0, 0)?);
