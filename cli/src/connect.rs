@@ -59,7 +59,7 @@ enum Transport {
     Unix(PathBuf),
     Tcp(String),
     Tls(String, Certificates),
-    /// Arguments of `ssh`, and what the command on the machine reads first.
+    /// The arguments of `ssh`, and the text that the remote command reads first from its standard input.
     Ssh(Vec<String>, Secret),
 }
 

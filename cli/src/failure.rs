@@ -34,7 +34,7 @@ fn is_job(service: &Value) -> bool {
     ["Spec.Mode.ReplicatedJob", "Spec.Mode.GlobalJob"].iter().any(|mode| !service.at(mode).is_null())
 }
 
-/// Whether the tasks of a slot have only ended since a time (RFC 3339). `tasks`: the newest first.
+/// Whether the tasks of a slot have ended repeatedly since a time (RFC 3339). `tasks`: the newest first.
 fn keeps_ending(tasks: &[Value], since: &str, is_job: bool) -> bool {
     let mut slots: BTreeMap<(i64, &str), usize> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.text("CreatedAt") >= since) {
@@ -55,7 +55,7 @@ fn keeps_ending(tasks: &[Value], since: &str, is_job: bool) -> bool {
 fn with_removed(mut tasks: Vec<Value>, seen: Vec<Value>) -> Vec<Value> {
     let ids: BTreeSet<String> = tasks.iter().map(|task| task.text("ID").to_owned()).collect();
     for mut task in seen.into_iter().filter(|task| !ids.contains(task.text("ID"))).take(MAX_REMOVED) {
-        // It has ended although it should run.
+        // The task was removed although it should run, so it counts as failed.
         if task.text("DesiredState") == "running" {
             task.set("Status.State", "failed".into());
         }
@@ -64,8 +64,8 @@ fn with_removed(mut tasks: Vec<Value>, seen: Vec<Value>) -> Vec<Value> {
     tasks
 }
 
-/// If a task of the service was started again and again since a time, and always ended: why. `seen`: the tasks that
-/// earlier calls have found.
+/// Returns the reason if the tasks of a slot have failed repeatedly since a time. `seen`: the tasks that earlier calls
+/// have found.
 pub(crate) async fn repeated(
     client: &Client,
     service: &Value,
@@ -93,7 +93,8 @@ pub(crate) async fn explain(client: &Client, service_id: &str, error: String) ->
     }
 }
 
-/// Describes the newest failed task with the end of its log. `said`: a text before it, which may have the reason already.
+/// Describes the newest failed task with the end of its log. `said`: the preceding message; a reason that it contains
+/// is not repeated.
 async fn last(client: &Client, tasks: &[Value], said: &str) -> Option<String> {
     let task = tasks.iter().find(|task| has_failed(task))?;
     let mut names = Names::new(client, true);

@@ -48,7 +48,7 @@ impl FromStr for Ports {
 
 /// Forwards connections until the user ends this program.
 pub(crate) async fn run(client: &Client, args: &Args) -> Result<()> {
-    // Errors that concern all connections come before the first one.
+    // Check the target now, so that an error appears before the first connection.
     find_container(client, &args.target).await?;
     let listeners = args.ports.iter().map(async |ports| {
         let listener = TcpListener::bind((args.address, ports.local)).await;

@@ -135,12 +135,12 @@ pub(crate) enum Output {
     Nothing,
 }
 
-/// How a change has ended that was not completed, with the exit status of the program. The worst comes first.
+/// The outcome of a change that was not completed, with the program's exit status. The worst outcome comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Outcome {
     Failed = 1,
     RolledBack = 2,
-    /// A newer change of the service came first.
+    /// A newer change of the service has replaced this change.
     Replaced = 3,
 }
 
@@ -371,7 +371,7 @@ struct Display {
 }
 
 impl Display {
-    /// A line that stays.
+    /// Adds a permanent line above the progress.
     fn note(&self, screen: &mut Screen, width: Option<usize>, line: &str) -> String {
         match &self.output {
             Output::Progress => screen.note(line, width),
@@ -380,7 +380,7 @@ impl Display {
         }
     }
 
-    /// Each error and the reason for a rollback, once.
+    /// Shows each error and the reason for a rollback once.
     fn reasons(
         &mut self,
         screen: &mut Screen,
@@ -397,7 +397,7 @@ impl Display {
         lines.iter().map(|line| self.note(screen, width, line)).collect()
     }
 
-    /// The present state.
+    /// Shows the current state of the service.
     fn show(
         &self,
         screen: &mut Screen,
@@ -423,7 +423,7 @@ impl Display {
         }
     }
 
-    /// Removes the state, unless it is the result of the command.
+    /// Erases the service's progress, unless it is the final output of the command.
     fn end(&self, screen: &mut Screen, width: Option<usize>, is_completed: bool) -> String {
         if is_completed && self.output == Output::Progress {
             screen.keep();

@@ -31,7 +31,7 @@ enum Health {
     Deploying,
     /// Tasks are starting.
     Recovering,
-    /// It should have no tasks.
+    /// The desired number of tasks is zero.
     Stopped,
     Failed,
 }
@@ -164,7 +164,7 @@ impl Cluster {
     fn summary(&self, width: usize, max_lines: usize) -> String {
         let running = self.tasks.iter().filter(|task| task.text("Status.State") == "running").count();
         let managers = self.nodes.iter().filter(|node| node.text("Spec.Role") == "manager").count();
-        // What a user has asked for comes last.
+        // Drained nodes come last, because a user has requested that state.
         let (drained, others): (Vec<_>, Vec<_>) =
             self.nodes.iter().partition(|node| node.text("Spec.Availability") == "drain");
         let mut problems: Vec<(String, String)> = others.into_iter().filter_map(node_problem).collect();
@@ -202,7 +202,7 @@ impl Cluster {
         text
     }
 
-    /// One object by its name or the start of its id; `None`: no node, service or stack is called so.
+    /// Describes one object by its name or id prefix. `None`: no node, service or stack matches.
     fn about(&self, name: &str) -> Option<String> {
         let is_named = |object: &&Value, path: &str| {
             object.text(path) == name || (name.len() > 3 && object.text("ID").starts_with(name))

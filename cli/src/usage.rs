@@ -133,7 +133,7 @@ fn group_name(entry: &Value, by: Group) -> (&str, &str) {
     }
 }
 
-/// `width`: that of the terminal. Long names are shortened to fit.
+/// Formats the table for a terminal of this width. Long names are shortened to fit.
 fn table(entries: &Value, view: View, width: usize) -> String {
     let mut sums: BTreeMap<(&str, &str), Usage> = BTreeMap::new();
     for entry in entries.as_array().into_iter().flatten() {

@@ -98,7 +98,8 @@ pub(crate) struct RestoreArgs {
 }
 
 impl Repository {
-    /// The part of a request that names the repository. `is_new`: a wrong password would create a repository with it.
+    /// The part of a request that names the repository. `is_new`: the request may create the repository, so a prompt
+    /// asks for the password twice.
     fn request(&self, is_new: bool, has_schedule: bool) -> Result<Value> {
         let Some(target) = &self.target else { return Ok(json!({})) };
         let mut request = json!({ "Target": target, "EnvFile": self.env_file.clone().unwrap_or_default() });

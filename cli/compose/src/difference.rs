@@ -8,7 +8,7 @@ const MAX_SHOWN: usize = 60;
 const MIN_DIFFERENT: usize = 10;
 const CONTEXT: usize = 20;
 
-/// The ends of the paths of command lines. The order of their words matters.
+/// Path suffixes of fields that are command lines. The order of their words matters.
 const COMMAND_LINES: [&str; 3] = [".Args", ".Command", ".Test"];
 
 /// A value that differs between two specifications.

@@ -77,7 +77,7 @@ fn unescape(text: &str) -> String {
             ('\\', Some('n')) => out.push('\n'),
             ('\\', Some('t')) => out.push('\t'),
             ('\\', Some('r')) => out.push('\r'),
-            // Stays a dollar sign when the variables are replaced.
+            // `$$` becomes one dollar sign when the variables are replaced.
             ('\\', Some('$')) => out.push_str("$$"),
             ('\\', Some(other)) => out.push(other),
             (character, _) => out.push(character),

@@ -145,7 +145,7 @@ impl Loader<'_> {
         included
     }
 
-    /// Puts each service on top of the one that it extends.
+    /// Merges each service with the service that it extends.
     fn extend_services(
         &mut self,
         document: &mut Value,

@@ -108,7 +108,7 @@ fn to_mapping(parent: &mut Value, key: &str, separators: &[char]) {
     let mut pairs = Map::new();
     for item in items.iter().filter_map(text) {
         match item.split_once(separators) {
-            // Several values of one name stay apart.
+            // A name in `extra_hosts` can have several addresses, which become a list.
             Some((name, value)) => match pairs.get_mut(name) {
                 Some(Value::Array(values)) if key == "extra_hosts" => values.push(json!(value)),
                 Some(first) if key == "extra_hosts" => *first = json!([first.clone(), value]),

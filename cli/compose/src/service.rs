@@ -66,7 +66,7 @@ impl Service {
 }
 
 impl Context<'_> {
-    /// `names`: what the service can refer to.
+    /// Converts one service. `names`: the objects that the service can refer to.
     pub(crate) fn service(&self, key: &str, mut fields: Fields<'_>, names: &Names) -> Result<Service> {
         let name = format!("{}_{key}", self.stack);
         let build = fields.take("build").map(|build| Fields::new(fields.place("build"), build, fields.ignored()));
@@ -528,7 +528,7 @@ fn ports(fields: &mut Fields<'_>) -> Result<Vec<Value>> {
             "Protocol": port.text("protocol")?.unwrap_or_else(|| "tcp".to_owned()),
             "PublishMode": port.text("mode")?.unwrap_or_else(|| "ingress".to_owned()),
         });
-        // Only for people who read the file.
+        // These keys only document the port.
         for key in ["name", "app_protocol"] {
             port.take(key);
         }

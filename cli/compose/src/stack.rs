@@ -101,7 +101,8 @@ impl Stack {
     }
 }
 
-/// A service whose end others wait for is a job: it runs once, and again when its specification changes.
+/// Converts a service to a job if another service waits for its completion. A job runs once, and again when its
+/// specification changes.
 fn make_jobs(services: &mut [Service]) {
     let needs = services.iter().flat_map(|service| &service.needs);
     let awaited: Vec<String> =

@@ -61,7 +61,7 @@ impl Tags {
         Ok(())
     }
 
-    /// Removes what the document itself has at `!reset`.
+    /// Removes the values that have the tag `!reset` from the document with these tags.
     pub(crate) fn remove_own(&self, document: &mut Value) {
         self.removed.iter().for_each(|path| remove(document, path));
     }

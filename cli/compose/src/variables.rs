@@ -47,7 +47,8 @@ impl Variables {
         })
     }
 
-    /// The value of `NAME`, with an operator perhaps: `NAME:-default`. The argument of the operator may have variables, too.
+    /// The value of `NAME`, optionally with an operator: `NAME:-default`. The argument of the operator may have
+    /// variables, too.
     fn substitute(&mut self, expression: &str) -> Result<String, String> {
         let (name, operation) = expression.split_at(name_length(expression));
         // With a colon, an empty value counts as none.

@@ -97,7 +97,8 @@ pub(super) async fn volumes(
         journal.volumes.push(MovedVolume { pending: true, ..moved.clone() });
         journal.write(data_dir)?;
         if let Err(error) = takeover::move_volume(&moved.original, &moved.current, copy) {
-            // Otherwise `--undo` would leave an empty volume. The first error says more than one of the removal.
+            // Remove the new volume, or `--undo` would leave it empty. The error of the move is reported, even if the
+            // removal fails too.
             if is_new {
                 let _ = client.delete(&path, &[]).await;
             }

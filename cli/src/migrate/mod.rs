@@ -23,7 +23,7 @@ use crate::value::At;
 
 /// The port of managers.
 const PORT: u16 = 2377;
-/// An error, so that a script does not continue as if the command had done its work.
+/// The error if the user declines, so that a script does not continue as if the migration had succeeded.
 const DECLINED: &str = "nothing was changed; in a script, confirm with --yes";
 
 /// Flags of `skep migrate`.

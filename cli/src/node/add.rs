@@ -105,7 +105,7 @@ echo "address=$address""#
     }
 }
 
-/// One step towards a node.
+/// One step that prepares a machine to be a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     /// Copy the program and check the machine with it.
@@ -154,7 +154,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     }
 }
 
-/// One machine that fails does not stop the others.
+/// Adds all machines. A failure on one machine does not affect the others.
 async fn add_all(client: &Client, args: &Args) -> Result<()> {
     let swarm = Swarm::read(client, args.manager).await?;
     let mut failed = Vec::new();

@@ -138,7 +138,7 @@ impl Ssh {
         let mut arguments = self.options.clone();
         arguments.extend(["-T", "-o", "ControlMaster=no", "-o"].map(str::to_owned));
         arguments.extend([control_path(self.directory.path()), "--".to_owned(), self.target.clone()]);
-        // Quoted for the login shell, which may be another one.
+        // Quote the script for the user's login shell, which need not be `sh`.
         arguments.push(format!("{sudo}sh -c '{}'", script.replace('\'', r"'\''")));
         arguments
     }
@@ -150,7 +150,8 @@ impl Ssh {
         Ok(output)
     }
 
-    /// Runs a shell script. Returns whether it succeeded, and what it printed; if it failed without that, its standard error.
+    /// Runs a shell script. Returns whether it succeeded, and its standard output. If it failed without output, returns
+    /// its standard error instead.
     pub(super) async fn output(&self, script: &str) -> Result<(bool, String)> {
         let mut command = Command::new("ssh");
         command.args(self.arguments(script)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -97,7 +97,8 @@ struct ContainerFlags {
     workdir: Option<String>,
 }
 
-/// Flags for the schedule of a job. The labels of the service have it, so that stack files and other clients can set it as well.
+/// Flags for the schedule of a job. The schedule is stored in the service's labels, so that stack files and other
+/// clients can set it as well.
 #[derive(Debug, Default, clap::Args)]
 struct ScheduleFlags {
     /// When the runs of a job start, as a cron expression: '0 3 * * *'; '' removes the schedule

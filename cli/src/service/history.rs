@@ -16,7 +16,7 @@ pub(super) async fn print(client: &Client, service: &str) -> Result<()> {
     output::raw(text(revisions.as_array().map_or(&[][..], Vec::as_slice), changes::width()).as_bytes())
 }
 
-/// `revisions`: the newest first. `width`: that of the terminal.
+/// Formats the history. `revisions`: the newest first. `width`: the width of the terminal.
 fn text(revisions: &[Value], width: usize) -> String {
     let mut text = String::new();
     for (at, revision) in revisions.iter().enumerate() {

@@ -181,8 +181,8 @@ pub(crate) async fn update_with_retry(
     }
 }
 
-/// Updates a service's spec, based on the version that was read. Prints the node's warnings, and returns the new revision.
-/// `resolve`: the service gets the image that has the name now, even if the name is unchanged.
+/// Updates a service's spec, based on the version that was read. Prints the node's warnings, and returns the new
+/// revision. `resolve`: resolve the image name to a digest again, even if the name is unchanged.
 pub(crate) async fn replace(client: &Client, service: &Value, spec: &Value, resolve: bool) -> Result<i64> {
     let version = service.number("Version.Index").to_string();
     let path = format!("/services/{}/update", escape(service.text("ID")));

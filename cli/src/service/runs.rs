@@ -41,7 +41,7 @@ pub(crate) fn local(time: &str, zone: &str) -> String {
     parsed.to_zoned_datetime(zone).strftime("%F %T").to_string()
 }
 
-/// `logs`: the last lines of each run.
+/// Formats the schedule and the runs. `logs`: the last log lines of each run.
 fn text(found: &Value, logs: &[String]) -> String {
     let zone = found.text("TimeZone");
     let mut text = match found.text("Schedule") {

@@ -90,7 +90,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
             put(client, kind, word, object, existing.get(&object.name), &own).await?;
         }
     }
-    // Services go first, because others may take over their ports. Other objects go when no task uses them any more.
+    // Remove services first, because other services may take over their ports. Remove the other objects when no task
+    // uses them any more.
     let removed = changes.iter().filter(|change| change.action == Action::Remove);
     let (first, last): (Vec<_>, Vec<_>) = removed.partition(|change| change.kind == "service");
     for change in first {
@@ -106,7 +107,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     Ok(())
 }
 
-/// Adds the images that have the name of a service's image by now.
+/// Adds a difference for each service whose image name now resolves to another digest.
 pub(super) async fn add_new_images(
     client: &Client,
     stack: &Stack,
@@ -159,8 +160,8 @@ pub(super) async fn changes(client: &Client, stack: &Stack, existing: &Existing,
     Ok(changes)
 }
 
-/// Creates a network, secret or config. Secrets and configs get their new content. `services`: the names of those that get it
-/// later, together with their other changes.
+/// Creates a network, secret or config. Secrets and configs get their new content. `services`: the names of the
+/// services that get the new content later, together with their other changes.
 async fn put(
     client: &Client,
     kind: &str,
@@ -216,7 +217,8 @@ async fn services(client: &Client, args: &Args, stack: &Stack, existing: &Existi
         match result.await {
             Ok(changed) => deployed.push((service.name.clone(), changed)),
             Err(error) => {
-                // An update without a change keeps `stack rollback` from undoing the deployment before this one.
+                // Update the remaining services with their unchanged specifications. Otherwise `stack rollback` would
+                // undo their previous deployment.
                 let rest = stack.services.iter().skip(deployed.len()).filter(|_| !deployed.is_empty());
                 for old in rest.filter_map(|service| existing.services.get(&service.name)) {
                     // Ignored: the first error is reported.
@@ -269,7 +271,7 @@ async fn put_service(
     let resolve = args.resolve_image == "always" || service.build.is_some();
     let changed = service::update_with_retry(&sender, name, async |old: &Value| {
         let mut spec = spec.clone();
-        // Without it, the tasks would be replaced.
+        // Keep the `ForceUpdate` counter: another value would replace the tasks.
         spec.set("TaskTemplate.ForceUpdate", old.at("Spec.TaskTemplate.ForceUpdate").clone());
         service::replace(&sender, old, &spec, resolve).await
     });

@@ -189,7 +189,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-/// Undoes the last deployment. That has updated all services, so the previous specification of an unchanged one is its present one.
+/// Undoes the last deployment. A deployment updates all services, so the rollback of an unchanged service changes
+/// nothing.
 async fn rollback(client: &Client, stack: &str) -> Result<()> {
     let (mut started, mut failed) = (Vec::new(), Vec::new());
     // A service without a previous specification is new, or the managers have rolled it back.

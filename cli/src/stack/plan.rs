@@ -17,7 +17,7 @@ pub(super) const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
 /// The most lines of a config that are shown.
 const MAX_LINES: usize = 10;
 
-/// Values that the cluster writes into a specification without them.
+/// Default values that the cluster adds to a specification.
 const DEFAULTS: [(&str, &str); 9] = [
     ("TaskTemplate.RestartPolicy.Condition", "any"),
     ("TaskTemplate.ContainerSpec.Isolation", "default"),
@@ -51,7 +51,7 @@ pub(super) struct Change {
     pub(super) action: Action,
     /// Volumes of a service that its tasks could not use any more.
     pub(super) volumes: Vec<UnreachableVolume>,
-    /// What only the deployment can find out, and what it can't change.
+    /// Notes about changes that the plan can't predict, or that the deployment can't apply.
     pub(super) notes: Vec<String>,
 }
 
@@ -128,7 +128,8 @@ pub(super) fn changes(wanted: &Stack, existing: &Existing, prune: bool) -> Vec<C
     changes
 }
 
-/// Adds what replaces tasks although it is not in the service's specification. `replaced`: the configs that get other content.
+/// Adds changes outside of a service's specification that replace its tasks. `replaced`: the configs that get other
+/// content.
 fn add_indirect(change: &mut Change, service: &Service, old: &Value, existing: &Existing, replaced: &[String]) {
     let mut conditions = Vec::new();
     for (kind, objects) in [("Config", &existing.configs), ("Secret", &existing.secrets)] {
@@ -181,7 +182,7 @@ fn network_note(old: &Value, spec: &Value) -> Option<String> {
     })
 }
 
-/// What tasks need for the published ports: the ports of their node, and an address on the ingress network.
+/// The port settings that affect tasks: the host-mode ports, and whether the tasks need the ingress network.
 fn ports_of_tasks(spec: &Value) -> Value {
     let (host, mesh): (Vec<_>, Vec<_>) =
         spec.list("EndpointSpec.Ports").iter().partition(|port| port.text("PublishMode") == "host");
@@ -266,7 +267,7 @@ fn comparable(old: &Value, wanted: &Value, networks: &BTreeMap<String, String>) 
     old
 }
 
-/// The changes for people, one object per line and its differences below. `width`: that of the terminal.
+/// Formats the changes: one object per line, with its differences below. `width`: the width of the terminal.
 pub(super) fn text(changes: &[Change], width: usize) -> String {
     let (mut out, mut kept) = (String::new(), 0);
     for Change { kind, name, action, volumes, notes } in changes {

@@ -10,7 +10,8 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, No
 use ring::{hkdf, hmac};
 
 const VERSION: &str = "age-encryption.org/v1";
-/// Binary logarithm of the cost of a guess. 17 needs 128 MiB and some tenths of a second, as OWASP recommends.
+/// The work factor of scrypt: the binary logarithm of its cost. 17 needs 128 MiB and some tenths of a second, as OWASP
+/// recommends.
 const WORK_FACTOR: u8 = 17;
 /// A higher work factor would need more than 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;

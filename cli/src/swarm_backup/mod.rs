@@ -57,7 +57,7 @@ struct Password {
 }
 
 impl Password {
-    /// `is_new`: ask twice.
+    /// Reads the password. `is_new`: prompt for it twice.
     fn read(&self, is_new: bool) -> Result<String> {
         let given = match &self.password_file {
             Some(file) => Some(first_line(file)?),
@@ -156,7 +156,7 @@ fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
 /// Makes a swarm from a backup.
 pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
     require_one_stream(&args.file, &args.password)?;
-    // Before the user types a password.
+    // Check the node's state before the user has to type a password.
     let info = client.get("/info", &[]).await?;
     if !matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
         bail!(

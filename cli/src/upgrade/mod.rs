@@ -75,7 +75,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         match next::next(&members, &targets, chosen) {
             Next::Done => break,
             Next::Replace(member) => {
-                // Otherwise, two commands with different programs would replace them for ever.
+                // Replace each node's program only once. Two concurrent upgrades with different programs would never
+                // end otherwise.
                 ensure!(
                     replaced.insert(member.id.clone()),
                     "the upgrade has stopped: {} got the program, and has another one again: is there a second upgrade?",

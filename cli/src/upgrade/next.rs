@@ -19,7 +19,7 @@ pub(super) enum Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ProgramReport {
     Facts(ProgramFacts),
-    /// Its program can't be replaced by this command, because it is too old.
+    /// The node's program is too old to be replaced by this command.
     Unsupported,
     /// The error of the request.
     None(String),
@@ -40,12 +40,12 @@ pub(super) type Targets = BTreeMap<String, String>;
 /// The upgrade state of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum State {
-    /// It runs the new program.
+    /// The node runs the new program.
     Current,
     Outdated,
     /// The node is skipped, for this reason.
     Skipped(String),
-    /// Its program can't be replaced, and the upgrade must not go on. With the reason.
+    /// The node's program can't be replaced, for this reason. The upgrade must stop.
     Blocked(String),
 }
 
@@ -54,7 +54,7 @@ pub(super) enum State {
 pub(super) enum Next {
     Done,
     Replace(Member),
-    /// A manager is not ready for the step. With the reason.
+    /// A manager is not ready for the step, for this reason.
     Wait(String),
     Stop(String),
 }

@@ -20,7 +20,7 @@ pub(crate) enum Metric {
 
 /// The time that the graph covers, in seconds.
 const SPAN: i64 = 3600;
-/// Columns of the graph: from three minutes to one for each.
+/// Minimum and maximum width of the graph. A column covers between three minutes and one minute.
 const GRAPH: std::ops::RangeInclusive<usize> = 20..=60;
 /// Widths of the columns with numbers, each with the blanks after it.
 const NUMBERS: usize = 3 * 12;
