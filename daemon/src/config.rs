@@ -233,7 +233,7 @@ pub struct Tls {
 impl Config {
     /// The changed settings that a running daemon can't apply, by their names in the settings file.
     pub(crate) fn changes_that_need_restart(&self, other: &Self) -> Vec<&'static str> {
-        // The default of docker-paths depends on them.
+        // The default of `docker-paths` depends on these directories.
         let same_directories = self.data_dir == other.data_dir && self.run_dir == other.run_dir;
         let differs = [
             ("data-dir", self.data_dir != other.data_dir),

@@ -64,7 +64,7 @@ fn link(path: &Path, target: &Path) -> io::Result<bool> {
         Ok(_) if path.exists() => return Ok(false),
         Ok(_) => fs::remove_file(path)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        // No symbolic link.
+        // The path is not a symbolic link.
         Err(_) => return Ok(false),
     }
     if let Some(directory) = path.parent() {

@@ -42,8 +42,8 @@ pub fn run(options: &Options) -> Result<usize> {
     })
 }
 
-/// Ends a container. Not with [`Runtime::stop`], after which it would not start with the next daemon. Returns whether it was
-/// running.
+/// Ends a container. Does not use [`Runtime::stop`], because the next daemon would then not restart the container.
+/// Returns whether it was running.
 async fn end(runtime: &Runtime, id: &str) -> Result<bool> {
     if !matches!(runtime.state(id).await, Ok(State::Running { .. })) {
         return Ok(false);

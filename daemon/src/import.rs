@@ -53,7 +53,7 @@ pub(crate) fn plan(
     let availability = if init.availability == Availability::Active { own.availability() } else { init.availability };
     let root = match &cluster.root_ca {
         Some(root) if !root.key_pem.is_empty() => RootCa::load(root),
-        // The key is with an external CA. The join tokens change with the certificate.
+        // An external CA has the private key, so a new root CA is created. The join tokens change with it.
         _ => RootCa::create(SystemTime::now()),
     };
     let root = root.map_err(|error| Failure::Invalid(error.to_string()))?;
@@ -121,7 +121,7 @@ pub(crate) fn plan(
     Ok(Imported { cluster: settings, root, objects, refused })
 }
 
-/// A node of the former swarm. It is a worker until it joins, because the managers count their own.
+/// A node of the former swarm. It is a worker until it joins, so that it is not counted as a manager before that.
 fn expected(node: Node) -> object::Kind {
     let spec = NodeSpec { role: Role::Worker.into(), ..node.spec().clone() };
     let address = node.status().address.clone();
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!((cluster.id.as_str(), cluster.join_tokens.clone().unwrap().worker.as_str()), ("c1", "worker token"));
         let (own, other) = (state.node("n1").unwrap(), state.node("n2").unwrap());
         assert_eq!((own.spec().annotations().labels["zone"].as_str(), own.expected), ("x", false));
-        // It counts as a manager once it has joined.
+        // The other node counts as a manager only after it has joined.
         assert_eq!(
             (other.spec().role(), other.spec().availability(), other.expected),
             (Role::Worker, Availability::Drain, true)

@@ -110,7 +110,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let (engine_server, managers) = engine_server::queue();
     let node = Node::open(config, Arc::new(facilities::EventsFacility(Arc::clone(&events))), engine_server)?;
     let reload = Reload { options, running, level, node: Arc::clone(&node), events: Arc::clone(&events) };
-    // Before the API is served: otherwise, running containers would be listed as created.
+    // Recover before the API is served: otherwise, running containers would be listed as created.
     node.engine().recover().await;
     let backups = node.open_backups()?;
     let program = Arc::new(ProgramFile::new(Arc::clone(&node)).context("the path of the skep program can't be read")?);
@@ -139,7 +139,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
             .spawn(async move { skep_api::serve(api, listener, caller::certificate_name).await.unwrap_or_default() });
     }
     let for_managers = api.for_managers();
-    // Managers ask about containers only.
+    // Connections of managers get no user name: they forward only requests about this node.
     let nobody = |_: &_| String::new();
     servers.spawn(async move { skep_api::serve(for_managers, managers, nobody).await.unwrap_or_default() });
     servers.spawn(skep_api::record_usage(api.clone()));

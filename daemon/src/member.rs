@@ -207,7 +207,8 @@ impl Member {
 
     /// Starts the background loops of a member.
     fn spawn_loops(self: &Arc<Self>) {
-        // Not cancelled at an arbitrary point like the others: a manager that it has just started would have no owner.
+        // Unlike the other loops, this one is not cancelled at an arbitrary point: a manager that it has just started
+        // would have no owner.
         self.tasks.spawn(Arc::clone(self).role_loop());
         let loops: [futures::future::BoxFuture<'static, ()>; 7] = [
             Box::pin(Arc::clone(self).admission_loop()),

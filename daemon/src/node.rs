@@ -325,7 +325,7 @@ impl Node {
         let message = removal.to_string();
         tracing::error!(node.id = removal.node_id, error = message, "the tasks of this node are stopped");
         *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = Some(message);
-        // Before the tasks have stopped, so that `info` shows the error at once.
+        // Clear the member before its tasks have stopped, so that `info` shows the error at once.
         *self.member.write().unwrap_or_else(PoisonError::into_inner) = None;
         member.stop_after_removal().await;
         self.former_tasks.finish(member).await;

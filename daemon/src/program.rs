@@ -35,9 +35,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the response to reach the client, before the connections of the node close.
 const RESPONSE_TIME: Duration = Duration::from_millis(300);
-/// The name of the file ends with this until the program is checked.
+/// Suffix of the new program's file until the program is checked.
 const CANDIDATE: &str = "new";
-/// The name of the replaced file ends with this.
+/// Suffix of the replaced program's file.
 const PREVIOUS: &str = "previous";
 /// The files of Debian's package, one path per line.
 const PACKAGE_FILES: &str = "/var/lib/dpkg/info/skep.list";

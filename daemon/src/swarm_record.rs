@@ -100,7 +100,7 @@ pub(crate) fn data_key(data_dir: &Path, seal: &Seal) -> io::Result<[u8; 32]> {
 
 /// Writes the key that encrypts the Raft log.
 pub(crate) fn save_data_key(data_dir: &Path, key: &[u8; 32], seal: &Seal) -> io::Result<()> {
-    // Without a copy: it could still have the unencrypted key after autolock was enabled.
+    // Keep no backup copy of the file: it could still contain the unencrypted key after autolock was enabled.
     record::write_durably(&data_dir.join(DATA_KEY), None, &seal.encode(key)?)
 }
 

@@ -97,8 +97,8 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     Ok(Json(found))
 }
 
-/// Replaces the name of an image that means another one by now with the id, as in Docker. Tasks use an image by its digest, so that
-/// they keep the name.
+/// Shows the image id instead of the name if the name now refers to another image, as in Docker. Containers of tasks
+/// keep the name, because they use their image by digest.
 async fn show_moved_names(api: &Api, containers: &mut [Container]) {
     let mut meant: BTreeMap<String, Option<String>> = BTreeMap::new();
     let by_name = |c: &&mut Container| !c.image.contains('@') && !c.labels.contains_key(TASK_LABEL);

@@ -97,7 +97,7 @@ async fn create(
             .collect();
         inherited.push((mounts, mode.split(',').any(|mode| mode == "ro")));
     }
-    // `--volume /path` asks for a volume at a path, whichever it is.
+    // `--volume /path` needs no new volume if an inherited mount has that path.
     let is_inherited = |path: &String| {
         let mut mounts = inherited.iter().flat_map(|(mounts, _)| mounts);
         mounts.any(|mount| local_container::same_path(&mount.target, path))
@@ -110,7 +110,7 @@ async fn create(
     for (mounts, read_only) in inherited {
         local_container::add_mounts(&mut container, mounts, read_only);
     }
-    // The other container may get another name.
+    // Store the id of the other container, because it may be renamed.
     if let Ok(other) = api.engine()?.inspect(&container.network_container) {
         container.network_container.clone_from(&other.record.id);
     }

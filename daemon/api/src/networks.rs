@@ -119,7 +119,7 @@ async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) 
     if scope == "swarm"
         && let Some(network) = bridge(&api, BRIDGE).filter(|_| reference == BRIDGE)
     {
-        // Services name this network of each node, whose id differs.
+        // Services refer to the default bridge network by name, because its id differs on each node.
         let mut out = bridge_out(&network);
         (out["Id"], out["Scope"]) = (json!(BRIDGE), json!(scope));
         return Ok(Json(out));
@@ -278,7 +278,7 @@ async fn create(
     State(api): State<Api>,
     JsonBody(body): JsonBody<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    // Names of the node's own networks, also where it has none of them.
+    // The names of predefined networks are reserved, even if this node lacks these networks.
     if ["bridge", "default", "host", "none"].contains(&body.name.as_str()) {
         let text = format!("operation is not permitted on predefined {} network", body.name);
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));

@@ -20,7 +20,7 @@ const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 
 fn matches_filters(id: &str, annotations: Option<&v1::Annotations>, filters: &Filters) -> bool {
     let annotations = annotations.cloned().unwrap_or_default();
-    // Former versions are shown only to those who ask for their label.
+    // Former versions are listed only if the client filters by their label.
     (filters.get("label").iter().any(|label| label.starts_with(VERSION_OF_LABEL))
         || !annotations.labels.contains_key(VERSION_OF_LABEL))
         && filters.prefix("id", id)

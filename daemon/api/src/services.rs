@@ -184,7 +184,7 @@ async fn update(
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
     let response = control.update_service(api.call_by(&caller, request).await).await?.into_inner();
     let warnings = if response.warnings.is_empty() { Value::Null } else { json!(response.warnings) };
-    // The revision is an extension. People count from 1.
+    // The revision is an extension. Revisions are shown starting at 1.
     Ok(with_warning(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })), warning.as_deref()))
 }
 

@@ -71,8 +71,8 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     Ok(Json(chosen.iter().map(|view| convert::task::task_out(view, &networks)).collect()))
 }
 
-/// Gives tasks that wait for their restart the last error of their slot. Clients show why a service does not start from the
-/// task that is to run, and in Docker that is the failed one until the delay is over.
+/// Gives tasks that wait for their restart the last error of their slot. Clients read the error from the task that
+/// should run. In Docker, that is the failed task until the restart delay ends.
 fn inherit_errors(views: &mut [v1::TaskView]) {
     let slot = |task: &v1::Task| {
         let node = if task.slot == 0 { task.node_id.clone() } else { String::new() };

@@ -26,7 +26,7 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The ports that the daemon needs, each with its purpose.
     pub ports: Vec<(u16, Protocol, &'static str)>,
-    /// Subnets with a fixed place on this node, by the names of their settings.
+    /// The configured subnets of this node, by the names of their settings.
     pub subnets: Vec<(&'static str, Ipv4Net)>,
     /// Where overlay networks get their subnets from.
     pub overlay_pool: Ipv4Net,

@@ -57,7 +57,7 @@ pub struct Identity {
 }
 
 impl std::fmt::Debug for Identity {
-    /// Without the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Identity")
             .field("subject", &self.subject)
@@ -80,7 +80,7 @@ impl Identity {
             return Err(Error::Mismatch { reason: "the private key does not belong to the certificate" });
         }
         let trusted = self::chain(root_pem)?;
-        // Without a certificate in between, the root has signed it.
+        // Without an intermediate certificate, the issuer is the root CA.
         let issuer =
             chain.get(1).or(trusted.first()).ok_or(Error::Mismatch { reason: "the root certificate is missing" })?;
         let (subject, public_key) = certificate::issuer(issuer)?;

@@ -66,7 +66,7 @@ impl Member {
             let has_leader = manager.raft().leadership().borrow().leader.is_some();
             if others.is_empty() || is_admitted(&manager.raft().members(), membership.raft_id, has_leader) {
                 self.set_group_error(|_| None);
-                // Not earlier: until the join is complete, the address may belong to another manager.
+                // Set the detour only now: until the join is complete, the address may belong to another manager.
                 self.identity.set_detour(addresses::detour(&membership.addresses));
                 continue;
             }

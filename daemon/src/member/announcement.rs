@@ -1,4 +1,4 @@
-//! Leaders of the swarm that are looking for this node: `skep_manager` calls it when the node sends no heartbeats.
+//! Receives the announcements with which a leader tells its address to a node that sends no heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -71,7 +71,7 @@ impl Member {
             return Ok(seal::forget(data_dir)?);
         };
         let node_key = seal.key().unwrap_or_else(rand::random);
-        // Before anything is encrypted with this key: otherwise, a crash would lose the key.
+        // Store the key before anything is encrypted with it: otherwise, a crash would lose the key.
         seal::lock(data_dir, &node_key, &unlock_key)?;
         self.set_seal_key(Some(node_key))
     }

@@ -174,8 +174,8 @@ impl Node {
     }
 
     async fn try_join(&self, plan: &Plan, cancel: &CancellationToken) -> Result<(), JoinFailure> {
-        // Before the request for a certificate: with a certificate, the swarm lists the node, even if it can't listen. A worker
-        // checks the port too, because it may be promoted later.
+        // Bind the port before requesting a certificate: with a certificate, the swarm lists the node, even if it can't
+        // listen. A worker checks the port too, because it may be promoted later.
         let listener = member::listen(plan.addresses.listen).await.map_err(|e| JoinFailure::Final(internal(e)))?;
         let requested = Box::pin(self.request_identity(plan));
         let identity = cancel.run_until_cancelled(requested).await;

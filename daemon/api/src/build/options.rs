@@ -85,13 +85,13 @@ pub(crate) fn network(mode: &str) -> Result<Network, ApiError> {
     }
 }
 
-/// The right that BuildKit's clients give with `--allow`.
+/// The entitlement that BuildKit's clients grant with `--allow`.
 const HOST_NETWORK: &str = "network.host";
 
 /// Whether a client lets `RUN --network=host` use the node's own network.
 ///
 /// # Errors
-/// A right that no build gets.
+/// The client requests an unsupported entitlement.
 pub(crate) fn allows_host_network<'a>(rights: impl Iterator<Item = &'a str>) -> Result<bool, ApiError> {
     let mut allowed = false;
     for right in rights.filter(|right| !right.is_empty()) {

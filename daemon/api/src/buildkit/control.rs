@@ -135,7 +135,7 @@ impl Control for Service {
                 "dockerfile.v0" | "gateway.v0" => build.run(&self.api, &request.frontend_attrs).await?.id,
                 other => return unsupported(&format!("the frontend {other}")),
             };
-            // A question about the Dockerfile has no image.
+            // A subrequest, such as `--check`, produces no image.
             if id.is_empty() { Ok(HashMap::new()) } else { export::image(&self.api, &build, &id).await }
         };
         let built = built.await;
@@ -241,7 +241,7 @@ impl Control for Service {
         match (request.delete, request.pinned) {
             (true, _) => self.api.buildkit.maps().history.remove(&request.r#ref)?,
             (false, true) => return unsupported("builds that stay in the history"),
-            // The client asks to complete the record, which it always is.
+            // The client asks to finalize the record. Records are always complete, so there is nothing to do.
             (false, false) => {}
         }
         Ok(Response::new(UpdateBuildHistoryResponse {}))

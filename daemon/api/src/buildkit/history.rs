@@ -59,7 +59,7 @@ impl History {
     }
 
     fn change(&mut self, id: &str, change: impl FnOnce(&mut BuildHistoryRecord)) {
-        // It may have been removed.
+        // The record may have been removed.
         if let Some(record) = self.records.iter_mut().find(|record| record.r#ref == id) {
             change(record);
             let _ = self.changes.send(shown(record));
@@ -74,7 +74,7 @@ impl History {
         });
     }
 
-    /// The builds that a client asks for and, unless it wants to end then, their changes.
+    /// Streams the requested builds and then, unless `early_exit` is set, their changes.
     pub(super) fn read(&self, request: &BuildHistoryRequest) -> BoxStream<Result<BuildHistoryEvent, Status>> {
         let (wanted, active_only) = (request.r#ref.clone(), request.active_only);
         let fits = move |event: &BuildHistoryEvent| {

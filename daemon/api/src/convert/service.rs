@@ -273,7 +273,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Value {
         "Stopped": progress.stopped,
         "UpdateStatus": progress.update.as_ref().and_then(status_out).map(|status| write(&status)),
         "Monitor": progress.monitor_ns,
-        // People count from 1.
+        // Revisions are shown starting at 1.
         "Revision": progress.revision + 1,
         "NextRun": (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
         "Tasks": progress.tasks.iter().map(task).collect::<Vec<_>>(),
@@ -323,7 +323,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Value> {
     };
     let revisions = std::iter::once(&present).chain(&service.history).map(|revision| {
         json!({
-            // People count from 1.
+            // Revisions are shown starting at 1.
             "Revision": revision.revision + 1, "At": rfc3339(revision.at_ns), "ChangedBy": revision.changed_by,
             "ImageDigest": revision.spec.as_ref().and_then(|spec| skep_proto::image::digest(spec.task().container())),
             "Spec": revision.spec.as_ref().map(spec_out), "Result": revision.result.as_ref().and_then(status_out).map(|status| write(&status)),

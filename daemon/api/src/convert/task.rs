@@ -14,7 +14,7 @@ pub fn task_out(view: &v1::TaskView, networks: &Networks) -> Value {
     let meta = task.meta.as_ref();
     let succeeds = task.job && (task.in_service() || task.observed() == v1::TaskState::Complete);
     let desired = if succeeds { v1::TaskState::Complete } else { task.desired_state() };
-    // As in the status of the service: so clients know the tasks of the last run.
+    // The service's job status has the same number, so that clients can find the tasks of the last run.
     let iteration = if task.run == 0 { task.spec_version } else { task.run };
     let mut value = write(&models::Task {
         id: Some(task.id.clone()),

@@ -20,15 +20,16 @@ use crate::{Api, ApiError, ApiVersion};
 
 /// How long a node may take to answer one of the requests that find or list containers. It may be starved of CPU time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the body of a request is read that can't be passed on. A large upload does not delay the error for longer.
+/// Time limit for discarding the body of a request that can't be forwarded, so that a large upload does not delay the
+/// error.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest JSON document that this node reads from another one, in bytes.
 const MAX_DOCUMENT: usize = 64 << 20;
-/// An attempt to connect that took longer than this to fail is not repeated for this time.
+/// If a connection attempt took longer than this to fail, its error is cached for the same duration.
 const SILENCE: Duration = Duration::from_millis(250);
 
-/// The nodes that have just not answered, by id: when, and the error. Commands such as `docker cp` ignore the error of their first
-/// request, and would wait twice.
+/// The time and the error of recent failed connections, by node id. Commands such as `docker cp` ignore the error of
+/// their first request, and would wait twice.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
 

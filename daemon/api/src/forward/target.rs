@@ -26,7 +26,7 @@ const ACTIONS: [&str; 20] = [
     "stop",
     "wait",
 ];
-/// `top` has the same form, and is short.
+/// The path suffix of `docker top`, which is matched like those in `ACTIONS`.
 const TOP: &str = "top";
 /// The shortest prefix of an id that identifies a container of another node: lists show that many characters.
 const SHORT_ID: usize = 12;

@@ -30,7 +30,7 @@ pub(crate) struct Import {
 #[derive(Clone)]
 pub struct Images {
     store: Arc<Store>,
-    /// Has the containers that use images; `None`: the node runs no containers.
+    /// Lists the containers that use images. `None`: the node runs no containers.
     engine: Option<Engine>,
     events: Arc<EventHub>,
 }
@@ -180,7 +180,7 @@ impl Images {
             self.events.publish(match removed {
                 Removed::Untagged(_) => event("untag", &image.id, &image.id, image.config.labels.clone()),
                 Removed::Deleted(id) if *id == image.id => event("delete", id, id, BTreeMap::new()),
-                // A layer.
+                // The removal of a layer has no event.
                 Removed::Deleted(_) => continue,
             });
         }

@@ -1,4 +1,5 @@
-//! Image transfers for the API: the progress messages besides those of layers, and the kind of failure of each error.
+//! Image transfers for the API. Adds progress messages to those of the layers, and maps each error to a kind of
+//! failure.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -99,7 +99,8 @@ pub(super) fn mtu(uplink: Option<&Uplink>, settings: &Settings) -> Vec<Finding> 
 pub(super) fn addresses(routes: &[Route], settings: &Settings) -> Vec<Finding> {
     let mut problems = Vec::new();
     for (name, subnet) in &settings.subnets {
-        // A route to a larger range is still used for its other addresses.
+        // A route inside of the subnet is an error. A route to a larger range still works for addresses outside of the
+        // subnet.
         let taken = routes.iter().find(|route| subnet.contains(&route.destination));
         let hidden = || routes.iter().find(|route| route.destination.contains(subnet));
         let (route, severity) = match (taken, hidden()) {

@@ -93,7 +93,7 @@ fn filters(namespace: &Namespace) -> Missing {
         missing.extend(batch.commit(&mut socket).err().map(|error| (feature, error.to_string())));
     }
     if missing.contains_key(&Feature::Nftables) {
-        // Without it, the others are missing as well.
+        // The other features depend on nftables, so they are not reported separately.
         missing.retain(|feature, _| *feature == Feature::Nftables);
     }
     missing

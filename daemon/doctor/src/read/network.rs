@@ -8,7 +8,7 @@ use skep_net_kernel::nft::{ChainInfo, Family, RuleInfo, Socket, Table};
 
 use crate::machine::{DropChain, Firewall, Hook, Route, Uplink};
 
-/// Names of tables and links that start with it are Skep's, and so are links with such an alias.
+/// Prefix of the names of Skep's tables and links, and of the aliases of its links.
 const OWN: &str = "skep";
 
 /// The port of managers, as it can be in rules: in network byte order, or in that of the machine.
