@@ -9,8 +9,9 @@ use crate::action::put;
 
 /// The new cluster's generations are at least this much higher than those of the former cluster. No log reaches this length.
 const GENERATION_OFFSET: u64 = 1 << 40;
-/// The generations that a second counts for, as a power of two. No log grows as fast. So if a state becomes a new cluster twice, for
-/// example because a backup was restored on two machines, the nodes follow the later cluster and never return to the earlier one.
+/// The base generation grows by 2 to this power for each second of the clock, which is faster than any log grows. So if
+/// a state becomes a new cluster twice, for example because a backup was restored on two machines, the nodes follow the
+/// later cluster and never return to the earlier one.
 const GENERATIONS_PER_SECOND: u32 = 30;
 
 /// The actions that make this node the only manager. Empty if the state is correct. `now_ns`: the time since 1970.

@@ -367,7 +367,7 @@ impl Manager {
                     Err(_) => "it did not answer".clone_into(&mut reason),
                 }
             }
-            // Also if the leader has the same address as this manager: its answer explains that.
+            // Ask the leader even if it has the same address as this manager: its answer explains the conflict.
             if let Some(leader) = leader
                 && !managers.contains(&leader)
                 && managers.len() < MAX_ASKED

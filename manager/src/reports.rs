@@ -36,9 +36,9 @@ impl ReportHandler {
         if !self.raft.leadership().borrow().is_self {
             return Err(Status::unavailable("this manager does not lead"));
         }
-        // Read first: what arrives before a reset is forgotten, and has to be reported again.
+        // Read the leadership number first: reports that arrive before a reset are forgotten and must be sent again.
         let leadership = self.liveness.leadership();
-        // Before the log entries, which may take long.
+        // Record the heartbeats first, because committing log entries may take long.
         self.liveness.record(now, &without_acknowledgements(&request.beats));
         let only_heartbeats = request.beats.iter().all(|b| b.applied_generation == 0);
         if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() {
@@ -56,7 +56,7 @@ impl ReportHandler {
             store::propose_plan(&self.raft, now_ns(), actions, DEADLINE).await.map_err(crate::control::store_error)?;
         }
         self.liveness.registered(registered.iter().map(String::as_str));
-        // After the statuses, because the node reported them before it acknowledged the generation.
+        // Record the acknowledged generations after the statuses, in the order in which the node reported them.
         self.liveness.record(now, &request.beats);
         Ok(leadership)
     }

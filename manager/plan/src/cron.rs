@@ -15,7 +15,7 @@ use crate::defaults::SECOND;
 
 /// Nanoseconds after which a run that did not start counts as missed. An election takes less.
 const MISSED_AFTER: i64 = 60 * SECOND;
-/// From here on, a schedule must have a run.
+/// Validation requires that a schedule has a run after this time.
 const REFERENCE_NS: i64 = 1_700_000_000 * SECOND;
 
 /// What happens to a run that is due while another one has not ended.

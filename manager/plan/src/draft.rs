@@ -25,7 +25,7 @@ pub(crate) struct Draft<'a> {
     networks: BTreeSet<String>,
     services: BTreeSet<String>,
     nodes: BTreeMap<String, NodeChange>,
-    /// Secrets and configs with other names, in the order in which the names become free.
+    /// Renamed secrets and configs, in the order in which their names become free.
     renamed: Vec<object::Kind>,
     created: Vec<String>,
     tasks: BTreeMap<String, TaskChange>,
@@ -254,7 +254,7 @@ impl<'a> Draft<'a> {
         actions.extend(removed.networks.into_iter().map(|id| remove(ObjectKind::Network, id)));
         actions.extend(removed.secrets.into_iter().map(|id| remove(ObjectKind::Secret, id)));
         actions.extend(removed.configs.into_iter().map(|id| remove(ObjectKind::Config, id)));
-        // With the version, because the node may connect at the same time: then it must not be removed.
+        // The removal checks the version, because the node may connect at the same time: then it must not be removed.
         actions.extend(removed.nodes.into_iter().map(|id| {
             let version = base.node(&id).map_or(0, |node| node.meta().version);
             action::Kind::Remove(ObjectRef { kind: ObjectKind::Node.into(), id, version })

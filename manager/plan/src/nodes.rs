@@ -155,7 +155,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     let silence = if registered { since_heartbeat.min(since_registered) } else { since_heartbeat };
     let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
     let answer = inputs.answers.get(&node.id).copied().unwrap_or_default();
-    // A new leader goes on with the timeout of a node whose daemon does not run, once it has confirmed that.
+    // A new leader continues the timeout of a disconnected node, once it has confirmed that the daemon does not run.
     let silence = match inputs.disconnected.get(&node.id) {
         Some(since_ns) if heartbeat.is_none() && answer == PortAnswer::Refused => silence.max(now - since_ns),
         _ => silence,

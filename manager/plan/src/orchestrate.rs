@@ -261,7 +261,7 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
             slot.state = SlotState::Removed;
         }
     }
-    // As many tasks move at the same time as in an update.
+    // The parallelism of updates also limits how many tasks move at the same time.
     let moving = slots.values().filter(|slot| slot.leaving && slot.live.len() > 1).count() as u64;
     let mut room = match update::config_of(service, false).parallelism {
         0 => u64::MAX,

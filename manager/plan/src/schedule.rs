@@ -192,8 +192,8 @@ impl<'v> Round<'v> {
 }
 
 impl Round<'_> {
-    /// Stops the old task of a slot if its successor, which should run first, can only run where the old one is. The update
-    /// would wait for ever otherwise. Lack of resources is no reason: they may become free.
+    /// Stops the old task of a start-first update if only that task keeps its pending successor off its node. The
+    /// update would wait for ever otherwise. A lack of resources does not count, because resources may become free.
     fn make_way(&self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&str], task: &Task) {
         let older = |other: &&Arc<Task>| {
             other.id != task.id && other.run == task.run && other.in_service() && other.occupies_node()

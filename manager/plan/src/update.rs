@@ -329,8 +329,9 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Whether a task has the host ports of its service, addresses on these networks, and none on the ingress network if the service
-/// does not use it: that could not be removed while the task runs. A task gets its addresses before its node.
+/// Whether a task has the host ports of its service and addresses on these networks. It must not be on an ingress
+/// network that its service does not use, because that would block the network's removal. A task gets its addresses
+/// before its node.
 fn has_ports_and_networks(task: &Task, service: &Service, networks: &[String], unused_ingress: Option<&str>) -> bool {
     let attached = |network: &String| task.networks.iter().any(|n| n.network_id == *network);
     let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(&*n.network_id) == unused_ingress);

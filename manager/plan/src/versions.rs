@@ -1,6 +1,6 @@
-//! Gives secrets and configs other data. The new version gets the name, and the services that use the object change to it by
-//! their update policy. The former version stays as long as a task or a rollback may need it. It gets the name back if
-//! all services return to it.
+//! Replaces the data of secrets and configs. The new version gets the name, and the services that use the object change
+//! to it by their update policy. The former version stays as long as a task or a rollback may need it. It gets the name
+//! back if all services return to it.
 
 use skep_common::versions::VERSION_OF_LABEL;
 use skep_proto::v1::{
@@ -24,7 +24,7 @@ fn mark_former(annotations: &mut Annotations, id: &str) {
 macro_rules! versions {
     ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
         #[doc = concat!("The actions that replace a ", $word, ". `id`: that of the new version.")]
-        /// `except`: names of services that the client updates itself.
+        /// Replaces an object by a new version. `except`: names of services that the client updates itself.
         ///
         /// # Errors
         /// A service can't use the new version.
@@ -62,7 +62,8 @@ macro_rules! versions {
             Ok(actions)
         }
 
-        /// Gives a former version its name back, if a service has returned to it from the current version, and none uses that.
+        /// Gives a former version its name back, if a service has returned to it from the current version, and no
+        /// service uses the current version.
         fn $restore(draft: &mut Draft<'_>, former: &$object) {
             let (view, mut restored) = (draft.state.clone(), former.clone());
             let annotations = restored.spec.get_or_insert_default().annotations.get_or_insert_default();

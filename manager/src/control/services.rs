@@ -60,7 +60,7 @@ pub(super) async fn update(
         let mut warnings = validate::warnings(&spec);
         warnings.append(&mut replaced);
         let is_job = matches!(spec.mode, Some(service_spec::Mode::ReplicatedJob(_) | service_spec::Mode::GlobalJob(_)));
-        // The tasks of a job are not updated one after the other, so that no rollback of them would ever end.
+        // A job has no rolling updates, so a rollback status would never end.
         let next = if request.rollback && !is_job {
             spec.roll_back(&service, &call.author, super::now_ns())
         } else {

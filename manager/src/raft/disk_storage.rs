@@ -145,7 +145,7 @@ impl DiskStorage {
             tracing::debug!(error = %error, path = %path.display(), "no disk space is reserved for the raft log");
             std::fs::remove_file(&path).ok();
         }
-        // Also after an error, because another attempt would fail too.
+        // Set the flag after an error too, because another attempt would also fail.
         self.has_reserve.store(true, Ordering::Relaxed);
     }
 

@@ -167,7 +167,7 @@ type Role = openraft::metrics::RaftServerMetrics<TypeConfig>;
 /// The next action of a follower's failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Wait for this time or until there is a new sign.
+    /// Wait for this time, or until the leader's activity changes.
     Wait(Duration),
     /// Probe the leader's port.
     Probe,

@@ -26,7 +26,8 @@ const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(30);
 const LEADER_DEADLINE: Duration = Duration::from_secs(20);
 /// How long a successor may take to confirm that it reaches the leader. Shorter than the deadline of a forwarded call.
 const SUCCESSOR_DEADLINE: Duration = Duration::from_secs(10);
-/// What a new manager answers that can't reach the leader. No other answer to a probe has this code.
+/// The status code with which a new manager reports that it can't reach the leader. No other answer to a probe has this
+/// code.
 const LEADER_UNREACHABLE: tonic::Code = tonic::Code::Aborted;
 /// Deadline for removing a new member that did not get the log in time.
 const UNDO_DEADLINE: Duration = Duration::from_secs(5);

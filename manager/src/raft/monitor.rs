@@ -165,7 +165,7 @@ impl Inner {
 
     /// Begins a transfer of leadership to the best successor, if another manager is reachable.
     async fn transfer_to_any(&self, metrics: &Metrics) {
-        // Also without a successor: a failed transfer is then repeated later.
+        // Record the attempt even without a successor: a failed transfer is then repeated later.
         self.transfer.record(metrics.current_term);
         if let Ok(to) = self.successor(metrics, None) {
             self.core.trigger().transfer_leader(to).await.ok();
@@ -346,7 +346,7 @@ mod tests {
         let (now, late) = (Instant::now(), Instant::now() + TRANSFER_TIMEOUT * 2);
         assert!(!transfer.has_failed(3, late));
         transfer.record(3);
-        // The last row: it is tried again only once.
+        // The last row shows that a failed transfer is reported only once.
         for (term, at, failed) in [(3, now, false), (4, late, false), (3, late, true), (3, late, false)] {
             assert_eq!(transfer.has_failed(term, at), failed, "term {term}");
         }

@@ -248,7 +248,7 @@ impl raft_server::Raft for Service {
     ) -> GrpcResult<v1::RaftSnapshotResponse> {
         let (_, caller, mut chunks) = request.into_parts();
         let (vote, meta) = self.snapshot_header(&caller, &mut chunks).await?;
-        // After the check of the caller, so that other callers can't block snapshots.
+        // Take the permit after the caller was checked, so that refused callers can't block snapshots.
         let _permit = self
             .inner
             .incoming

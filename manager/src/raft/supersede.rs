@@ -42,7 +42,7 @@ pub(crate) struct LeaderHistory {
     last: Option<Instant>,
     /// When there was last a leader for at least [`STABLE_AFTER`].
     last_stable: Option<Instant>,
-    /// When this was so for the first time.
+    /// When there was first a leader for at least [`STABLE_AFTER`].
     first_stable: Option<Instant>,
     /// When this manager learned of the new cluster.
     informed: Option<Instant>,

@@ -27,7 +27,7 @@ impl Dialer for NoPeers {
 
 async fn open(dir: &Path) -> (Raft, Arc<Map>) {
     let mut config = Config::new(dir, 1, "127.0.0.1:1", KEY);
-    // So often that some kills happen during a snapshot or a purge.
+    // Snapshots are so frequent that some kills happen during a snapshot or a purge.
     config.log.snapshot_every = 300;
     config.log.keep_entries = 50;
     let map = Arc::new(Map::default());

@@ -11,10 +11,10 @@ use super::{Error, invalid};
 /// Longest label of a name, and longest name.
 const LABEL: usize = 63;
 const DOMAIN: usize = 253;
-/// Resolvers, search domains or options in one spec: more is a mistake.
+/// Maximum number of resolvers, search domains or options in one specification.
 const LIST: usize = 64;
 
-/// Checks everything about names.
+/// Validates the host name, the DNS settings and the lines of the hosts file.
 pub(super) fn check(container: &ContainerSpec) -> Result<(), Error> {
     check_hostname(&container.hostname)?;
     for line in &container.hosts {
@@ -43,7 +43,7 @@ fn check_hostname(name: &str) -> Result<(), Error> {
     Err(invalid(FIELD, format!("`{name}` {why}")))
 }
 
-/// Letters, digits, `-` and (as many do in fact) `_`, in parts that neither begin nor end with `-`.
+/// Whether this is a domain name: letters, digits, `-` and `_`, in labels that neither begin nor end with `-`.
 fn is_domain(name: &str) -> bool {
     let label = |label: &str| {
         (1..=LABEL).contains(&label.len())

@@ -105,7 +105,8 @@ fn check_job(spec: &mut ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that host ports can reach the tasks: through the gateway bridge, on which tasks with internal networks only are not.
+/// Checks that host ports can reach the tasks. They use the gateway bridge, to which tasks with only internal networks
+/// are not connected.
 fn check_host_ports(state: &State, endpoint: &EndpointSpec, task: &TaskSpec) -> Result<(), Error> {
     let is_internal = |id: &str| state.network(id).is_some_and(|network| network.spec().internal);
     if !task.networks.is_empty()

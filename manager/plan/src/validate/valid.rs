@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
 
-/// The earlier specifications of a service that are kept.
+/// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;
 
 /// A specification that was checked and completed. Only validation makes one.

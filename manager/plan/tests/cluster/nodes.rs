@@ -114,7 +114,7 @@ fn a_dead_nodes_tasks_run_elsewhere_and_keep_their_addresses_until_it_is_known()
 fn a_dead_node_is_found_by_a_leader_whose_clock_is_behind() {
     let mut w = world(2);
     w.rest(2);
-    // The next leader's clock is a minute behind, and it has heard nothing of one node for long enough.
+    // The next leader's clock is a minute behind, and the heartbeat timeout of one node has expired.
     w.now -= 60 * SECOND;
     for worker in w.workers.values_mut() {
         worker.last_beat = w.now;

@@ -149,7 +149,7 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
 /// A node has an address of its own on the network of its tasks: tasks must not take the last ones before it does.
 #[test]
 fn a_full_network_runs_as_many_tasks_as_it_has_addresses() {
-    // Usable addresses but the gateway's and the service's, and one for each node that tasks are on.
+    // Tasks get all usable addresses except those of the gateway, of the service, and of each node with tasks.
     for (nodes, subnet, running) in [(1, "10.99.0.0/29", 3), (2, "10.99.0.0/28", 10), (9, "10.99.0.0/29", 2)] {
         let mut w = World::new(nodes);
         w.create_network("tiny-id", "tiny", subnet);

@@ -170,7 +170,7 @@ fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
     });
     w.rest(20);
     assert_eq!(w.ready("db")[0].node_id, home);
-    // A node that was removed took its volumes with it.
+    // The volumes of a removed node are lost.
     w.workers.get_mut(&home).unwrap().connected = false;
     w.rest(10);
     let remove = |kind: ObjectKind, id: &str| {

@@ -1,4 +1,4 @@
-//! A simulated cluster: the state, the plan, and workers that obey, late or not at all.
+//! A simulated cluster: the state, the planner, and workers that may apply their assignments late or never.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, dead_code, unreachable_pub, missing_docs)]
 
 pub mod random;
@@ -17,7 +17,7 @@ pub const SECOND: i64 = 1000 * MS;
 #[derive(Debug, Default)]
 pub struct Worker {
     pub connected: bool,
-    /// Its balancers are slow: it acknowledges nothing.
+    /// The worker's balancers are slow, so it acknowledges no generation.
     pub slow: bool,
     pub last_beat: i64,
     /// The result of a probe of its machine while it sends no heartbeats.
@@ -382,7 +382,7 @@ pub fn report(task: &str, node: &str, state: TaskState, now: i64) -> Action {
     Action { kind: Some(action::Kind::Task(change)) }
 }
 
-/// Its process runs, and accepts no connections.
+/// The report of a task whose process runs but accepts no connections.
 pub fn unready(task: &str, node: &str, now: i64) -> Action {
     let mut action = report(task, node, TaskState::Running, now);
     if let Some(action::Kind::Task(TaskChange { status: Some(status), .. })) = &mut action.kind {

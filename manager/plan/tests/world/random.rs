@@ -111,7 +111,7 @@ fn with(world: &mut World, service: u8, change: impl FnOnce(&mut ServiceSpec)) {
     }
 }
 
-/// No slot is served twice, no address is held twice.
+/// Checks that no slot runs twice and that no address has two owners.
 pub fn check(world: &World) {
     world.check_addresses();
     let mut serving: BTreeMap<(String, u64, String), u32> = BTreeMap::new();

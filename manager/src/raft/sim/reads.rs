@@ -69,7 +69,7 @@ impl Reads {
             }
             value += 1;
             let (asked, replaces) = (start.elapsed(), found.version);
-            // Before the call, because this task may be aborted during the call.
+            // Record the operation before the call, because this task may be aborted during the call.
             let operation = self.add(asked, asked, Event::InDoubt { replaces, value });
             let command = command(replaces, value).to_be_bytes().into();
             let done = manager.raft.propose(command, ANSWER_DEADLINE).await;
