@@ -3,7 +3,6 @@
 //!
 //! Arguments: services (1000), endpoints of each (10), nodes (1), changes (200), seconds between scheduled resyncs (2).
 //! Needs root. The CPU time is that of the whole process, including the kernel's.
-//! verifications (2). Needs root. The processor time is that of the whole process, the kernel's included.
 #![allow(clippy::print_stdout, clippy::indexing_slicing, reason = "a program that prints figures")]
 
 use std::collections::BTreeMap;

@@ -208,7 +208,7 @@ impl Reconciler {
             namespace: NamespaceId::Tunnel,
             error,
         }));
-        // Before reading the sandboxes: only addresses in this subnet count as leases.
+        // Set the subnet before reading the sandboxes: only addresses in this subnet count as leases.
         self.addresses.leases.set_subnet(self.desired.gateway);
         // A new namespace is empty. Steps in it are no repair.
         let new = ObservedState::default();
@@ -221,7 +221,8 @@ impl Reconciler {
         let mut observed = self.resync(resync, &mut failures).await;
         let mtu = self.underlay_mtu(resync == Resync::Scheduled).await?;
         failures.extend(self.configure_tunnel(mtu).await);
-        // Also before the first plan: isolating ports of a bridge for a short time would interrupt connections.
+        // Read this setting before the first plan too: isolating ports of a bridge for a short time would interrupt
+        // connections.
         if resync == Resync::Scheduled || !self.cached.contains_key(&NamespaceId::Host) {
             self.kernel.bridged = self.is_bridged(observed.get(&NamespaceId::Host)).await?;
         }

@@ -240,7 +240,7 @@ impl Ownership<'_> {
         match self.namespace {
             NamespaceId::Host => self.config.owns(name) || self.is_named(name),
             NamespaceId::Balancer(_) => true,
-            // Its own process configures it.
+            // Only the tunnel's process changes this namespace.
             NamespaceId::Tunnel => false,
             // Removing the other end in the balancer or on the bridge removes this one.
             NamespaceId::Sandbox(_) => false,

@@ -100,7 +100,7 @@ impl Mesh {
 /// Creates a balancer: a namespace with a VXLAN device, a bridge, a link to the host, and the balancing maps.
 async fn balancer(host: &Node, own: Ipv4Addr) -> Result<Node> {
     let balancer = Node::alone(format!("b-{}", host.name)).await?;
-    // The UDP socket remaining in the host's namespace, the link is in the balancer's.
+    // The UDP socket stays in the host's namespace, and the link is in the balancer's.
     let vxlan = Vxlan {
         name: "vx0",
         vni: VNI,
@@ -368,7 +368,7 @@ async fn map_changes_move_new_connections_and_conntrack_deletions_move_open_ones
     let client = &mesh.underlay.client;
     let published = at(mesh.underlay.hosts[0].address, PUBLISHED);
 
-    // A UDP flow remaining at its endpoint as long as it is tracked.
+    // A UDP flow stays at its endpoint as long as it is tracked.
     let socket = client.namespace.udp_socket(at(Ipv4Addr::UNSPECIFIED, 0))?;
     let socket = tokio::net::UdpSocket::from_std(socket)?;
     socket.connect(published).await?;

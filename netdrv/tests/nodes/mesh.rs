@@ -402,7 +402,7 @@ async fn udp_connections_of_other_machines_are_kept() -> Result<()> {
         c.apply().await?;
         eventually("its own flow moved", || async {
             let mut buffer = [0; 64];
-            // A closed port is reported.
+            // Ignored: `send` fails if an earlier datagram went to a closed port.
             let _ = own.send(b"who");
             ensure!(own.recv(&mut buffer).is_ok() == ready);
             Ok(())

@@ -32,7 +32,7 @@ impl Rule {
         &self.expressions
     }
 
-    /// A digest of the expressions as the kernel is sent them; the comment does not count.
+    /// A digest of the encoded expressions, without the comment.
     pub fn digest(&self) -> u32 {
         let mut writer = Writer::default();
         self.expressions.iter().for_each(|expression| expression.write(&mut writer));

@@ -258,8 +258,8 @@ impl MemberRules {
         let loopback = |out: &String, to| (family == Family::Ip).then(|| Rule::LoopbackSource { out: out.clone(), to });
         for (network, _) in &topology.ingress {
             let out = topology.config.ingress_link(network);
-            // Not the node's address on the gateway bridge: a container would reply to it directly, not through the
-            // balancer.
+            // Do not use the node's address on the gateway bridge: a container would reply to it directly, not through
+            // the balancer.
             let ends = topology.uplink(network).into_iter().map(|[own, _]| own.addr());
             if let Some(to) = known.or_else(|| ends.into_iter().find(|own| Family::of(*own) == family)) {
                 post.extend(loopback(&out, to));
