@@ -21,7 +21,8 @@ pub(crate) type Items = OrdMap<Key, Arc<Assignment>>;
 pub struct Assignments {
     /// Generation of the newest change.
     pub generation: u64,
-    /// Whether a manager has sent the complete set to this daemon. Then everything else is not wanted any more.
+    /// Whether a manager has sent the complete set to this daemon. Only then may tasks that are not in the set be
+    /// removed.
     confirmed: bool,
     items: Items,
 }
@@ -144,7 +145,7 @@ impl Assignments {
         Self { confirmed: false, ..self }
     }
 
-    /// Whether everything else is not wanted any more.
+    /// Whether a manager has sent the complete set, so that tasks that are not in it may be removed.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed
     }

@@ -15,6 +15,6 @@ pub trait Connector: Send + Sync + 'static {
     fn is_unknown_to_manager(&self, status: &Status) -> bool;
     /// Adds the node's root certificate and the issuer of its own certificate to the description for managers.
     fn describe(&self, description: &mut NodeDescription);
-    /// Returns when these differ from the ones in the description that was sent.
+    /// Returns when the node's root certificate or issuer differs from that in the description that was sent.
     fn ca_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()>;
 }

@@ -313,7 +313,7 @@ impl Worker {
     /// Asks a manager whether another node is a manager now.
     ///
     /// # Errors
-    /// The node is none, or no manager answers.
+    /// The node is not a manager, or no manager answers.
     pub async fn confirm_manager(&self, node_id: &str) -> Result<(), Status> {
         // Only a manager may get an image that no task uses. Managers of all versions answer this question.
         let unused = skep_image::Digest::of(skep_proto::id::new().as_bytes()).to_string();

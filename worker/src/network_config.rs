@@ -72,7 +72,7 @@ impl ConfigBuilder {
         self.attach_sandboxes(assignments, sandboxes);
         let networks = self.networks.iter().filter_map(|(id, made)| Some((id.clone(), Arc::clone(made.as_ref()?))));
         let mut desired = Desired {
-            // The engine knows them.
+            // The engine fills in the node's resolvers.
             resolvers: Vec::new(),
             generation: assignments.generation,
             swarm: Some(self.facts.node_id.clone()),

@@ -22,8 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
 /// containers start one after the other.
 const SETTLE_TIME: Duration = Duration::from_secs(300);
-/// Scheduled backups start only while fewer volumes are being backed up or restored. More would need too much memory, and with one
-/// alone, a command that hangs would prevent all others.
+/// Maximum number of concurrent backups and restores, at which scheduled backups wait. More would need too much memory.
+/// With a limit of one, a command that hangs would block all other backups.
 const MAX_PARALLEL: usize = 3;
 /// Maximum time that the daemon's stop waits for backups.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -161,7 +161,7 @@ impl Context {
         }
         state.advance(key, shown, entry);
         if link {
-            // Its own layers are not the first of the image.
+            // Cache metadata can't describe a `--link` step, because its layers do not start at the base of the image.
             state.steps.pop();
         }
         Ok(cached)

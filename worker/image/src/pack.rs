@@ -63,7 +63,8 @@ pub struct PackEntry {
     pub directory: OwnedFd,
     /// Its name there.
     pub name: OsString,
-    /// Its path in the archive, as it is: clients of Docker replace the beginning of absolute paths, too.
+    /// The path in the archive. It is written unchanged, because Docker's clients replace its prefix even if it is
+    /// absolute.
     pub shown: PathBuf,
 }
 

@@ -106,7 +106,7 @@ pub(crate) fn hostname(spec: &ContainerSpec) -> String {
     if spec.names.hostname.is_empty() { spec.id.chars().take(12).collect() } else { spec.names.hostname.clone() }
 }
 
-/// The files that every container gets, with which it knows its own name and those of others: path and content.
+/// The files with the host name and the settings for name resolution: path and content.
 pub fn network_files(spec: &ContainerSpec) -> [(&'static str, String); 3] {
     [
         ("/etc/hosts", hosts(spec)),
@@ -441,7 +441,7 @@ mod tests {
         assert!(masked.contains(&counter));
     }
 
-    /// CVE-2026-53488 and its like: labels come with images, and say nothing about how a container is created.
+    /// CVE-2026-53488 and similar attacks: labels come from images, so they must not affect how a container is created.
     #[test]
     fn labels_have_no_effect() {
         let mut wish = spec();

@@ -173,8 +173,8 @@ pub(crate) fn plain_root(pid: i32) -> io::Result<OwnedFd> {
     })
 }
 
-/// Mounts a file of the host on the file `target` of a running container, which shows an earlier file with the same path.
-/// Returns false if the container has the present file.
+/// Mounts a host file that was replaced on `target` in a running container again. Returns false if the container
+/// already has the current file.
 ///
 /// # Errors
 /// The process has ended, or one of the files does not exist.

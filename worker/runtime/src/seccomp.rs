@@ -73,8 +73,7 @@ const ARCH: &[&str] =
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 const ARCH: &[&str] = &["sync_file_range2"];
 
-/// The names of the machine's own instruction sets: the 32-bit ones of the same processor too, since old programs use
-/// them and they are filtered alike.
+/// The instruction sets of this machine. Includes the 32-bit ones, which old programs use; they get the same rules.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURES: &[ScmpArch] = &[ScmpArch::X8664, ScmpArch::X86, ScmpArch::X32];
 #[cfg(target_arch = "aarch64")]
@@ -82,8 +81,8 @@ const ARCHITECTURES: &[ScmpArch] = &[ScmpArch::Aarch64, ScmpArch::Arm];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 const ARCHITECTURES: &[ScmpArch] = &[ScmpArch::Native];
 
-/// Numbers of system calls that an architecture will give to new ones: its token in `seccomp_data`, the number that its
-/// table begins with, and the last that can be a new call.
+/// The system call table of each architecture: its token in `seccomp_data`, its first number, and the highest number
+/// that a future system call can get.
 #[cfg(target_arch = "x86_64")]
 const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
     (ScmpArch::X8664, 0xc000_003e, 0, 0x3fff_ffff),
@@ -93,7 +92,7 @@ const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
 #[cfg(target_arch = "aarch64")]
 const TABLES: &[(ScmpArch, u32, u32, u32)] = &[
     (ScmpArch::Aarch64, 0xc000_00b7, 0, 0x7fff_ffff),
-    // Its private calls, such as cacheflush, begin after these.
+    // ARM's private system calls, such as cacheflush, have higher numbers.
     (ScmpArch::Arm, 0x4000_0028, 0, 0x000e_ffff),
 ];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]

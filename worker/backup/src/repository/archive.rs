@@ -248,7 +248,7 @@ fn node(name: &OsStr, kind: NodeKind, stat: &Stat) -> Node {
         kind,
         mode: mode_out(kind, stat.st_mode),
         mtime,
-        // A time of access would change the directory's content at each backup.
+        // The real access time would change the tree blob at each backup.
         atime: mtime,
         ctime: time(stat.st_ctime, stat.st_ctime_nsec),
         uid: stat.st_uid,

@@ -26,7 +26,7 @@ const RETRIES: [u64; 5] = [1, 2, 5, 15, 30];
 /// Maximum bytes of an error message that are read.
 const MAX_MESSAGE: usize = 64 << 10;
 
-/// See the module.
+/// The store of a repository in an S3 bucket.
 pub(super) struct Bucket {
     client: Client,
     address: Address,
@@ -97,7 +97,7 @@ impl Bucket {
             Action::Get { .. } => (Method::GET, self.address.get_object(credentials, &path).sign(SIGNATURE_LIFETIME)),
             Action::Put(_) => (Method::PUT, self.address.put_object(credentials, &path).sign(SIGNATURE_LIFETIME)),
             Action::Delete => (Method::DELETE, self.address.delete_object(credentials, &path).sign(SIGNATURE_LIFETIME)),
-            // A list is the content of the object without a name.
+            // A list request is a GET of the empty object key.
             Action::List { prefix, continuation } => {
                 let mut list = self.address.get_object(credentials, "");
                 list.query_mut().insert("list-type", "2");
@@ -138,7 +138,7 @@ impl Bucket {
     async fn send(&self, path: &str, action: &Action) -> Result<Option<Vec<u8>>, (io::Error, bool)> {
         let (method, url) = self.sign(path, action);
         let what = format!("{method} {}{path} in bucket {}", self.prefix, self.address.name());
-        // The URL contains the signature.
+        // Errors omit the URL, because it contains the signature.
         let broken = |error: reqwest::Error| (with_context(&what, &error.without_url()), true);
         let mut request = self.client.request(method, url);
         match action {

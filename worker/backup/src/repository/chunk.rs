@@ -60,7 +60,7 @@ impl Chunker {
         }
         if *searched < MIN {
             self.hash.reset_and_prefill_window(&mut self.buffer[MIN - WINDOW..MIN].iter().copied());
-            // It takes one byte less than the window has.
+            // `reset_and_prefill_window` reads one byte less than the window size, so add the last byte.
             self.hash.slide(self.buffer[MIN - 1]);
             *searched = MIN;
             if self.hash.hash & MASK == 0 {

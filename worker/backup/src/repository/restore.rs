@@ -203,7 +203,7 @@ fn attributes(node: &Node, file: BorrowedFd<'_>) -> io::Result<()> {
     fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)))?;
     for ExtendedAttribute { name, value } in &node.extended_attributes {
         match fsetxattr(file, name.as_str(), &key::decode(value)?, XattrFlags::empty()) {
-            // The file system has none of these.
+            // `NOTSUP`: the file system does not support this extended attribute.
             Ok(()) | Err(Errno::NOTSUP) => {}
             Err(error) => return Err(error.into()),
         }

@@ -100,7 +100,7 @@ impl Store for Directory {
         let full = self.0.join(path);
         let parent = full.parent().unwrap_or(Path::new("/"));
         let written = fs::create_dir_all(parent)
-            // The disk may be that of the node's own state.
+            // Check the free space, because the node's own state may be on the same disk.
             .and_then(|()| skep_tree::check_room(fs::File::open(parent)?, content.len() as u64))
             .and_then(|()| skep_common::file::replace_durably(&full, &content));
         written.map_err(|error| self.at("write", path, error))

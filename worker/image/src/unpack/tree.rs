@@ -11,7 +11,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// The mark of overlayfs on a directory that hides all that lies below.
+/// The extended attribute with which overlayfs marks an opaque directory, which hides the layers below.
 pub(crate) const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
 pub(crate) struct Tree {
@@ -37,12 +37,12 @@ impl Tree {
         self.open(path, OFlags::RDONLY | OFlags::DIRECTORY, ResolveFlags::NO_SYMLINKS)
     }
 
-    /// Opens whatever is at a path without following the last component and without touching it.
+    /// Opens a file of any type with `O_PATH`. Does not follow a symbolic link in the last component.
     pub(crate) fn node(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
         self.open(path, OFlags::PATH | OFlags::NOFOLLOW, ResolveFlags::empty())
     }
 
-    /// Opens a file of the tree for reading; not the last component may be a link.
+    /// Opens a file of the tree for reading. The last component must not be a symbolic link.
     pub(crate) fn file(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
         self.open(path, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK, ResolveFlags::empty())
     }
@@ -76,7 +76,7 @@ pub(crate) fn make_opaque(dir: BorrowedFd<'_>) -> Result<(), Errno> {
     fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty())
 }
 
-/// The names in a directory, `.` and `..` aside.
+/// The names in a directory, without `.` and `..`.
 pub(crate) fn names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
     let mut names = Vec::new();
     for entry in Dir::read_from(dir)? {

@@ -175,8 +175,8 @@ fn decompression_bombs_exceed_the_limits() {
     assert!(matches!(refused(&place, &docker_save(&pair, &["x"]), &none), Error::Limit(_)));
 }
 
-/// Every record of the store, cut short, empty and overwritten: each command still works, and loading the image again brings
-/// back what was lost.
+/// Truncates, empties and overwrites every record of the store. Each command must still work, and loading the image
+/// again must restore the lost data.
 #[test]
 fn damaged_records_stop_no_command() {
     let archive = docker_save(&[layer()], &["x:1"]);

@@ -105,7 +105,7 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
         start_reader,
         exec_error_writer,
     };
-    // SAFETY: this process has one thread, so the child is as whole as its parent.
+    // SAFETY: this process has one thread, so the child's memory is consistent.
     let Some((pid, pidfd)) = unsafe { clone(flags) }.map_err(failed("create process 1"))? else {
         init::main(child);
     };
@@ -187,7 +187,7 @@ fn namespaces(spec: &ContainerSpec) -> Result<u64, Error> {
 /// The calling process has one thread.
 pub(super) unsafe fn clone(flags: u64) -> io::Result<Option<(i32, OwnedFd)>> {
     let mut pidfd = -1_i32;
-    // SAFETY: plain data, for which zeros mean "nothing".
+    // SAFETY: the structure is plain data, for which all zeros are valid.
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
     arguments.flags = flags | u64::from(libc::CLONE_PIDFD.unsigned_abs());
     arguments.pidfd = &raw mut pidfd as u64;

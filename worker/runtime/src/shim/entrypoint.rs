@@ -156,7 +156,7 @@ impl Entrypoint {
     }
 
     fn fail(&self, code: i32, reason: &str) -> ! {
-        // SAFETY: a write of bytes that live, and the end of the process without its parent's destructors.
+        // SAFETY: the written buffer is valid during the call, and `_exit` runs none of the parent's destructors.
         unsafe {
             libc::write(self.error_fd, reason.as_ptr().cast(), reason.len());
             libc::_exit(code)

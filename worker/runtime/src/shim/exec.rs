@@ -49,7 +49,7 @@ pub(crate) struct ExecRequest {
 }
 
 impl ExecRequest {
-    /// The form in which standard input carries it.
+    /// Encodes the request for the helper's standard input.
     pub(crate) fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let json = serde_json::to_vec(self)?;
         Ok([&(json.len() as u64).to_le_bytes()[..], &json].concat())
@@ -193,7 +193,7 @@ fn exec_program(
     reset_signals();
     let (code, reason) = program.exec();
     if let Some(errors) = errors {
-        // Without it, the reason is lost.
+        // Restore standard error for the error message. If that fails, only the message is lost.
         let _ = super::redirect_to(&errors, &[2]);
     }
     (code, Error::Container(reason))

@@ -38,7 +38,7 @@ pub(super) fn prepare(spec: &ContainerSpec, directory: &Path, label: Option<&str
 /// Mounts a tmpfs that is never swapped out, if the kernel supports that (since Linux 6.4).
 fn mount_memory(target: &Path, bytes: usize, inodes: usize, label: Option<&str>) -> Result<(), Error> {
     let label = label.map(|label| format!(",context=\"{label}\"")).unwrap_or_default();
-    // A script among them can be executed: `isolation` decides for each file.
+    // No `NOEXEC` here, because a config can be a script: `isolation` sets that flag for each file.
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     let options = |extra: &str| {
         std::ffi::CString::new(format!("mode=0700,size={bytes},nr_inodes={inodes}{label}{extra}")).unwrap_or_default()

@@ -96,7 +96,7 @@ impl InitProcess<'_> {
         for (number, tree) in spec.filesystem.trees.iter_mut().enumerate() {
             if tree.scratch.as_os_str().is_empty() {
                 tree.scratch = self.request.state.join(format!("tree-{number}"));
-                // An earlier run of the container may have left it.
+                // An earlier run of the container may have left this directory.
                 skep_tree::remove(&tree.scratch)
                     .and_then(|()| fs::create_dir(&tree.scratch))
                     .map_err(failed("make a directory"))?;
@@ -555,7 +555,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 /// Activates the loopback interface of a new network namespace.
 fn start_loopback() -> io::Result<()> {
     let socket = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::DGRAM, None)?;
-    // SAFETY: plain data, for which zeros mean "nothing".
+    // SAFETY: the structure is plain data, for which all zeros are valid.
     let mut link: libc::ifreq = unsafe { std::mem::zeroed() };
     // The type of a C character depends on the architecture.
     link.ifr_name[0] = b'l' as libc::c_char;

@@ -15,8 +15,8 @@ pub(super) fn release_memory() {
     let end = ((&raw const here as usize) & !(PAGE - 1)).saturating_sub(STACK_RESERVE);
     let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let Some(start) = stack_start(&maps).filter(|start| *start < end) else { return };
-    // SAFETY: from the start of this thread's stack to well below the frame in use: memory that holds nothing that is
-    // alive, and reads as zeros when it is used again.
+    // SAFETY: the range goes from the lowest address of this thread's stack to well below the current frame. It
+    // contains no live data, and reads as zeros when it is used again.
     unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) };
 }
 
