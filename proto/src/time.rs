@@ -1,4 +1,4 @@
-//! Unix times in nanoseconds, as the messages carry them. Only callers at the edge ask the clock.
+//! Unix times in nanoseconds, as the messages carry them. This module does not read the clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
