@@ -1,4 +1,4 @@
-//! Why something of Docker can't be taken over.
+//! Errors of a migration from Docker.
 
 use std::io;
 use std::path::Path;

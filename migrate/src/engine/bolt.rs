@@ -1,8 +1,8 @@
 //! Reads a file of the database bbolt, in which Docker keeps volumes and networks, and containerd the names of images.
 //!
-//! A file has pages of one size. A page has a header: its number, flags, the number of its elements, and the number of pages
-//! that follow for its content. Two pages describe the database; the valid one with the higher transaction number counts. The
-//! others are nodes of B+ trees. All numbers are little-endian.
+//! A file has pages of one size. A page has a header: its number, flags, the number of its elements, and the number of
+//! pages that follow for its content. There are two meta pages; the valid one with the higher transaction number
+//! counts. The others are nodes of B+ trees. All numbers are little-endian.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ const BRANCH: u64 = 1;
 const LEAF: u64 = 2;
 /// Flag of an element whose value is a bucket.
 const BUCKET: u64 = 1;
-/// Page sizes at which the second description is searched if the first one is damaged.
+/// Page sizes to try for the second meta page if the first one is damaged.
 const PAGE_SIZES: [usize; 5] = [4096, 8192, 16384, 32768, 65536];
 
 /// A database in memory.
@@ -69,12 +69,12 @@ fn offset(bytes: &[u8], at: usize, size: usize) -> Option<usize> {
     usize::try_from(number(bytes, at, size)?).ok()
 }
 
-/// Computes the FNV-1a checksum of the database's description.
+/// Computes the FNV-1a checksum of a meta page.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Reads the description in the page at `at`.
+/// Reads the meta page at the offset `at`.
 fn meta(content: &[u8], at: usize) -> Option<Meta> {
     let meta = content.get(at + PAGE_HEADER..at + PAGE_HEADER + 64)?;
     let is_valid =

@@ -10,7 +10,7 @@ use crate::{Result, file};
 
 /// Label of the containers of a swarm's tasks.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
-/// Settings of the host's part that are derived from others, or are Docker's defaults.
+/// Fields of `HostConfig` that are derived from other fields, or are Docker's defaults.
 const DERIVED: [&str; 9] = [
     "ContainerIDFile",
     "ConsoleSize",
@@ -175,7 +175,7 @@ fn container(id: String, description: Description, mut host: Map<String, Value>)
     let restarts = policy == "always" || policy == "unless-stopped" && !has_been_manually_stopped;
     let mode = host.get("NetworkMode").and_then(Value::as_str).unwrap_or("default").to_owned();
     if mode.starts_with("container:") {
-        // Docker stores those of the other container, or of the image.
+        // Docker has copied these fields from the other container or from the image.
         for member in ["Hostname", "Domainname", "ExposedPorts"] {
             config.remove(member);
         }

@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(find("data").request()["Labels"], json!({ "v": "1" }));
         assert_eq!(find("tmp").request()["DriverOpts"]["type"], "tmpfs");
         assert!(find("data").content.is_some() && find("tmp").content.is_none());
-        // Docker has no description of it.
+        // Docker has stored no metadata for this volume.
         assert!(find("plain").is_local());
         assert!(!sample().is_running().unwrap());
     }

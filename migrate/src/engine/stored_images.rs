@@ -16,7 +16,7 @@ const CONTAINERD: &str = "/var/lib/containerd";
 const DATABASE: &str = "io.containerd.metadata.v1.bolt/meta.db";
 /// The directory with manifests, configurations and layers, each named by its digest.
 const BLOBS: &str = "io.containerd.content.v1.content/blobs/sha256";
-/// Docker's images. Others belong to other programs, such as Kubernetes.
+/// The bucket with Docker's images. Other namespaces belong to other programs, such as Kubernetes.
 const IMAGES: [&str; 3] = ["v1", "moby", "images"];
 /// Start of the names that Docker gives to images without a name.
 const DANGLING: &str = "moby-dangling@";

@@ -71,7 +71,7 @@ impl Engine {
         for name in file::names(&directory)? {
             let content = directory.join(&name).join("_data");
             if content.is_dir() {
-                // Early versions stored no description.
+                // Early versions of Docker stored no metadata for volumes.
                 let volume = volumes.entry(name.clone()).or_insert_with(|| Volume { name, ..Volume::default() });
                 volume.content = Some(content);
             }

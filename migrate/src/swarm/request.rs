@@ -221,7 +221,7 @@ fn network_in(network: &Network) -> Value {
     let spec = network.spec.clone().unwrap_or_default();
     let Annotations { name, labels } = spec.annotations.unwrap_or_default();
     let driver = spec.driver.unwrap_or_default();
-    // The allocated subnets, because settings of applications may contain them.
+    // Keep the allocated subnets, because the settings of applications may contain them.
     let Ipam { driver: ipam_driver, configs } = network.ipam.clone().or(spec.ipam).unwrap_or_default();
     let configs = configs.iter().filter(|config| !config.subnet.is_empty()).map(|config| {
         // Skep's gateways of IPv6 subnets have the host part of the IPv4 ones.

@@ -44,7 +44,7 @@ pub fn adopt_image(adoption: &mut Adoption, image: &Image) -> Result<()> {
 /// An image that is damaged or incomplete, or a store that is full.
 pub fn load_image(store: &Store, data_dir: &Path, image: &StoredImage) -> Result<()> {
     let layout = data_dir.join("docker-image");
-    // An interrupted run can have left it.
+    // An interrupted run may have left this directory.
     remove(&layout)?;
     let result = write_layout(&layout, image).and_then(|()| {
         let failed = |source| Error::Image { image: image.names.first().unwrap_or(&image.digest).clone(), source };

@@ -50,7 +50,7 @@ impl Journal {
         let parse = |text: &[u8]| serde_json::from_slice(text).map_err(|error| error.to_string());
         let mut journal: Option<Self> = record::read(&path, parse).map_err(Error::io("read", &path))?;
         if let Some(journal) = &mut journal {
-            // An interrupted move counts only if Docker has lost the content.
+            // An interrupted move counts as done only if Docker's directory no longer exists.
             journal.volumes.retain_mut(|volume| !std::mem::take(&mut volume.pending) || !volume.original.exists());
         }
         Ok(journal)

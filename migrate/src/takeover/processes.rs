@@ -57,7 +57,7 @@ fn children(process: i32) -> Vec<i32> {
 
 fn send(process: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(process) {
-        // It may have ended in the meantime.
+        // The process may have ended in the meantime.
         let _ = kill_process(pid, signal);
     }
 }

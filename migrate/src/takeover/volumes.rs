@@ -72,7 +72,8 @@ fn copy_beside(from: &Path, to: &Path) -> Result<PathBuf> {
     skep_tree::remove(&copy).and_then(|()| fs::create_dir_all(&copy)).map_err(Error::io("create", &copy))?;
     let open = |path: &Path| File::open(path).map_err(Error::io("open", path));
     if let Err(error) = skep_tree::copy_directory(&open(from)?.into(), open(&copy)?.into()) {
-        // The disk may be full. The error of the copy says more than one of the removal.
+        // Remove the incomplete copy, because the disk may be full. The error of the copy is reported, even if the
+        // removal fails too.
         let _ = skep_tree::remove(&copy);
         return Err(Error::io("copy", from)(error));
     }
