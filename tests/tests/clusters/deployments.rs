@@ -49,7 +49,7 @@ fn each_deployment_under_load_ends_with_its_own_result() -> Result<()> {
         let running = cluster.skep("n1", &["container", "inspect", "--format", "{{.Config.Env}}", "web.1", "web.2"])?;
         ensure!(running.matches(&format!("ROUND={round}")).count() == 2, "round {round}: {running}");
     }
-    // A change that comes before the first one is completed replaces that.
+    // A second change replaces a first change that is not completed yet.
     let replaced = std::thread::scope(|scope| {
         let first = scope.spawn(|| update(&["--update-parallelism", "1", "--update-delay", "20s", "--env-add", "A=1"]));
         eventually("the first change", || {

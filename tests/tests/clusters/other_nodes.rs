@@ -61,7 +61,8 @@ fn all_commands_work(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After a fault of n3, commands that were running fail, new ones name the node, and lists say what they lack.
+/// After a fault of n3, running commands fail, new commands name the node in their error, and lists warn that they are
+/// incomplete.
 fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Result<()> {
     let mut running = Vec::new();
     for line in ["logs --follow db.1", "exec -i db.1 cat /etc/hostname -"] {
@@ -96,7 +97,7 @@ fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> R
     Ok(())
 }
 
-/// What only `skep` can do. `host`: the host name of `db.1`.
+/// Tests the commands that only `skep` has. `host`: the host name of `db.1`.
 fn use_skep(cluster: &Cluster, host: &str) -> Result<()> {
     let mut forward = Background::start(cluster, &program("skep")?, "service port-forward db 0:80", Stdio::piped())?;
     let mut connection = TcpStream::connect(forward.first_line()?.split(' ').nth(1).context("no address")?)?;
@@ -189,7 +190,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     docker(&cluster.lab, "n1", None, &["volume", "rm", "n2/data"])?;
     ensure!(cluster.skep("n2", &["volume", "ls", "--quiet"])?.is_empty());
 
-    // The API of a worker is about its own containers.
+    // The API of a worker serves only the worker's own containers.
     let refused = cluster.skep("n2", &["exec", "db.1", "hostname"]).err().context("n2 reached n3")?;
     ensure!(refused.to_string().contains("No such container"), "{refused}");
 

@@ -1,5 +1,5 @@
-//! Web interfaces for Swarm that no package registry has: the requests that Portainer and its agent, CapRover, Dokploy and
-//! Komodo send, in their order and with their spelling, and what they read from the answers.
+//! Replays the requests of Portainer and its agent, CapRover, Dokploy and Komodo, in their order and with their
+//! spelling, and checks the values that they read from the responses. No package registry has these web interfaces.
 //!
 //! `SKEP_PEER=1` sends them to Docker's own engine first, which has to answer the same.
 
@@ -273,8 +273,8 @@ fn komodo() -> Vec<Call> {
     ]
 }
 
-/// Whether an answer has what a pattern names: members of objects; for each element of an array one that matches;
-/// `~text`: a text with this part; `*`: any non-empty value.
+/// Whether a response matches a pattern. An object must have the pattern's members, and an array a match for each of
+/// the pattern's elements. `~text` matches a string that contains the text, and `*` any non-empty value.
 fn contains(answer: &Value, pattern: &Value) -> bool {
     match (answer, pattern) {
         (_, Value::Null) => true,
@@ -312,7 +312,7 @@ fn send(socket: &Path, method: &str, path: &str, body: &str) -> Result<(u16, Val
     Ok((status.parse()?, serde_json::from_str(text).unwrap_or_else(|_| text.into())))
 }
 
-/// Sends the requests of all programs, until one has another answer.
+/// Sends the requests of all programs. Fails at the first unexpected response.
 fn send_all(socket: &Path) -> Result<()> {
     let mut kept = BTreeMap::new();
     for (program, calls) in

@@ -38,7 +38,7 @@ fn deployed(lab: &Lab, name: &str) -> Result<Vec<[Value; 2]>> {
     stack(lab, "", &["services", "--quiet", name])?.lines().map(newest).collect()
 }
 
-/// The whole life of one stack.
+/// Tests one stack from its deployment to its removal.
 fn live(lab: &Lab, file: &str) -> Result<()> {
     let name = file.trim_end_matches(".yaml");
     let source = ["--compose-file", file, name];

@@ -98,7 +98,7 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     let previous = programs.of_node(&first).with_extension("previous");
     ensure!(!previous.exists(), "a program that does not run was installed");
 
-    // The daemon does not start with this line.
+    // An unknown setting keeps the daemon from starting.
     let settings = lab.settings(&first);
     let valid = std::fs::read_to_string(&settings)?;
     std::fs::write(&settings, format!("no-such-setting = 1\n{valid}"))?;
@@ -113,7 +113,7 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     let plan = cluster.upgrade(&new, &["--plan"])?;
     ensure!(plan.matches("has the program").count() == NODES, "{plan}");
 
-    // The replaced program brings the node back to where it was.
+    // An upgrade to the `.previous` file restores the node's former program.
     let said = cluster.upgrade(&programs.of_node(&first).with_extension("previous"), &only)?;
     ensure!(said.matches(": back after").count() == 1, "{said}");
 

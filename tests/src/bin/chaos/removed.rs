@@ -78,7 +78,7 @@ pub(crate) fn churn(
         while Instant::now() < until && !stop.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(50));
         }
-        // Also if the creation was not acknowledged, because the service may exist.
+        // Remove the service even if its creation was not acknowledged, because the service may exist.
         let remove = |(node, _): &(String, PathBuf)| {
             lab.skep_ok(node, &["service", "rm", &name])
                 .map_or_else(|error| error.to_string().contains("not found"), |_| true)

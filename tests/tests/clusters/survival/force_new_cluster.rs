@@ -128,7 +128,7 @@ fn a_manager_that_others_cannot_reach_stays_alone_until_it_has_another_address()
     let made = cluster.lab.exec("n1", "skep")?.args(["swarm", "init", "--advertise-addr", foreign]).output()?;
     let warning = String::from_utf8_lossy(&made.stderr);
     assert!(made.status.success() && warning.contains("does not have the advertised address 203.0.113.5"), "{warning}");
-    // The node reaches its own manager all the same, as behind NAT.
+    // The node still reaches its own manager, as a node behind NAT must.
     eventually("n1 is ready", || {
         let status = cluster.skep("n1", &["node", "ls", "--format", "{{.Status}}"])?;
         if status.trim() == "Ready" { Ok(()) } else { bail!("{status}") }
