@@ -110,7 +110,7 @@ pub struct AsciiChart {
 }
 
 impl AsciiChart {
-    /// Creates an empty histogram.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
