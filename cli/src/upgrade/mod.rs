@@ -30,7 +30,7 @@ const PART: usize = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long managers may take to become ready for the next step.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the upload to one node may take: the program through a slow line.
+/// Time limit for uploading the program to one node, long enough for a slow connection.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(900);
 /// A daemon that got a new program stops within this time. If it answers later, a broken upload has not reached it.
 const RESTART_TIME: Duration = Duration::from_secs(30);

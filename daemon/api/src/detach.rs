@@ -37,7 +37,8 @@ impl DetachKeys {
         StreamReader::new(ReaderStream::new(input).map(move |chunk| self.filter(&chunk?).ok_or_else(detached)))
     }
 
-    /// The bytes for the process; `None` when the sequence is complete. Keys amid other bytes were not typed, and do not count.
+    /// Returns the bytes for the process; `None` when the sequence is complete. Keys that arrive in one chunk with
+    /// other bytes do not count, because they were not typed.
     fn filter(&mut self, chunk: &[u8]) -> Option<Bytes> {
         let (held, rest) = self.keys.split_at(self.typed);
         if rest.starts_with(chunk) {

@@ -57,7 +57,7 @@ const COLUMNS: &[Column] = &[
     ("opri", "PRI", |p, _| (60 + p.priority).to_string()),
     ("psr", "PSR", |p, _| p.processor.to_string()),
     ("sz", "SZ", |p, _| (p.memory.virtual_kib / 4).to_string()),
-    // As in ps for values that it does not know.
+    // Unknown values are shown as a dash, as in ps.
     ("addr", "ADDR", |_, _| "-".to_owned()),
     ("wchan", "WCHAN", |_, _| "-".to_owned()),
     ("etimes", "ELAPSED", |p, m| m.uptime.saturating_sub(p.started).as_secs().to_string()),

@@ -108,7 +108,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
         Ok(())
     })?;
 
-    // Everything is removed, also what runs and what `skep upgrade` keeps.
+    // Uninstalling removes everything, including running containers and the program that `skep upgrade` keeps.
     shell("touch /usr/local/bin/skep.previous")?;
     shell(&format!("{install} --purge --yes"))?;
     nothing_is_left(&shell)?;

@@ -173,8 +173,8 @@ pub(crate) fn plain_root(pid: i32) -> io::Result<OwnedFd> {
     })
 }
 
-/// Mounts a host file that was replaced on `target` in a running container again. Returns false if the container
-/// already has the current file.
+/// Renews the bind mount at `target` in a running container, after its source file on the host was replaced. Returns
+/// false if the container already has the current file.
 ///
 /// # Errors
 /// The process has ended, or one of the files does not exist.

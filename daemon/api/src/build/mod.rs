@@ -30,7 +30,8 @@ use super::{Api, ApiError, clock, events};
 use client::{Client, StoredCredentials};
 use transcript::Transcript;
 
-/// Bytes of the configuration in a request to commit: it becomes part of a document that each node reads as a whole.
+/// Maximum size in bytes of the configuration in a commit request. It becomes part of the image's configuration, which
+/// nodes read into memory.
 const MAX_CONFIG: usize = 1 << 20;
 
 pub(super) fn routes() -> Router<Api> {

@@ -23,7 +23,7 @@ const PATH: &str = "/etc/resolv.conf";
 pub(crate) fn direct(container: &LocalContainer, node: &NodeDns) -> Option<String> {
     let wanted = container.spec.as_ref()?;
     let on_default = matches!(&container.networks[..], [only] if only.network == DEFAULT_NETWORK);
-    // Such a file could not be replaced later.
+    // A read-only or mounted `/etc/resolv.conf` could not be replaced later.
     let is_fixed = wanted.read_only || wanted.mounts.iter().any(|mount| Path::new(PATH).starts_with(&mount.target));
     if !on_default || !container.swarm_networks.is_empty() || is_fixed || wanted.dns.as_ref()?.nameservers.is_empty() {
         return None;

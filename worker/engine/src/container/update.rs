@@ -50,8 +50,8 @@ impl Update {
 }
 
 impl Engine {
-    /// Changes limits and restart policy, also of a container that runs. The limits of a task end with it, and only its service
-    /// has a restart policy.
+    /// Changes limits and restart policy, also of a running container. For a task, only limits can change, and its
+    /// successor does not inherit them.
     ///
     /// # Errors
     /// A limit that the kernel refuses; then nothing is changed.

@@ -48,9 +48,9 @@ pub struct NewNetwork {
     pub config_from: String,
     /// Whether its containers have no external connectivity.
     pub internal: bool,
-    /// Only shown: containers can join any network of their node.
+    /// Only for `inspect`: containers can join any network of their node.
     pub attachable: bool,
-    /// Options of the address allocator. Only shown.
+    /// IPAM options. Only for `inspect`.
     pub ipam_options: BTreeMap<String, String>,
     /// Labels.
     pub labels: BTreeMap<String, String>,

@@ -203,7 +203,7 @@ impl Steps for NodeSteps {
                 Container::Running
             }
             State::Exited(exit) => {
-                // It may have ended between the start of the daemon and that of the worker.
+                // The container may have ended between the start of the daemon and the start of the worker.
                 self.engine.0.volumes.ended(&id);
                 Container::Exited(ended(exit.clone()))
             }
