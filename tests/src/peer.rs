@@ -88,7 +88,12 @@ impl Drop for Peer {
         }
         let _ = fs::remove_dir_all(&self.directory);
         for hierarchy in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
-            let _ = fs::remove_dir(hierarchy.path().join(&self.cgroup));
+            let cgroup = hierarchy.path().join(&self.cgroup);
+            // Containers that have outlived the engine leave their groups.
+            for container in fs::read_dir(&cgroup).into_iter().flatten().flatten() {
+                let _ = fs::remove_dir(container.path());
+            }
+            let _ = fs::remove_dir(cgroup);
         }
     }
 }
