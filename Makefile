@@ -67,7 +67,7 @@ FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-m
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
 	-C llvm-args=-sanitizer-coverage-trace-compares
 
-.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz verify bench bench-net install uninstall clean
+.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-arm64 test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz verify bench bench-net install uninstall clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -253,6 +253,10 @@ test-install: setup-test ## install, upgrade and remove Skep in three virtual ma
 	"$(CARGO)" build --locked -p skep-whoami -p skep-image
 	$(call pack-demo-image,$(TESTED),$(TESTED)/whoami.tar)
 	tests/install/run.sh "$(OUT)/dist" "$(abspath $(OUT))/test-debian" "$(TESTED)/whoami.tar"
+
+test-arm64: ## run the ARM64 program of `make release` in an emulated machine: a cluster, a build and containers
+	$(call install-missing,cpio kmod qemu-system-arm)
+	tests/arm64/run.sh "$(OUT)"/dist/skep-*-linux-aarch64.tar.gz "$(OUT)/test-arm64"
 
 test-migration: setup-test compile-tests ## take over a Docker Swarm of five nodes in both ways, and count the failed requests (root)
 	tests/migrate/run.sh at-once "$(TESTED)" "$(TEST_CLIENTS)/postgresql/root"

@@ -50,27 +50,7 @@ debian_arch() {
 fetch_libraries() {
     [ ! -e "$work/libraries-$1" ] || return 0
     say "fetching the C libraries for $1"
-    new=$work/libraries-$1.new
-    rm -rf "$new"
-    mkdir -p "$new/apt/lists/partial" "$new/apt/cache/archives/partial"
-    cat > "$new/apt/apt.conf" <<END
-APT::Architecture "$(debian_arch "$1")";
-APT::Architectures { "$(debian_arch "$1")"; };
-APT::Sandbox::User "root";
-Dir::State "$new/apt";
-Dir::State::status "/dev/null";
-Dir::Cache "$new/apt/cache";
-END
-    (
-        cd "$new"
-        export APT_CONFIG="$new/apt/apt.conf"
-        apt-get update -qq
-        apt-get download -qq libseccomp-dev libzstd-dev ||
-            fail "the package sources of this machine have nothing for $1; use Debian, or a container with it"
-        for package in ./*.deb; do dpkg-deb -x "$package" .; done
-        rm -rf apt ./*.deb
-    )
-    mv "$new" "$work/libraries-$1"
+    deploy/release/fetch.sh "$(debian_arch "$1")" "$work/libraries-$1" libseccomp-dev libzstd-dev
 }
 
 # Builds the program for an architecture, and prints its path.
