@@ -117,7 +117,7 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     batch.delete_rule(&table, "pre", rules[0].handle).commit(&mut socket)?;
     assert_eq!(socket.rules(&table)?, rules[1..]);
     let mut batch = Batch::new();
-    batch.flush_table(&table).delete_chain(&table, "two").delete_set(&table, "counts").commit(&mut socket)?;
+    batch.flush_table(&table).delete_set(&table, "counts").delete_chain(&table, "two").commit(&mut socket)?;
     assert_eq!(socket.rules(&table)?, []);
     let mut remove = Batch::new();
     remove.remove_table(&table);
