@@ -136,6 +136,7 @@ fn chain_of(name: &str, base: Option<&skep_net_plan::Base>) -> nft::Chain {
         Hook::Forward => nft::Hook::Forward,
         Hook::Output => nft::Hook::Output,
         Hook::Postrouting => nft::Hook::Postrouting,
+        Hook::Ingress => nft::Hook::Ingress(base.device.clone().unwrap_or_default()),
         Hook::Egress => nft::Hook::Egress(base.device.clone().unwrap_or_default()),
     };
     nft::Chain::base(name, kind, hook, base.priority)
@@ -275,11 +276,11 @@ fn expressions(rule: &Rule, packets: Packets) -> nft::Rule {
         // VXLAN between the nodes.
         Rule::VxlanFrom { link, port } => udp_to(new().iif_name(link), *port).verdict(Verdict::Drop),
         Rule::AllowFragments { port } => {
-            let others =
-                [*port, port.saturating_add(1)].iter().fold(new().l4proto(Protocol::Udp.number()), |rule, port| {
-                    let differs = Expr::Cmp { reg: Reg(0), op: CmpOp::Ne, value: port.to_be_bytes().to_vec() };
-                    rule.load_destination_port(Reg(0)).expr(differs)
-                });
+            let udp = new().meta(Meta::Protocol, CmpOp::Eq, IPV4).l4proto(Protocol::Udp.number());
+            let others = [*port, port.saturating_add(1)].iter().fold(udp, |rule, port| {
+                let differs = Expr::Cmp { reg: Reg(0), op: CmpOp::Ne, value: port.to_be_bytes().to_vec() };
+                rule.load_destination_port(Reg(0)).expr(differs)
+            });
             let field = (Base::Network, 6, 2);
             let whole = Expr::Payload { base: field.0, offset: field.1, len: field.2, to: Reg(0) };
             // Clears the "don't fragment" bit.

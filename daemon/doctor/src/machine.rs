@@ -63,6 +63,8 @@ pub enum Feature {
     Numgen,
     /// nftables filters the frames that leave through a link.
     Egress,
+    /// The ingress hook of netdev tables.
+    Ingress,
     /// The kernel encrypts networks with WireGuard.
     WireGuard,
     /// A program can send and receive packets through a TUN device.

@@ -188,6 +188,8 @@ pub enum Hook {
     Output,
     /// After the routing decision.
     Postrouting,
+    /// Frames arriving on a device.
+    Ingress,
     /// Frames leaving a device.
     Egress,
 }

@@ -79,12 +79,14 @@ fn filters(namespace: &Namespace) -> Missing {
     let new_connections = Rule::new().ct_bits(CtKey::State, ct_state::NEW).verdict(Verdict::Accept);
     let balance = Expr::Numgen { to: Reg(0), kind: Numgen::Incremental, modulus: 2, offset: 0 };
     let egress = base(ChainType::Filter, Hook::Egress("lo".to_owned()));
+    let ingress = base(ChainType::Filter, Hook::Ingress("lo".to_owned()));
     let mut missing = Missing::new();
     for (feature, family, chain, rule) in [
         (Feature::Nftables, Family::Inet, base(ChainType::Filter, Hook::Input), Rule::new().verdict(Verdict::Accept)),
         (Feature::Nat, Family::Ip, base(ChainType::Nat, Hook::Postrouting), Rule::new().masquerade()),
         (Feature::ConnectionTracking, Family::Ip, base(ChainType::Filter, Hook::Forward), new_connections),
         (Feature::Numgen, Family::Ip, base(ChainType::Filter, Hook::Output), Rule::new().expr(balance)),
+        (Feature::Ingress, Family::Netdev, ingress, Rule::new().verdict(Verdict::Accept)),
         (Feature::Egress, Family::Netdev, egress, Rule::new().verdict(Verdict::Accept)),
     ] {
         let table = Table::new(family, format!("{feature:?}"));

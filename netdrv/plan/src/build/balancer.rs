@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use super::host::PEERS;
 use super::{Balancing, Config, TABLE, Topology, ipv6_on, ipvs, set_element, set_or_remove};
 use skep_common::Mac;
 
@@ -43,7 +44,26 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
     for family in families(network) {
         namespace.tables.insert((family, TABLE.into()), table(topology.config.balancing, network, family));
     }
+    if network.ingress && topology.underlay.address.is_ipv4() {
+        namespace.tables.insert((Family::Netdev, TABLE.into()), uplink_table(topology));
+    }
     namespace
+}
+
+/// Allows the fragmentation of datagrams from other nodes. The node's own table has the same rule, but Linux 7.3 ignores
+/// it there: only an ingress hook may change the flag.
+fn uplink_table(topology: &Topology) -> Table {
+    let base = Base { kind: ChainKind::Filter, hook: Hook::Ingress, priority: 0, device: Some(UPLINK.into()) };
+    let chain = Chain { base: Some(base), rules: vec![Rule::AllowFragments { port: topology.underlay.port }] };
+    let peers = Set { key: vec![Field::Ipv4], data: Data::None, elements: Elements::new() };
+    Table { sets: BTreeMap::from([(PEERS.into(), peers)]), chains: Chains::from_iter([("uplink", chain)]) }
+}
+
+/// Adds or removes a node whose datagrams may be fragmented.
+pub(super) fn update_peer(namespace: &mut NamespaceState, address: IpAddr, known: bool) {
+    if address.is_ipv4() {
+        set_element(namespace, Family::Netdev, PEERS, key::addr(address), known.then_some(Value::None));
+    }
 }
 
 /// Address families of the tables. The IPv4 table always exists: a restarted driver recognises the balancer by it.

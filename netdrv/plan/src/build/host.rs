@@ -24,7 +24,7 @@ const BOUND_PORTS: &str = "boundports";
 /// Name of the set `container's address . proto . port` of ports that other machines reach at that address.
 const OPEN_PORTS: &str = "openports";
 /// Name of the set of nodes that may send VXLAN to this one.
-const PEERS: &str = "peers";
+pub(super) const PEERS: &str = "peers";
 /// Sysctls that enable forwarding.
 const FORWARD_IPV4: &str = "net/ipv4/ip_forward";
 const FORWARD_IPV6: &str = "net/ipv6/conf/all/forwarding";

@@ -495,7 +495,7 @@ impl State {
         }
     }
 
-    /// Writes forwarded ports and known peers into the node's own namespace.
+    /// Writes forwarded ports and known peers into the node's own namespace. Ingress balancers get the peers, too.
     fn write_host(&mut self) {
         for key in self.host_ports.take_changed() {
             let target = self.host_ports.values(&key).next_back().map(|(_, target)| target.clone());
@@ -509,6 +509,10 @@ impl State {
         for address in self.peers.take_changed() {
             let known = self.peers.has(&address);
             self.edit(&NamespaceId::Host, |host| host::update_peer(host, address, known));
+            for (network, _) in &Arc::clone(&self.topology).ingress {
+                let id = NamespaceId::Balancer(network.clone());
+                self.edit(&id, |namespace| balancer::update_peer(namespace, address, known));
+            }
         }
     }
 }
