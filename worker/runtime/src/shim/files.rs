@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use rustix::mount::{MountFlags, mount};
+use rustix::mount::{FsOpenFlags, MountFlags, fsconfig_set_flag, fsopen, mount};
 use skep_common::container::normalize;
 
 use super::{Error, failed};
@@ -43,7 +43,10 @@ fn mount_memory(target: &Path, bytes: usize, inodes: usize, label: Option<&str>)
     let options = |extra: &str| {
         std::ffi::CString::new(format!("mode=0700,size={bytes},nr_inodes={inodes}{label}{extra}")).unwrap_or_default()
     };
-    mount("tmpfs", target, "tmpfs", flags, Some(options(",noswap").as_c_str()))
+    // mount(2) would print an unknown option on the machine's console, once for each container. fsconfig(2) does not.
+    fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)
+        .and_then(|context| fsconfig_set_flag(&context, "noswap"))
+        .and_then(|()| mount("tmpfs", target, "tmpfs", flags, Some(options(",noswap").as_c_str())))
         .or_else(|_| mount("tmpfs", target, "tmpfs", flags, Some(options("").as_c_str())))
         .map_err(failed("mount a tmpfs for secrets"))
 }
