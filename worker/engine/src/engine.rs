@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::container::state::{ContainerEntry, RunState};
+use crate::container::state::ContainerEntry;
 use crate::container::{exec, health};
 use crate::error::Result;
 use crate::events::Observer;
@@ -23,8 +23,8 @@ use crate::network::attach;
 use crate::network::bridges::Networks;
 use crate::network::node::NodeNetwork;
 use crate::network::settings::NetworkSettings;
-use crate::network::task_connections::TaskConnections;
 use crate::records::Records;
+use crate::tasks::TaskChanges;
 use crate::volumes::{self, Volumes};
 
 /// How long supervisors may take to end with the daemon.
@@ -67,7 +67,7 @@ pub(crate) struct Inner {
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) network: NodeNetwork,
     pub(crate) networks: Networks,
-    pub(crate) task_connections: TaskConnections,
+    pub(crate) task_changes: TaskChanges,
     pub(crate) volumes: Volumes,
     pub(crate) checks: health::Checks,
     pub(crate) execs: exec::Execs,
@@ -115,16 +115,14 @@ impl Engine {
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
             volumes.register_use(&record.id, volumes::names_of(mounts));
         }
-        let containers = stored
-            .found
-            .into_iter()
-            .map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r, RunState::default()))));
+        let containers =
+            stored.found.into_iter().map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r))));
         let engine = Self(Arc::new(Inner {
             images,
             runtime,
             network: NodeNetwork::start(config.net, config.in_swarm)?,
             networks,
-            task_connections: TaskConnections::open(&config.data_dir)?,
+            task_changes: TaskChanges::open(&config.data_dir)?,
             volumes,
             checks: health::Checks::default(),
             execs: exec::Execs::default(),

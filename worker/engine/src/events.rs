@@ -1,8 +1,10 @@
 //! Events: what happens to the containers, networks and volumes of this node.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use skep_lifecycle::HealthStatus;
+use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalContainer, LocalNetwork, MountType};
 
 /// The action of a container event, as in the Engine API.
@@ -84,13 +86,6 @@ pub enum Action {
     Destroy,
 }
 
-impl Action {
-    /// The events for the exit of a container, in order.
-    pub(crate) fn of_exit(exit_code: i32, oom_killed: bool) -> impl Iterator<Item = Self> {
-        oom_killed.then_some(Action::Oom).into_iter().chain([Action::Die { exit_code }])
-    }
-}
-
 /// An event of a container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Event {
@@ -100,6 +95,13 @@ pub struct Event {
     pub container: Arc<LocalContainer>,
     /// What happened.
     pub action: Action,
+}
+
+impl Event {
+    /// An event that happens now.
+    pub(crate) fn now(container: Arc<LocalContainer>, action: Action) -> Self {
+        Self { at_ns: unix_ns(SystemTime::now()), container, action }
+    }
 }
 
 /// The action of a network event.
@@ -151,8 +153,7 @@ pub trait Observer: Send + Sync + 'static {
 /// Reports each volume of a container that starts or has ended.
 pub(crate) fn emit_volume_events(observer: &dyn Observer, container: &LocalContainer, starts: bool) {
     let mounts = container.spec.iter().flat_map(|spec| &spec.mounts);
-    // The volumes that a task's image declares have no name in its specification.
-    for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty()) {
+    for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume) {
         let id = container.id.clone();
         let action = if starts {
             VolumeAction::Mount { container: id, destination: mount.target.clone(), read_only: mount.read_only }

@@ -37,7 +37,7 @@ pub use network::listeners;
 pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::settings::{NetworkSettings, Pool};
 pub use network::swarm::SwarmNetworks;
-pub use skep_lifecycle::{Health, HealthStatus, Owner, Phase};
+pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use tasks::{Agent, TaskContainer, Tasks, task_container_id};
 pub use volume_content::VolumeContent;
 pub use volumes::{ANONYMOUS_LABEL, DRIVER as VOLUME_DRIVER, NewVolume, VOLUMES_LABEL};

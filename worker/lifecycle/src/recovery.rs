@@ -1,6 +1,6 @@
 //! Decides the state of a container when the daemon starts. Its process may have exited while no daemon ran.
 
-use crate::Owner;
+use crate::{Container, Desired, Facts, Goal, Lifecycle, Owner, Policy};
 
 /// The state according to the container's shim or the shim's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +51,16 @@ pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredStat
         // A user's container is also created to reach its files.
         (ShimState::Exited { was_started: false }, Owner::User) if !was_started => RecoveredState::NeverRan,
         (ShimState::Exited { .. }, _) => RecoveredState::Ended,
+    }
+}
+
+impl Lifecycle {
+    /// A user's container as a daemon finds it at its start. `was_stopped`: a user has stopped it, or its last run was final.
+    pub fn of_recovered_user_container(mut facts: Facts, policy: Policy, was_stopped: bool) -> Self {
+        let starts = facts.exit().is_some_and(|exit| policy.starts_with_daemon(exit.code, was_stopped));
+        facts.restarts.is_due = starts;
+        let desired = if starts || facts.container == Container::Running { Desired::Running } else { Desired::Stopped };
+        Self { goal: Goal { policy, ..Goal::new(Owner::User, desired) }, facts }
     }
 }
 

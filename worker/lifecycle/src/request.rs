@@ -23,8 +23,10 @@ pub enum Request {
     Attach,
     /// Run another program in it.
     Exec,
-    /// Change its name, limits or policy.
+    /// Change its name or restart policy.
     Change,
+    /// Change its limits or networks.
+    Reconfigure,
     /// Remove it.
     Remove {
         /// Also if it runs.
@@ -79,10 +81,12 @@ pub enum Refusal {
 /// # Errors
 /// Why it is refused; then nothing changes.
 pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) -> Result<RequestAction, Refusal> {
-    let of_task = matches!(owner, Owner::Task(_));
+    let of_task = owner.is_task();
     let (running, active, paused) = (phase.is_running(), phase.is_active(), phase.is_running() && is_paused);
     match request {
         Request::Start | Request::Change if of_task => Err(Refusal::OfTask),
+        // A task never runs again, and its successor does not inherit the change.
+        Request::Reconfigure if of_task && !running => Err(Refusal::NotRunning),
         Request::Stop if !active => Ok(RequestAction::Unchanged),
         // Otherwise a process that fails again and again could only be stopped between two restarts.
         Request::Kill if phase == Phase::Restarting => Ok(RequestAction::StopFirst),
@@ -112,6 +116,7 @@ pub fn answer(owner: &Owner, phase: Phase, is_paused: bool, request: Request) ->
         | Request::Attach
         | Request::Exec
         | Request::Change
+        | Request::Reconfigure
         | Request::Remove { .. } => Ok(RequestAction::Proceed),
     }
 }
@@ -146,6 +151,7 @@ mod tests {
             (Request::Attach, [go, go, Err(Paused("attach")), again, go, gone]),
             (Request::Exec, [idle, go, Err(Paused("exec")), again, idle, idle]),
             (Request::Change, [go, go, go, go, go, gone]),
+            (Request::Reconfigure, [go, go, go, go, go, gone]),
             (
                 Request::Remove { force: false },
                 [go, Err(InUse("running")), Err(InUse("paused")), Err(InUse("restarting")), go, gone],
@@ -164,6 +170,7 @@ mod tests {
         for (request, while_running, after_end) in [
             (Request::Start, Err(Refusal::OfTask), Err(Refusal::OfTask)),
             (Request::Change, Err(Refusal::OfTask), Err(Refusal::OfTask)),
+            (Request::Reconfigure, Ok(RequestAction::Proceed), Err(Refusal::NotRunning)),
             (Request::Stop, Ok(RequestAction::Proceed), Ok(RequestAction::Unchanged)),
             (Request::Restart, Ok(RequestAction::StopOnly), Ok(RequestAction::Unchanged)),
             (Request::Remove { force: true }, Ok(RequestAction::StopOnly), Ok(RequestAction::Proceed)),

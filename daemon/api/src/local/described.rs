@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use skep_engine::{Health, Phase, RunState};
 use skep_proto::network::shown;
-use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalContainer, LocalNetwork};
 
 use super::{ContainerNetwork, ContainerState, ContainerStatus, NetworkUse};
@@ -103,8 +102,8 @@ pub(super) fn status(
     if let Some(exit) = &life.exit {
         status.exit_code = exit.code;
         status.oom_killed = exit.oom_killed;
-        status.started_ns = exit.started_at.map_or(0, timestamp_ns);
-        status.finished_ns = timestamp_ns(exit.finished_at);
+        status.started_ns = exit.started_ns;
+        status.finished_ns = exit.at_ns;
     }
     match life.phase {
         Phase::Created => status.state = ContainerState::Created,

@@ -9,7 +9,7 @@ use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tr
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
-use crate::container::run::HOST_NETWORK;
+use crate::container::runtime_spec::HOST_NETWORK;
 use crate::container::spec;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -92,7 +92,7 @@ impl Drop for Cleanup {
 
 async fn remove(engine: &Engine, id: &str) -> Result<()> {
     let removed = engine.0.runtime.remove(id).await;
-    engine.detach(id).await;
+    engine.close_local_sandbox(id).await;
     removed.map_err(|e| Error::failed("the container of a build step can't be removed", &e))
 }
 

@@ -9,7 +9,7 @@ use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::{ContainerSpec, LocalContainer, LocalNetworkMode, Mount, MountType};
 use skep_runtime::Record;
 
-use crate::container::spec::IMAGE_LABEL;
+use crate::container::spec::{IMAGE_LABEL, label};
 use crate::engine::Engine;
 use crate::volumes;
 
@@ -32,9 +32,9 @@ impl Engine {
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
             self.0.volumes.register_use(&id, volumes::names_of(mounts));
             match self.register(record) {
-                Ok(record) => tracing::error!(
+                Ok(entry) => tracing::error!(
                     container.id = id,
-                    container.name = record.name,
+                    container.name = entry.record().name,
                     "the container's record was damaged: it was stopped; save its files, and create it again"
                 ),
                 Err(error) => tracing::error!(container.id = id, %error, "the container can't be recovered"),
@@ -55,8 +55,7 @@ fn rebuilt(id: &str, made: Option<Record>, volume: impl Fn(&Path) -> Option<Stri
             ..LocalContainer::default()
         };
     };
-    let image = made.labels.iter().find(|(name, _)| name == IMAGE_LABEL).map(|(_, image)| image.clone());
-    let image = image.unwrap_or_default();
+    let image = label(&made.labels, IMAGE_LABEL).unwrap_or_default().to_owned();
     let mount = |mount: &skep_runtime::Mount| match mount {
         skep_runtime::Mount::Bind { source, target, read_only, .. } => Some(Mount {
             r#type: MountType::Volume.into(),

@@ -104,7 +104,7 @@ impl Engine {
         // The lock prevents a start or removal meanwhile. A running container may take long to stop.
         let entry = self.find(id).ok().filter(|entry| !entry.phase().is_active());
         let _lock = match &entry {
-            Some(entry) => Some(entry.lock.lock().await),
+            Some(entry) => Some(entry.lock().await),
             None => None,
         };
         let (mut created, mut ended) = (false, None);

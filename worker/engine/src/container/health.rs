@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub const HEALTH_LABEL: &str = "io.skep.health";
 /// Bytes of a probe's output that are kept.
 const MAX_OUTPUT: u64 = 4096;
-/// The health checks of running containers, and the last results of users' containers that have exited.
+/// The health checks of running containers, and the last results of containers that have exited.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     running: Mutex<HashMap<String, RunningCheck>>,
@@ -50,22 +50,16 @@ impl Checks {
         container: &str,
         check: Check,
         changed: impl Fn(HealthStatus) + Send + 'static,
-    ) -> watch::Receiver<Health> {
+    ) {
         let (sender, health) = watch::channel(Health::default());
         let (runtime, id) = (Arc::clone(runtime), container.to_owned());
         let work = tokio::spawn(async move { run(&runtime, &id, &check, &sender, changed).await });
-        let running = RunningCheck { health: health.clone(), _work: AbortOnDropHandle::new(work) };
+        let running = RunningCheck { health, _work: AbortOnDropHandle::new(work) };
         self.all().insert(container.to_owned(), running);
-        self.forget(container);
-        health
+        self.ended().remove(container);
     }
 
-    /// Stops the health check of a container.
-    pub(crate) fn stop(&self, container: &str) {
-        self.all().remove(container);
-    }
-
-    /// Like [`Checks::stop`], but keeps the last result until [`Checks::forget`].
+    /// Stops the health check of a container, and keeps the last result until [`Checks::forget`].
     pub(crate) fn end(&self, container: &str) {
         let running = self.all().remove(container);
         if let Some(running) = running {
@@ -79,8 +73,9 @@ impl Checks {
         self.ended().get(container).cloned()
     }
 
-    /// Discards the last result. Called when the container is removed or restarted.
+    /// Discards the check and the last result of a removed container.
     pub(crate) fn forget(&self, container: &str) {
+        self.all().remove(container);
         self.ended().remove(container);
     }
 }

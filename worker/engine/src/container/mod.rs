@@ -1,14 +1,13 @@
 //! The register of this node's containers, which belong to users or to tasks.
 //!
-//! Users' containers are created, started and restarted here. The containers of tasks are registered by their
-//! supervisors (see [`crate::tasks`]); a user can inspect, stop and pause them, and connect them to networks. Changes
-//! of one container are serialised. The supervisor of a run ends with the daemon; the container runs on, and
-//! [`Engine::recover`] of the next daemon finds it.
+//! Each container has a [`supervisor`], which starts, stops and restarts it. [`requests`] passes users' requests to the supervisor.
+//! All other operations hold the container's lock while they change it.
 
 pub(crate) mod build;
 mod check;
 mod damaged;
 pub(crate) mod exec;
+pub(crate) mod executor;
 pub(crate) mod files;
 pub(crate) mod health;
 mod log_driver;
@@ -18,36 +17,39 @@ mod port_forward;
 pub(crate) mod processes;
 pub(crate) mod processors;
 mod recover;
+pub(crate) mod requests;
 mod resolver;
-pub(crate) mod run;
+pub(crate) mod runtime_spec;
 pub mod spec;
 pub(crate) mod state;
+pub(crate) mod steps;
 pub(crate) mod streams;
+pub(crate) mod supervisor;
 pub(crate) mod update;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use jiff::Timestamp;
 use skep_image::Image;
-use skep_lifecycle::{Health, Owner, Phase, Refusal, Request, RequestAction, answer};
+use skep_lifecycle::{Health, Lifecycle, Owner, Phase, Refusal, Request, RequestAction, answer};
 use skep_proto::time::unix_ns;
-use skep_proto::v1::{LocalContainer, LocalNetworkMode, MountType};
-use skep_runtime::{Attach, Exit, LogReader};
+use skep_proto::v1::{LocalContainer, MountType};
+use skep_runtime::{Attach, LogReader};
 use tokio::task::spawn_blocking;
 
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::{Action, Event};
-use crate::network::attach;
-use crate::network::node::Local;
 use crate::{names, new_id, volumes};
 use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
 
-/// Maximum number of users' containers on a node. Each running container needs a supervisor, and lists have no pages.
+/// Maximum number of users' containers on a node. Each container needs a supervisor, and lists have no pages.
 const MAX_CONTAINERS: usize = 10_000;
+
+/// The signal that a process can't catch.
+const SIGKILL: i32 = 9;
 
 /// What [`Engine::wait`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +63,7 @@ pub enum Condition {
 }
 
 impl Engine {
-    fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
+    pub(crate) fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
         // The map is still valid after a panic.
         self.0.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -166,7 +168,10 @@ impl Engine {
         let mounts = record.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         let kept = self.create_volumes(&id, mounts).await.and_then(|()| self.register(record));
         match kept {
-            Ok(record) => self.emit(&record, Action::Create),
+            Ok(entry) => {
+                self.emit(&entry.record(), Action::Create);
+                self.supervise(entry, Lifecycle::of_new_user_container());
+            }
             Err(error) => {
                 self.forget_volumes(&id, true).await;
                 return Err(error);
@@ -176,41 +181,29 @@ impl Engine {
     }
 
     /// Registers a user's container. Its name must be unique.
-    pub(crate) fn register(&self, mut record: LocalContainer) -> Result<Arc<LocalContainer>> {
-        {
-            let mut containers = self.containers();
-            let taken = |name: &str| containers.values().find(|other| other.record().name == name).cloned();
-            if record.name.is_empty() {
-                record.name = names::random(|name| taken(name).is_some());
-            } else {
-                names::check("container", &record.name)?;
-            }
-            if let Some(other) = taken(&record.name) {
-                return Err(Error::Conflict(format!(
-                    "Conflict. The container name \"/{}\" is already in use by container \"{}\". You have to remove (or \
-                     rename) that container to be able to reuse that name.",
-                    record.name,
-                    other.record().id
-                )));
-            }
-            if containers.values().filter(|entry| entry.owner == Owner::User).count() >= MAX_CONTAINERS {
-                return Err(Error::Conflict(format!(
-                    "this node has {MAX_CONTAINERS} containers\nHint: remove some first"
-                )));
-            }
-            self.0.records.save(&record.id, &record)?;
-            let created = Arc::new(ContainerEntry::new(Owner::User, record, RunState::default()));
-            let record = created.record();
-            containers.insert(record.id.clone(), created);
-            Ok(record)
+    pub(crate) fn register(&self, mut record: LocalContainer) -> Result<Arc<ContainerEntry>> {
+        let mut containers = self.containers();
+        let taken = |name: &str| containers.values().find(|other| other.record().name == name).cloned();
+        if record.name.is_empty() {
+            record.name = names::random(|name| taken(name).is_some());
+        } else {
+            names::check("container", &record.name)?;
         }
-    }
-
-    /// Registers the container of a task, or replaces its entry.
-    pub(crate) fn register_task(&self, task_id: &str, mut record: LocalContainer, life: RunState) {
-        self.0.task_connections.add_to(&mut record);
-        let id = record.id.clone();
-        self.containers().insert(id, Arc::new(ContainerEntry::new(Owner::Task(task_id.to_owned()), record, life)));
+        if let Some(other) = taken(&record.name) {
+            return Err(Error::Conflict(format!(
+                "Conflict. The container name \"/{}\" is already in use by container \"{}\". You have to remove (or \
+                     rename) that container to be able to reuse that name.",
+                record.name,
+                other.record().id
+            )));
+        }
+        if containers.values().filter(|entry| entry.owner == Owner::User).count() >= MAX_CONTAINERS {
+            return Err(Error::Conflict(format!("this node has {MAX_CONTAINERS} containers\nHint: remove some first")));
+        }
+        self.0.records.save(&record.id, &record)?;
+        let entry = Arc::new(ContainerEntry::new(Owner::User, record));
+        containers.insert(entry.record().id.clone(), Arc::clone(&entry));
+        Ok(entry)
     }
 
     /// Unregisters the containers of all tasks, after their supervisors have stopped.
@@ -218,205 +211,19 @@ impl Engine {
         self.containers().retain(|_, entry| entry.owner == Owner::User);
     }
 
-    /// Starts a container.
-    ///
-    /// # Errors
-    /// `Unchanged` if the container runs already, or the reason why it can't start.
-    pub async fn start(&self, reference: &str) -> Result<()> {
-        let entry = self.find_of_user(reference)?;
-        let _lock = entry.lock.lock().await;
-        if self.answer(&entry, Request::Start)? == RequestAction::Unchanged {
-            return Err(Error::Unchanged(entry.record().id.clone()));
-        }
-        entry.life.send_modify(|life| life.delay = None);
-        self.change(&entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
-        self.launch(&entry).await
-    }
-
-    /// Restarts a container for its restart policy, unless it was started or removed meanwhile.
-    pub(crate) async fn start_again(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
-        let _lock = entry.lock.lock().await;
-        if matches!(entry.phase(), Phase::Running { .. } | Phase::Removed) || self.0.jobs.stop.is_cancelled() {
-            return Ok(());
-        }
-        self.change(entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, record.restarts + 1, 0))?;
-        self.launch(entry).await
-    }
-
-    /// Stops a container: `signal`, and a kill after `grace`. By default both are the container's own.
-    ///
-    /// # Errors
-    /// `Unchanged` if it does not run.
-    pub async fn stop(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
-        let entry = self.find(reference)?;
-        let _lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
-        self.end(&entry, signal, grace).await?;
-        self.emit(&entry.record(), Action::Stop);
-        Ok(())
-    }
-
-    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
-    /// the container is killed, so that this request can go on.
-    async fn lock_within<'a>(&self, entry: &'a ContainerEntry, timeout: Duration) -> tokio::sync::MutexGuard<'a, ()> {
-        if let Ok(lock) = tokio::time::timeout(timeout, entry.lock.lock()).await {
-            return lock;
-        }
-        let id = entry.record().id.clone();
-        if let Err(error) = self.0.runtime.signal(&id, SIGKILL).await {
-            tracing::debug!(container.id = id, %error, "there is nothing to kill");
-        }
-        entry.lock.lock().await
-    }
-
-    /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
-    /// what follows.
-    ///
-    /// # Errors
-    /// Those of [`Engine::start`].
-    pub async fn restart(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
-        let entry = self.find(reference)?;
-        if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {
-            return self.stop(reference, signal, grace).await;
-        }
-        let _lock = entry.lock.lock().await;
-        let auto_remove = entry.record().auto_remove;
-        // This exit must not trigger the automatic removal.
-        self.change(&entry, |record| record.auto_remove = false)?;
-        let ended = self.end(&entry, signal, grace).await;
-        self.change(&entry, |record| record.auto_remove = auto_remove)?;
-        match &ended {
-            Ok(()) | Err(Error::Unchanged(_)) => {}
-            Err(_) => return ended,
-        }
-        if ended.is_ok() {
-            self.emit(&entry.record(), Action::Stop);
-        }
-        entry.life.send_modify(|life| life.delay = None);
-        self.change(&entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, 0, 0))?;
-        self.launch(&entry).await?;
-        self.emit(&entry.record(), Action::Restart);
-        Ok(())
-    }
-
-    /// Ends a container's process. The caller holds the container's lock.
-    async fn end(&self, entry: &Arc<ContainerEntry>, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
-        let record = entry.record();
-        match entry.phase() {
-            Phase::Running { .. } => {}
-            Phase::Restarting => {
-                self.change(entry, |record| record.wanted = false)?;
-                entry.life.send_modify(|life| life.phase = Phase::Exited);
-                return Ok(());
-            }
-            Phase::Created | Phase::Exited | Phase::Removed => return Err(Error::Unchanged(record.id.clone())),
-        }
-        self.change(entry, |record| record.wanted = false)?;
-        if let Some(signal) = signal.or(self.stop_signal(&record.id).await) {
-            self.emit(&record, Action::Kill { signal });
-        }
-        let grace = grace.unwrap_or_else(|| spec::grace(&record));
-        let exit = match self.0.runtime.stop_with(&record.id, signal, grace).await {
-            Ok(exit) => {
-                // It did not end within the grace period.
-                if exit.signal == Some(SIGKILL) && !exit.oom_killed {
-                    self.emit(&record, Action::Kill { signal: SIGKILL });
-                }
-                exit
-            }
-            Err(error @ skep_runtime::Error::NotFound(_)) => lost_exit(&error),
-            Err(error) => return Err(Error::failed(&format!("container {} can't be stopped", record.name), &error)),
-        };
-        match entry.owner {
-            Owner::User => drop(self.record_exit(entry, exit).await),
-            // The task's supervisor also sees the exit, and cleans up.
-            Owner::Task(_) => entry.exited(exit),
-        }
-        Ok(())
-    }
-
-    /// Sends a signal to a container's process. SIGKILL and the stop signal also prevent restarts. Waits for the exit
-    /// only after SIGKILL.
-    ///
-    /// # Errors
-    /// `Conflict` if the container does not run.
-    pub async fn kill(&self, reference: &str, signal: i32) -> Result<()> {
-        let entry = self.find(reference)?;
-        let record = entry.record();
-        let answer = self.answer(&entry, Request::Kill);
-        let answer = answer.map_err(|error| Error::Conflict(format!("Cannot kill container: {reference}: {error}")))?;
-        if answer == RequestAction::StopFirst {
-            let _lock = entry.lock.lock().await;
-            if entry.phase() == Phase::Restarting {
-                return self.end(&entry, None, None).await;
-            }
-        }
-        if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
-            self.change(&entry, |record| record.wanted = false)?;
-        }
-        let (mut life, ends) = (entry.life.subscribe(), entry.life.borrow().ends);
-        self.0.runtime.signal(&record.id, signal).await.map_err(|e| Error::failed("cannot kill container", &e))?;
-        self.emit(&record, Action::Kill { signal });
-        if signal == SIGKILL {
-            let ended = life.wait_for(|life| life.ends > ends || life.phase == Phase::Removed);
-            if tokio::time::timeout(KILL_TIMEOUT, ended).await.is_err() {
-                let name = &record.name;
-                return Err(Error::Failed(format!(
-                    "container {name} was killed, but runs on: see the node's kernel log"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    async fn stop_signal(&self, id: &str) -> Option<i32> {
-        self.0.runtime.inspect(id).await.ok().map(|record| record.stop_signal)
-    }
-
-    /// Removes a container with its log and writable layer. `force`: kills a running container first. `volumes`: also
-    /// removes its anonymous volumes.
-    ///
-    /// # Errors
-    /// `Conflict` if it runs.
-    pub async fn remove(&self, reference: &str, force: bool, volumes: bool) -> Result<()> {
-        let entry = self.find(reference)?;
-        let _lock = if force { self.lock_within(&entry, FORCED_LOCK_TIMEOUT).await } else { entry.lock.lock().await };
-        match self.answer(&entry, Request::Remove { force })? {
-            RequestAction::Proceed | RequestAction::Unchanged => {}
-            RequestAction::StopFirst => self.end(&entry, None, Some(Duration::ZERO)).await?,
-            // The managers still want to know how it ended.
-            RequestAction::StopOnly => return self.end(&entry, None, Some(Duration::ZERO)).await,
-        }
-        // With automatic removal, the container was removed when it exited.
-        if entry.phase() == Phase::Removed { Ok(()) } else { self.discard(&entry, volumes).await }
-    }
-
-    /// Removes a container that does not run. The caller holds the container's lock.
-    pub(crate) async fn discard(&self, entry: &Arc<ContainerEntry>, volumes: bool) -> Result<()> {
-        let record = entry.record();
-        let failed = |e: skep_runtime::Error| Error::failed(&format!("container {} can't be removed", record.name), &e);
-        self.0.runtime.remove(&record.id).await.map_err(failed)?;
-        match entry.owner {
-            Owner::User => {
-                self.0.records.remove(&record.id)?;
-                self.forget(&record.id, volumes).await;
-                self.emit(&record, Action::Destroy);
-            }
-            // The supervisor emits the event when the task is removed.
-            Owner::Task(_) => self.forget(&record.id, true).await,
-        }
-        Ok(())
-    }
-
-    /// Forgets a container that the runtime has removed.
-    pub(crate) async fn forget(&self, id: &str, volumes: bool) {
+    /// Removes a container that does not run from the runtime and the register. `volumes`: also removes its anonymous volumes.
+    pub(crate) async fn discard(&self, entry: &ContainerEntry, volumes: bool) -> Result<()> {
+        let LocalContainer { id, name, .. } = &*entry.record();
+        let removed = self.0.runtime.remove(id).await;
+        removed.map_err(|error| Error::failed(&format!("container {name} can't be removed"), &error))?;
+        self.0.records.remove(id)?;
         self.forget_volumes(id, volumes).await;
         self.0.execs.forget(id);
         self.0.checks.forget(id);
-        let entry = self.containers().remove(id);
-        if let Some(entry) = entry {
-            drop(entry.take_waiting());
-            entry.life.send_modify(|life| life.phase = Phase::Removed);
-        }
+        self.containers().remove(id);
+        drop(entry.take_waiting());
+        entry.life.send_modify(|life| life.phase = Phase::Removed);
+        Ok(())
     }
 
     /// Gives a container another name.
@@ -426,7 +233,7 @@ impl Engine {
     pub async fn rename(&self, reference: &str, name: &str) -> Result<()> {
         names::check("container", name)?;
         let entry = self.find_of_user(reference)?;
-        let _lock = entry.lock.lock().await;
+        let _lock = entry.lock().await;
         let old_name = {
             let all = self.containers();
             if let Some(other) = all.values().find(|other| other.record().name == name) {
@@ -440,10 +247,9 @@ impl Engine {
             old_name
         };
         let record = entry.record();
-        if entry.phase().is_running() && record.network_mode() == LocalNetworkMode::Bridge {
+        if entry.phase().is_running() && entry.has_own_network() {
             // Updates the container's DNS name.
-            let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
-            self.0.network.set_local(|local, _| restore(local))?;
+            self.set_networks(&entry.owner, &record)?;
         }
         self.emit(&record, Action::Rename { old_name });
         Ok(())
@@ -481,7 +287,7 @@ impl Engine {
     /// `NotFound`.
     pub async fn attach(&self, reference: &str, wanted: Attach) -> Result<Attachment> {
         let entry = self.find(reference)?;
-        let _lock = entry.lock.lock().await;
+        let _lock = entry.lock().await;
         let record = entry.record();
         self.answer(&entry, Request::Attach)?;
         self.emit(&record, Action::Attach);
@@ -496,24 +302,21 @@ impl Engine {
         }
     }
 
-    // ---- health -------------------------------------------------------------------------------------------------
-
     /// The health of a container that has a check.
     pub fn health(&self, container_id: &str) -> Option<Health> {
         let now = self.0.checks.health(container_id).map(|health| health.borrow().clone());
         now.or_else(|| self.0.checks.last(container_id))
     }
 
-    /// Starts the health check that is stored in a container's labels, if there is one.
-    pub(crate) fn check_health(&self, container: &Arc<LocalContainer>, labels: &[(String, String)]) {
-        let check = labels.iter().find(|(name, _)| name == health::HEALTH_LABEL);
-        let Some(check) = check.and_then(|(_, text)| serde_json::from_str(text).ok()) else { return };
-        let (engine, told) = (self.clone(), Arc::clone(container));
-        let changed = move |status| engine.emit(&told, Action::Health(status));
-        self.0.checks.start(&self.0.runtime, &container.id, check, changed);
+    /// Starts the health check of a running container, if it has one.
+    pub(crate) fn check_health(&self, entry: &ContainerEntry) {
+        let Some(check) = entry.health_check() else { return };
+        let (engine, record) = (self.clone(), entry.record());
+        let changed = move |status| engine.emit(&record, Action::Health(status));
+        self.0.checks.start(&self.0.runtime, &entry.record().id, check, changed);
     }
 
-    /// Changes a container's record, on disk first. For a task, only the networks that a user has connected are stored.
+    /// Changes a container's record, on disk first. For a task, only the networks and limits that users have set are stored.
     pub(crate) fn change(&self, entry: &ContainerEntry, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
         let before = entry.record();
         let mut record = LocalContainer::clone(&before);
@@ -521,7 +324,7 @@ impl Engine {
         if record != *before {
             match entry.owner {
                 Owner::User => self.0.records.save(&record.id, &record)?,
-                Owner::Task(_) => self.0.task_connections.save(&record)?,
+                Owner::Task(_) => self.0.task_changes.save(&before, &record)?,
             }
             entry.set_record(record);
         }
@@ -529,17 +332,9 @@ impl Engine {
     }
 
     pub(crate) fn emit(&self, container: &Arc<LocalContainer>, action: Action) {
-        let at_ns = unix_ns(SystemTime::now());
-        self.0.observer.event(Event { at_ns, container: Arc::clone(container), action });
+        self.0.observer.event(Event::now(Arc::clone(container), action));
     }
 }
-
-/// How long a forced removal waits for another change of the container.
-const FORCED_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a container that was killed may take to end: the kernel first finishes what its processes do.
-const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// SIGKILL.
-const SIGKILL: i32 = 9;
 
 /// Converts a refusal to the error text that Docker's clients expect.
 fn refused(record: &LocalContainer, refusal: Refusal) -> Error {
@@ -554,16 +349,4 @@ fn refused(record: &LocalContainer, refusal: Refusal) -> Error {
             format!("Container {id} {refusal}")
         }
     })
-}
-
-/// The exit status for a container that the runtime can't find.
-pub(crate) fn lost_exit(error: &skep_runtime::Error) -> Exit {
-    Exit {
-        code: 255,
-        signal: None,
-        oom_killed: false,
-        started_at: None,
-        finished_at: Timestamp::now(),
-        error: Some(error.to_string()),
-    }
 }

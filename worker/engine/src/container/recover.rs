@@ -4,16 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
-use skep_lifecycle::{Phase, Policy, RecoveredState, ShimState, found};
+use skep_lifecycle::{Container, Exit, Facts, Failure, Lifecycle, Phase, Process, RecoveredState, ShimState, found};
 use skep_proto::time::timestamp_ns;
-use skep_proto::v1::{LocalContainer, LocalNetworkMode};
-use skep_runtime::{Exit, Mount, State};
+use skep_runtime::{Mount, State};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
-use crate::container::lost_exit;
 use crate::container::state::ContainerEntry;
+use crate::container::steps::{exit_of, lost_exit};
 use crate::engine::Engine;
 use crate::network::attach;
 use crate::network::node::Local;
@@ -26,8 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_PARALLEL_QUERIES: usize = 64;
 
 impl Engine {
-    /// Reads the state of each container after a restart of the daemon. Supervises running containers, and starts
-    /// stopped containers if their restart policy requires it.
+    /// Reads the state of users' containers after a restart of the daemon, and starts their supervisors. Containers that have
+    /// ended start in the background if their restart policy requires it. The agent starts the supervisors of tasks later.
     pub async fn recover(&self) {
         if let Err(error) = self.0.runtime.restore_network_mounts().await {
             tracing::error!(%error, "network namespaces of running containers can't be mounted");
@@ -35,59 +33,114 @@ impl Engine {
         self.restore_lost().await;
         self.recover_task_volumes().await;
         let mut local = Local::default();
-        let (mut running, mut ended) = (Vec::new(), Vec::new());
+        let mut recovered = Vec::new();
         for (entry, state) in self.states().await {
             let record = entry.record();
-            match found(&entry.owner, seen(&state), record.wanted) {
-                RecoveredState::NeverRan => {}
-                RecoveredState::Running => {
-                    self.recover_running(&entry, state, &mut local).await;
-                    running.push(entry);
-                }
-                RecoveredState::Created | RecoveredState::HalfStarted => {
-                    let stopped = self.0.runtime.stop(&record.id, Duration::ZERO).await;
-                    ended.push((entry, stopped.unwrap_or_else(|error| lost_exit(&error))));
-                }
-                RecoveredState::Ended | RecoveredState::Lost => {
-                    let exit = if let Ok(State::Exited(exit)) = state { exit } else { lost(&record) };
-                    ended.push((entry, exit));
-                }
+            let facts = self.adopt(&entry, state, record.wanted).await;
+            if facts.container == Container::Running
+                && entry.has_own_network()
+                && let Err(error) = attach::restore(&mut local, &entry.owner, &record, &self.0.networks)
+            {
+                tracing::error!(container.id = record.id, %error, "the container's network can't be restored");
             }
+            recovered.push((entry, facts));
         }
         self.recover_node_networks(&mut local);
-        self.recover_task_connections(&mut local);
+        self.recover_task_changes(&mut local);
         if let Err(error) = self.0.networks.renew_default(|id| local.networks.contains_key(id)) {
             tracing::warn!(%error, "the default network stays as it was");
         }
         self.0.networks.add_named_bridges(&mut local);
         // A single update, so that running containers never lose their networks.
         self.0.network.set_local(|current, _| *current = local);
-        for entry in running {
-            self.supervise(entry);
-        }
-        let mut wanted = Vec::new();
-        for (entry, exit) in ended {
-            if self.recover_ended(&entry, exit).await {
-                wanted.push(entry);
-            }
-        }
-        // Applies automatic removal to containers that exited, or were about to start, while no daemon ran.
-        for entry in self.all() {
-            let _lock = entry.lock.lock().await;
-            if !entry.phase().is_active() {
-                self.remove_automatically(&entry).await;
-            }
-        }
         self.remove_lost_steps().await;
-        // Starts run in the background, so that a slow start does not delay the daemon.
-        for entry in wanted {
-            let engine = self.clone();
-            self.0.jobs.tasks.spawn(async move {
-                if let Err(error) = engine.start_again(&entry).await {
-                    tracing::error!(container.id = entry.record().id, %error, "the container can't be started again");
-                }
-            });
+        for (entry, facts) in recovered {
+            self.resume(entry, facts).await;
         }
+    }
+
+    /// Starts the supervisor of a user's container that an earlier daemon has left.
+    async fn resume(&self, entry: Arc<ContainerEntry>, mut facts: Facts) {
+        match facts.exit() {
+            Some(exit) => {
+                if exit.started_ns == 0
+                    && let Err(error) = self.change(&entry, |record| record.lost_ns = exit.at_ns)
+                {
+                    tracing::warn!(container.id = entry.record().id, %error, "the container's exit time can't be saved");
+                }
+                self.detach(&entry).await;
+            }
+            None if facts.container == Container::Running => facts.sandbox = skep_lifecycle::Sandbox::Attached,
+            None => facts.container = Container::Registered,
+        }
+        let (record, runs) = (entry.record(), entry.phase().is_running());
+        let policy = record.restart.unwrap_or_default().into();
+        self.supervise(entry, Lifecycle::of_recovered_user_container(facts, policy, !record.wanted));
+        // Completed before the API is served, because a client may create a container with the same name at once.
+        if record.auto_remove
+            && !runs
+            && let Err(error) = self.remove(&record.id, false, true).await
+        {
+            tracing::error!(container.id = record.id, %error, "the container can't be removed");
+        }
+    }
+
+    /// Takes over a container from an earlier daemon: sets its phase, and resumes its health check. `state`: the runtime's answer.
+    /// `was_started`: the container was started, and not stopped since. The caller adds the sandbox to the result.
+    pub(crate) async fn adopt(
+        &self,
+        entry: &ContainerEntry,
+        state: Result<State, skep_runtime::Error>,
+        was_started: bool,
+    ) -> Facts {
+        let (record, runtime) = (entry.record(), &self.0.runtime);
+        let mut facts = Facts::default();
+        facts.restarts.count = record.restarts;
+        facts.container = match (found(&entry.owner, seen(&state), was_started), state) {
+            (RecoveredState::NeverRan, _) => Container::Absent,
+            (RecoveredState::Created, _) => Container::Created,
+            (RecoveredState::HalfStarted, _) => {
+                let stopped = runtime.stop(&record.id, Duration::ZERO).await;
+                Container::Exited(stopped.map_or_else(|error| lost_exit(&error), exit_of))
+            }
+            (RecoveredState::Running, Ok(State::Running { pid, started_at })) => {
+                facts.process = Process { pid, started_ns: started_at.map_or(record.created_ns, timestamp_ns) };
+                Container::Running
+            }
+            (RecoveredState::Running, _) => {
+                tracing::warn!(container.id = record.id, "the container's shim does not answer; it counts as running");
+                facts.process.started_ns = record.created_ns;
+                Container::Running
+            }
+            (RecoveredState::Ended, Ok(State::Exited(exit))) => Container::Exited(exit_of(exit)),
+            (RecoveredState::Ended | RecoveredState::Lost, _) if entry.owner.is_task() => {
+                let message = "the container was lost: the node was restarted, or somebody removed it".to_owned();
+                facts.failure = Some(Failure { message, rejected: false });
+                Container::Absent
+            }
+            (RecoveredState::Ended | RecoveredState::Lost, _) => {
+                let exit = lost_exit(&skep_runtime::Error::NotFound(record.id.clone()));
+                // An earlier daemon may have noticed the loss.
+                Container::Exited(Exit { at_ns: if record.lost_ns == 0 { exit.at_ns } else { record.lost_ns }, ..exit })
+            }
+        };
+        if matches!(facts.container, Container::Created | Container::Running)
+            && let Ok(stored) = runtime.inspect(&record.id).await
+        {
+            entry.set_health_check(&stored.labels);
+        }
+        if let Some(exit) = facts.exit() {
+            self.0.checks.end(&record.id);
+            self.0.volumes.ended(&record.id);
+            entry.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
+        } else if facts.container == Container::Running {
+            // The check still runs if only the agent was restarted.
+            if self.0.checks.health(&record.id).is_none() {
+                self.check_health(entry);
+            }
+            entry.started(facts.process);
+        }
+        facts
     }
 
     /// Mounts the sockets of the API again in running containers that have mounted those of an earlier daemon.
@@ -127,47 +180,6 @@ impl Engine {
         }
     }
 
-    /// Recovers a running container: its state, its health check, and its networks.
-    async fn recover_running(
-        &self,
-        entry: &ContainerEntry,
-        state: Result<State, skep_runtime::Error>,
-        local: &mut Local,
-    ) {
-        let record = entry.record();
-        let (pid, started) = match state {
-            Ok(State::Running { pid, started_at }) => (pid, started_at),
-            Ok(State::Missing | State::Created | State::Exited(_)) => (0, None),
-            Err(error) => {
-                tracing::warn!(container.id = record.id, %error, "the container's shim does not answer; the container is treated as running");
-                (0, None)
-            }
-        };
-        let started_ns = started.map_or(record.created_ns, timestamp_ns);
-        entry.life.send_modify(|life| life.phase = Phase::Running { pid, started_ns });
-        if let Ok(made) = self.0.runtime.inspect(&record.id).await {
-            self.check_health(&record, &made.spec.labels);
-        }
-        if record.network_mode() == LocalNetworkMode::Bridge
-            && let Err(error) = attach::restore(local, &record, &self.0.networks)
-        {
-            tracing::error!(container.id = record.id, %error, "the container's network can't be restored");
-        }
-    }
-
-    /// Records the end of a container that ended while no daemon ran. Returns whether its restart policy starts it again.
-    async fn recover_ended(&self, entry: &ContainerEntry, exit: Exit) -> bool {
-        entry.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
-        if exit.started_at.is_none()
-            && let Err(error) = self.change(entry, |record| record.lost_ns = timestamp_ns(exit.finished_at))
-        {
-            tracing::warn!(container.id = entry.record().id, %error, "the container's exit time can't be saved");
-        }
-        let record = entry.record();
-        self.detach(&record.id).await;
-        Policy::from(record.restart.unwrap_or_default()).starts_with_daemon(exit.code, !record.wanted)
-    }
-
     /// The state of each container. A shim that does not answer is asked again until the deadline.
     async fn states(&self) -> Vec<(Arc<ContainerEntry>, Result<State, skep_runtime::Error>)> {
         let (mut asked, mut states) = (JoinSet::new(), Vec::new());
@@ -205,11 +217,4 @@ fn seen(state: &Result<State, skep_runtime::Error>) -> ShimState {
         Ok(State::Exited(exit)) => ShimState::Exited { was_started: exit.started_at.is_some() || exit.error.is_some() },
         Err(_) => ShimState::Silent,
     }
-}
-
-/// The exit status of a lost container. Keeps the time at which an earlier daemon noticed the loss.
-fn lost(record: &LocalContainer) -> Exit {
-    let exit = lost_exit(&skep_runtime::Error::NotFound(record.id.clone()));
-    let noticed = Timestamp::from_nanosecond(record.lost_ns.into()).ok().filter(|_| record.lost_ns != 0);
-    Exit { finished_at: noticed.unwrap_or(exit.finished_at), ..exit }
 }

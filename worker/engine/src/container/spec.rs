@@ -455,6 +455,11 @@ fn security(record: &v1::LocalContainer, wanted: &v1::ContainerSpec) -> Security
     }
 }
 
+/// The value of a label in the runtime's record.
+pub(crate) fn label<'a>(labels: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    labels.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
+}
+
 /// How long the process may take to end after the stop signal.
 pub(crate) fn grace(record: &v1::LocalContainer) -> Duration {
     let own = record.spec.as_ref().and_then(|spec| spec.stop_grace_period_ns);

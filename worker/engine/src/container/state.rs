@@ -1,14 +1,16 @@
 //! One container: its owner, its specification and its state.
 
-use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use skep_lifecycle::{Owner, Phase};
+use skep_lifecycle::{Check, Exit, Owner, Phase, Process, Request};
 use skep_proto::v1::LocalContainer;
-use skep_runtime::Exit;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+use crate::container::health::HEALTH_LABEL;
+use crate::container::requests::{Options, UserRequest};
+use crate::container::spec;
 use crate::container::streams::WaitingClient;
+use crate::error::{Error, Result};
 
 /// A container's state and its runs.
 #[derive(Debug, Clone, Default)]
@@ -17,14 +19,10 @@ pub struct RunState {
     pub phase: Phase,
     /// How the last run ended.
     pub exit: Option<Exit>,
-    /// Why it could not be started the last time.
+    /// Why the container could not be started the last time.
     pub error: String,
     /// How many runs have ended.
     pub(crate) ends: u64,
-    /// Number of the current or last run.
-    pub(crate) run: u64,
-    /// The delay before this run; `None` = a user started it.
-    pub(crate) delay: Option<Duration>,
 }
 
 /// A snapshot of a container's specification and state.
@@ -38,46 +36,98 @@ pub struct ContainerInfo {
     pub life: RunState,
 }
 
+/// The lock of a container. Its holder may change the container.
+pub(crate) type Lock = OwnedMutexGuard<()>;
+
 /// A container in the engine's register.
 #[derive(Debug)]
 pub(crate) struct ContainerEntry {
     pub(crate) owner: Owner,
     record: watch::Sender<Arc<LocalContainer>>,
     pub(crate) life: watch::Sender<RunState>,
-    /// The container's lock: held while the container is changed.
-    pub(crate) lock: Mutex<()>,
+    lock: Arc<tokio::sync::Mutex<()>>,
+    /// Holds at most one request, because each request has the lock.
+    requests: mpsc::Sender<Box<UserRequest>>,
     /// Clients that read the output of its current run.
     pub(crate) readers: watch::Sender<usize>,
-    /// Clients that wait for its next run.
-    waiting: std::sync::Mutex<Vec<WaitingClient>>,
+    pending: Mutex<Pending>,
+}
+
+/// What the supervisor takes later.
+#[derive(Debug)]
+struct Pending {
+    requests: Option<mpsc::Receiver<Box<UserRequest>>>,
+    /// Clients that wait for the next run.
+    clients: Vec<WaitingClient>,
+    health_check: Option<Check>,
 }
 
 impl ContainerEntry {
-    pub(crate) fn new(owner: Owner, record: LocalContainer, life: RunState) -> Self {
+    pub(crate) fn new(owner: Owner, record: LocalContainer) -> Self {
+        let (requests, receiver) = mpsc::channel(1);
         Self {
             owner,
             record: watch::Sender::new(Arc::new(record)),
-            life: watch::Sender::new(life),
-            lock: Mutex::new(()),
+            life: watch::Sender::default(),
+            lock: Arc::default(),
+            requests,
             readers: watch::Sender::new(0),
-            waiting: std::sync::Mutex::default(),
+            pending: Mutex::new(Pending { requests: Some(receiver), clients: Vec::new(), health_check: None }),
         }
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<WaitingClient>> {
-        // The list is still valid after a panic.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        // Each field is still valid after a panic.
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until no other request or change has the container's lock.
+    pub(crate) async fn lock(&self) -> Lock {
+        Arc::clone(&self.lock).lock_owned().await
+    }
+
+    /// Passes a request to the supervisor, and waits until the container is idle again.
+    pub(crate) async fn request(&self, lock: Lock, request: Request, options: Options) -> Result<Lock> {
+        let (reply, result) = oneshot::channel();
+        // If the supervisor has ended, the request is dropped together with `reply`.
+        drop(self.requests.try_send(Box::new(UserRequest { request, options, lock, reply })));
+        result.await.unwrap_or_else(|_| {
+            let name = &self.record().name;
+            Err(match self.phase() {
+                Phase::Removed => Error::container(name),
+                _ => Error::Failed(format!(
+                    "container {name} is not supervised now\nHint: wait for the daemon, and try again"
+                )),
+            })
+        })
+    }
+
+    /// The requests for the container's one supervisor.
+    pub(crate) fn take_requests(&self) -> mpsc::Receiver<Box<UserRequest>> {
+        let requests = self.pending().requests.take();
+        debug_assert!(requests.is_some(), "container {} has two supervisors", self.record().id);
+        requests.unwrap_or_else(|| mpsc::channel(1).1)
     }
 
     pub(crate) fn wait_for_streams(&self, client: WaitingClient) {
-        let mut waiting = self.waiting();
-        waiting.retain(WaitingClient::is_connected);
-        waiting.push(client);
+        let clients = &mut self.pending().clients;
+        clients.retain(WaitingClient::is_connected);
+        clients.push(client);
     }
 
     /// The clients that wait for the next run.
     pub(crate) fn take_waiting(&self) -> Vec<WaitingClient> {
-        std::mem::take(&mut self.waiting())
+        std::mem::take(&mut self.pending().clients)
+    }
+
+    /// Reads the health check from the labels of the runtime's record.
+    pub(crate) fn set_health_check(&self, labels: &[(String, String)]) {
+        self.pending().health_check =
+            spec::label(labels, HEALTH_LABEL).and_then(|text| serde_json::from_str(text).ok());
+    }
+
+    pub(crate) fn health_check(&self) -> Option<Check> {
+        self.pending().health_check.clone()
     }
 
     pub(crate) fn record(&self) -> Arc<LocalContainer> {
@@ -105,20 +155,11 @@ impl ContainerEntry {
         self.life.borrow().phase
     }
 
-    /// Records that the container's process has started.
-    pub(crate) fn started(&self, pid: i32, started_ns: i64) {
+    /// Records that the container's process runs.
+    pub(crate) fn started(&self, Process { pid, started_ns }: Process) {
         self.life.send_modify(|life| {
             life.phase = Phase::Running { pid, started_ns };
-            life.run += 1;
             life.error.clear();
-        });
-    }
-
-    /// Records the exit of a task's container. Idempotent.
-    pub(crate) fn exited(&self, exit: Exit) {
-        self.life.send_modify(|life| {
-            life.ends += u64::from(matches!(life.phase, Phase::Running { .. }));
-            (life.phase, life.exit) = (Phase::Exited, Some(exit));
         });
     }
 }

@@ -57,8 +57,8 @@ impl Engine {
     /// A limit that the kernel refuses; then nothing is changed.
     pub async fn update(&self, reference: &str, update: Update) -> Result<()> {
         let entry = if update.restart.is_some() { self.find_of_user(reference)? } else { self.find(reference)? };
-        let _lock = entry.lock.lock().await;
-        self.prepare_network_change(&entry)?;
+        let _lock = entry.lock().await;
+        self.answer(&entry, Request::Reconfigure)?;
         let record = entry.record();
         if record.auto_remove && update.restart.is_some_and(|policy| policy.condition != 0) {
             let text = "Restart policy cannot be updated because AutoRemove is enabled for the container";
@@ -101,7 +101,7 @@ impl Engine {
     /// `Conflict` if the container does not run, or is already in the requested state.
     pub async fn pause(&self, reference: &str, paused: bool) -> Result<()> {
         let entry = self.find(reference)?;
-        let _lock = entry.lock.lock().await;
+        let _lock = entry.lock().await;
         let record = entry.record();
         self.answer(&entry, if paused { Request::Pause } else { Request::Unpause })?;
         let runtime = &self.0.runtime;

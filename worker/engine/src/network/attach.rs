@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use skep_lifecycle::Owner;
 use skep_net_plan::{Attachment, BoundPort, Bridge, HostPort, Protocol, Sandbox, Upstream};
 use skep_proto::v1::{self, LocalAttachment, LocalContainer, PortConfig};
 
@@ -13,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::network::bridge_options::publishes_at;
 use crate::network::bridges::{Networks, shown};
 use crate::network::node::{Local, Publisher, owner};
-use crate::network::task_connections::added_by_user;
+use crate::tasks::changeable_part;
 
 /// The range for published ports whose number the user did not choose.
 const DYNAMIC: std::ops::RangeInclusive<u16> = 32768..=60999;
@@ -40,7 +41,7 @@ pub(crate) fn attach(
         attachment.address = address(local, networks, attachment)?;
         attachment.shown = shown_addresses(networks, attachment)?;
     }
-    restore(local, &record, networks)?;
+    restore(local, &Owner::User, &record, networks)?;
     Ok((record.networks, record.ports))
 }
 
@@ -119,6 +120,7 @@ pub(crate) fn free_link(record: &LocalContainer) -> u32 {
 /// Attaches a running container to one more network.
 pub(crate) fn connect(
     local: &mut Local,
+    owner: &Owner,
     record: &LocalContainer,
     new: LocalAttachment,
     networks: &Networks,
@@ -129,7 +131,7 @@ pub(crate) fn connect(
     let mut new = LocalAttachment { address, link, ..new };
     new.shown = shown_addresses(networks, &new)?;
     record.networks.push(new);
-    restore(local, &record, networks)?;
+    restore(local, owner, &record, networks)?;
     Ok(record.networks)
 }
 
@@ -141,9 +143,9 @@ pub(crate) fn own_names(record: &LocalContainer) -> Vec<String> {
 }
 
 /// Attaches a container with the addresses and ports that its record has.
-pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
+pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer, networks: &Networks) -> Result<()> {
     // The swarm's part of the configuration has the other networks and the ports of a task.
-    let added = local.task_ids.contains_key(&record.id).then(|| added_by_user(record));
+    let added = owner.is_task().then(|| changeable_part(record));
     let record = added.as_ref().unwrap_or(record);
     let names = |attachment: &LocalAttachment| {
         own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
@@ -186,6 +188,9 @@ pub(crate) fn restore(local: &mut Local, record: &LocalContainer, networks: &Net
         upstream: upstream(record),
     };
     local.sandboxes.insert(record.id.clone(), Arc::new(sandbox));
+    if let Owner::Task(task_id) = owner {
+        local.task_ids.insert(record.id.clone(), task_id.clone());
+    }
     if swarm_attachments.is_empty() {
         local.swarm_attachments.remove(&record.id);
     } else {

@@ -1,10 +1,10 @@
 //! Connects containers to networks and disconnects them. Also creates and removes the node's own networks.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_lifecycle::Owner;
+use skep_common::Hinted;
+use skep_lifecycle::{Owner, Request};
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 use tokio::task::spawn_blocking;
 
@@ -13,8 +13,6 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
 use crate::network::bridges::{NewNetwork, check_own};
-use crate::network::node::Local;
-use crate::network::task_connections::needs_service_update;
 use crate::network::{attach, listeners, node};
 
 const HOST: &str = "host";
@@ -27,9 +25,16 @@ fn never_on_host() -> Error {
     Error::Invalid(text.to_owned())
 }
 
+/// The error for a change of a task's networks that only its service can make.
+fn needs_service_update(container: &LocalContainer, network: &str) -> Error {
+    let text =
+        format!("container {} belongs to a task, and its service decides about network {network}", container.name);
+    Error::Conflict(Hinted::new(text, "use `skep service update` with --network-add or --network-rm").into())
+}
+
 impl Engine {
-    /// Attaches a container to its networks. Returns the path of its network namespace.
-    pub(crate) async fn join_networks(&self, entry: &Arc<ContainerEntry>) -> Result<PathBuf> {
+    /// Allocates the addresses and ports of a user's container for its next run, and adds it to the node's network configuration.
+    pub(crate) async fn allocate(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();
         let network = &self.0.network;
         let wanted = attach::wanted_ports(&record).to_vec();
@@ -63,11 +68,12 @@ impl Engine {
             };
             attach::attach(local, &owner, &record, &self.0.networks)
         })?;
-        self.change(entry, |record| (record.networks, record.ports) = attached)?;
-        let path = network.driver().open_sandbox(&record.id).await;
-        let path = path.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
-        network.attached(&record.id).await?;
-        Ok(path)
+        self.change(entry, |record| (record.networks, record.ports) = attached)
+    }
+
+    /// Writes the networks of a running container to the node's network configuration.
+    pub(crate) fn set_networks(&self, owner: &Owner, record: &LocalContainer) -> Result<()> {
+        self.0.network.set_local(|local, _| attach::restore(local, owner, record, &self.0.networks))
     }
 
     /// Attaches a container to one more network, also while it runs. A stopped container gets the new settings if it is
@@ -78,12 +84,12 @@ impl Engine {
     pub async fn connect(&self, reference: &str, network: &str, settings: LocalAttachment) -> Result<()> {
         let entry = self.find(reference)?;
         let found = self.0.networks.find(network);
-        let _lock = entry.lock.lock().await;
-        self.prepare_network_change(&entry)?;
+        let _lock = entry.lock().await;
+        self.answer(&entry, Request::Reconfigure)?;
         let record = entry.record();
         match network {
             HOST => return Err(never_on_host()),
-            NONE if entry.owner != Owner::User => return Err(needs_service_update(&record, network)),
+            NONE if entry.owner.is_task() => return Err(needs_service_update(&record, network)),
             NONE => return self.isolate(&entry),
             _ => {}
         }
@@ -129,7 +135,8 @@ impl Engine {
             });
         }
         let node = &self.0.network;
-        let attached = node.set_local(|local, _| attach::connect(local, &record, new, &self.0.networks))?;
+        let attached =
+            node.set_local(|local, _| attach::connect(local, &entry.owner, &record, new, &self.0.networks))?;
         self.change(&entry, |record| record.networks = attached)?;
         node.attached(&entry.sandbox_id()).await?;
         self.0.observer.network(&network, &record.id, NetworkAction::Connect);
@@ -142,8 +149,8 @@ impl Engine {
     /// `Conflict` if it is not attached.
     pub async fn disconnect(&self, reference: &str, network: &str) -> Result<()> {
         let entry = self.find(reference)?;
-        let _lock = entry.lock.lock().await;
-        self.prepare_network_change(&entry)?;
+        let _lock = entry.lock().await;
+        self.answer(&entry, Request::Reconfigure)?;
         if [HOST, NONE].contains(&network) {
             return self.leave_predefined(&entry, network);
         }
@@ -154,7 +161,7 @@ impl Engine {
         }
         let network = match self.0.networks.find(network) {
             Ok(network) => network,
-            Err(_) if entry.owner != Owner::User => return Err(needs_service_update(&record, network)),
+            Err(_) if entry.owner.is_task() => return Err(needs_service_update(&record, network)),
             Err(error) => return self.forget_network(&entry, network).unwrap_or(Err(error)),
         };
         let before = record.networks.len();
@@ -164,8 +171,7 @@ impl Engine {
             return Err(Error::Conflict(text));
         }
         if entry.phase().is_running() {
-            let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
-            self.0.network.set_local(|local, _| restore(local))?;
+            self.set_networks(&entry.owner, &record)?;
             self.0.observer.network(&network, &record.id, NetworkAction::Disconnect);
         }
         self.change(&entry, |changed| changed.networks = record.networks)
@@ -199,7 +205,7 @@ impl Engine {
                 return Err(never_on_host());
             }
             // The network driver configures only the namespaces that it has created.
-            if !self.0.network.set_local(|local, _| local.sandboxes.contains_key(&record.id)) {
+            if !self.0.network.has_local_sandbox(&record.id) {
                 let text = format!(
                     "container {} was started without networks and can't get one while it runs: stop it, disconnect it \
                      from network {network}, connect it to another one, and start it again",
@@ -218,15 +224,27 @@ impl Engine {
         Some(self.change(entry, |record| drop(record.networks.remove(at))))
     }
 
-    /// Takes a container off its networks; its addresses and ports are free then.
-    pub(crate) async fn detach(&self, id: &str) {
-        let network = &self.0.network;
-        if let Err(error) = network.driver().close_sandbox(id).await {
+    /// Takes a user's container off its networks; its addresses and ports are free then.
+    pub(crate) async fn detach(&self, entry: &ContainerEntry) {
+        self.close_local_sandbox(&entry.record().id).await;
+        self.leave_swarm_networks(entry);
+    }
+
+    /// Removes the network namespace of a user's container or a build step, and releases its addresses and ports on this node.
+    pub(crate) async fn close_local_sandbox(&self, id: &str) {
+        if let Err(error) = self.0.network.driver().close_sandbox(id).await {
             tracing::error!(container.id = id, %error, "the container's network namespace can't be removed");
         }
-        network.set_local(|local, _| attach::detach(local, id));
-        network.forget_unused_later();
-        self.leave_swarm_networks(id);
+        self.release_local_addresses(id);
+    }
+
+    /// Releases the addresses and ports that this node has allocated for a container.
+    pub(crate) fn release_local_addresses(&self, id: &str) {
+        let network = &self.0.network;
+        if network.has_local_sandbox(id) {
+            network.set_local(|local, _| attach::detach(local, id));
+            network.forget_unused_later();
+        }
     }
 
     /// Emits an event for each local network of a container.

@@ -13,4 +13,3 @@ pub(crate) mod node_ipam;
 mod proxy;
 pub(crate) mod settings;
 pub(crate) mod swarm;
-pub(crate) mod task_connections;

@@ -398,6 +398,11 @@ impl NodeNetwork {
         })
     }
 
+    /// Whether the local part has a sandbox for this container.
+    pub(crate) fn has_local_sandbox(&self, id: &str) -> bool {
+        self.parts().local.as_ref().is_some_and(|local| local.sandboxes.contains_key(id))
+    }
+
     /// Removes networks without containers from the kernel after some time.
     pub(crate) fn forget_unused_later(&self) {
         if self.0.forgets.swap(true, Ordering::AcqRel) {

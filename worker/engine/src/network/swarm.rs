@@ -2,7 +2,6 @@
 //! the requests on.
 
 use std::pin::Pin;
-use std::sync::Arc;
 
 use skep_common::callers;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
@@ -11,7 +10,6 @@ use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
-use crate::network::node::Local;
 
 /// The managers, which attach users' containers to networks of the swarm.
 pub trait SwarmNetworks: Send + Sync + std::fmt::Debug {
@@ -36,7 +34,7 @@ impl Engine {
     /// Whether a container of this node has the attachment that this hidden service represents.
     pub fn uses_attachment(&self, service_id: &str) -> bool {
         let has_it = |attachment: &SwarmAttachment| attachment.service_id == service_id;
-        self.0.task_connections.uses_attachment(service_id)
+        self.0.task_changes.uses_attachment(service_id)
             || self.all().iter().any(|entry| entry.record().swarm_networks.iter().any(has_it))
     }
 
@@ -83,7 +81,7 @@ impl Engine {
     }
 
     /// Attaches a container that is about to run to its networks of the swarm, and waits for the addresses.
-    pub(crate) async fn join_swarm_networks(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
+    pub(crate) async fn join_swarm_networks(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();
         let Some(first) = record.swarm_networks.first() else { return Ok(()) };
         let network = &self.0.network;
@@ -114,7 +112,7 @@ impl Engine {
     }
 
     /// Attaches a container to one more network of the swarm, also while it runs. The caller holds the container's lock.
-    pub(crate) async fn connect_to_swarm(&self, entry: &Arc<ContainerEntry>, new: LocalAttachment) -> Result<()> {
+    pub(crate) async fn connect_to_swarm(&self, entry: &ContainerEntry, new: LocalAttachment) -> Result<()> {
         let network = &new.network_id;
         let is_named = |at: &SwarmAttachment| at.network == *network || at.network_id == *network;
         if entry.record().swarm_networks.iter().any(is_named) {
@@ -137,7 +135,7 @@ impl Engine {
     }
 
     /// Detaches a container from one of its swarm networks, also while it runs. The caller holds the container's lock.
-    pub(crate) async fn disconnect_from_swarm(&self, entry: &Arc<ContainerEntry>, at: usize) -> Result<()> {
+    pub(crate) async fn disconnect_from_swarm(&self, entry: &ContainerEntry, at: usize) -> Result<()> {
         let attachment = entry.record().swarm_networks.get(at).cloned().unwrap_or_default();
         self.change(entry, |record| record.swarm_networks.retain(|other| *other != attachment))?;
         if entry.phase().is_running() {
@@ -150,28 +148,25 @@ impl Engine {
     }
 
     /// Applies the networks in the record of a running container.
-    async fn apply_networks(&self, entry: &Arc<ContainerEntry>) -> Result<()> {
-        let (record, network) = (entry.record(), &self.0.network);
-        let restore = |local: &mut Local| attach::restore(local, &record, &self.0.networks);
-        network.set_local(|local, _| restore(local))?;
-        network.attached(&entry.sandbox_id()).await
+    async fn apply_networks(&self, entry: &ContainerEntry) -> Result<()> {
+        self.set_networks(&entry.owner, &entry.record())?;
+        self.0.network.attached(&entry.sandbox_id()).await
     }
 
     /// Releases the attachments of a container that has ended.
-    pub(crate) fn leave_swarm_networks(&self, id: &str) {
-        let Ok(entry) = self.find(id) else { return };
+    pub(crate) fn leave_swarm_networks(&self, entry: &ContainerEntry) {
         let services: Vec<String> = entry.record().swarm_networks.iter().map(|at| at.service_id.clone()).collect();
         if services.iter().all(String::is_empty) {
             return;
         }
-        let forgotten = self.change(&entry, |record| {
+        let forgotten = self.change(entry, |record| {
             record.swarm_networks.iter_mut().for_each(|attachment| {
                 attachment.service_id.clear();
                 attachment.network_id.clear();
             });
         });
         if let Err(error) = forgotten {
-            tracing::warn!(container.id = id, %error, "the container's record still has attachments to networks that it has left");
+            tracing::warn!(container.id = entry.record().id, %error, "the container's record still has attachments to networks that it has left");
         }
         for service_id in services.into_iter().filter(|id| !id.is_empty()) {
             self.release_attachment(service_id);

@@ -1,16 +1,14 @@
-//! The containers of tasks. Each has a supervisor, which asks `skep-lifecycle` (pure) what comes next, has [`Steps`] do it, and
-//! reports the task's new status.
-//!
-//! A supervisor ends when its task is gone, or when the daemon stops; then the container runs on, and the next daemon's
-//! supervisor finds it.
+//! The containers of tasks. They have the same supervisor as users' containers (see [`crate::container::supervisor`]). This module
+//! starts one for each assigned task, and connects it to the managers.
 
+mod assignment;
+mod changes;
 mod permits;
 mod reservations;
 mod status;
 mod steps;
-mod supervisor;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -18,19 +16,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use skep_lifecycle::{Desired, Exclusive, Exit, Failure, Health, Policy, TaskFacts};
+use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::container::executor::Executor;
+use crate::container::state::ContainerEntry;
+use crate::container::steps::{NodeSteps, Steps};
+use crate::container::supervisor::{Ended, Supervisor};
 use crate::engine::Engine;
 use crate::events::Observer;
+use assignment::Shared;
+pub(crate) use assignment::{AssignedTask, Assignment};
+pub(crate) use changes::{TaskChanges, changeable_part};
 use permits::Permits;
 use reservations::Reservations;
-use steps::NodeSteps;
-use supervisor::{Ended, Supervisor};
+pub(crate) use steps::TaskSteps;
 
 /// A container that a task of the swarm wants on this node.
 #[derive(Debug, Clone, PartialEq)]
@@ -94,68 +98,20 @@ pub trait Agent: Send + Sync + 'static {
     ) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>, String>> + Send + 'a>>;
 }
 
-/// The effects of a supervisor's commands. Every call may be repeated, and has a deadline.
-pub(crate) trait Steps: Send + Sync + 'static {
-    /// Reads the current state of a task's container and sandbox.
-    fn find(&self, task: &TaskContainer) -> impl Future<Output = Result<(TaskFacts, Process), Failure>> + Send;
-    /// Fetches the image if this node lacks it.
-    fn ensure_image(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Creates the network namespace. Fails if a host-mode port of the task is in use.
-    fn open_sandbox(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Waits until the networks are connected.
-    fn await_networks(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Creates the container.
-    fn create(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Its process runs.
-    fn start(&self, task_id: &str) -> impl Future<Output = Result<Process, Failure>> + Send;
-    /// Probes once whether the process accepts connections on the required ports.
-    fn is_ready(&self, task: &TaskContainer) -> impl Future<Output = bool> + Send;
-    /// Subscribes to the results of the health check; `None`: the container has no check.
-    fn health(&self, task_id: &str) -> Option<watch::Receiver<Health>>;
-    /// Its process has ended.
-    fn wait(&self, task_id: &str) -> impl Future<Output = Result<Exit, Failure>> + Send;
-    /// The signal that asks its process to end; `None` when the container can't be read.
-    fn stop_signal(&self, task_id: &str) -> impl Future<Output = Option<i32>> + Send;
-    /// Stops the process, and waits for its exit.
-    fn stop(&self, task: &TaskContainer) -> impl Future<Output = Result<Exit, Failure>> + Send;
-    /// Removes the network namespace.
-    fn close_sandbox(&self, task_id: &str) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Recreates a container that has exited, and keeps its log.
-    fn recreate(&self, task: &TaskContainer) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// The container is gone.
-    fn remove(&self, task_id: &str) -> impl Future<Output = Result<(), Failure>> + Send;
-    /// Lists the tasks that have a container or network namespace on this node.
-    fn leftovers(&self) -> impl Future<Output = Result<Vec<String>, Failure>> + Send;
-    /// The exclusive resources of tasks that have not ended, by task id.
-    fn in_use(&self) -> impl Future<Output = Result<BTreeMap<String, Exclusive>, Failure>> + Send;
-}
-
-/// The process of a task's container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Process {
-    /// Process id on this node; 0: no process.
-    pub(crate) pid: i32,
-    /// Start time in Unix nanoseconds; 0: unknown.
-    pub(crate) started_ns: i64,
-}
-
 /// The channels that pass each task's desired state to its supervisor.
 type Wanted = HashMap<String, watch::Sender<Arc<TaskContainer>>>;
 
 /// The supervisors of one swarm's tasks.
 pub(crate) struct Supervisors<S> {
     steps: Arc<S>,
-    agent: Arc<dyn Agent>,
     observer: Arc<dyn Observer>,
     connected: watch::Receiver<Option<String>>,
     wanted: Arc<Mutex<Wanted>>,
     tasks: TaskTracker,
-    permits: Arc<Permits>,
-    reservations: Arc<Reservations>,
-    stop: CancellationToken,
+    shared: Arc<Shared>,
 }
 
-impl<S: Steps> Supervisors<S> {
+impl<S: Steps + TaskSteps> Supervisors<S> {
     /// `connected`: the manager with which a session is open.
     fn new(
         steps: Arc<S>,
@@ -163,10 +119,14 @@ impl<S: Steps> Supervisors<S> {
         observer: Arc<dyn Observer>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
-        let permits = Arc::new(Permits::new(std::thread::available_parallelism().map_or(1, usize::from)));
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let (wanted, reservations) = Default::default();
-        Self { steps, agent, observer, connected, wanted, tasks, permits, reservations, stop }
+        let shared = Arc::new(Shared {
+            agent,
+            permits: Permits::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            reservations: Reservations::default(),
+            sandboxes: watch::Sender::default(),
+            stop: CancellationToken::new(),
+        });
+        Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), shared }
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
@@ -205,7 +165,7 @@ impl<S: Steps> Supervisors<S> {
             Ok(left) => left,
             Err(error) => {
                 tracing::warn!(
-                    error = error.message,
+                    %error,
                     "the tasks of an earlier daemon can't be listed; retrying with the next assignment"
                 );
                 return false;
@@ -228,7 +188,7 @@ impl<S: Steps> Supervisors<S> {
 
     /// Ends the supervisors; containers go on.
     async fn drain(&self, within: Duration) {
-        self.stop.cancel();
+        self.shared.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(within, self.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.tasks.len(), "supervisors of tasks did not end in time");
@@ -237,24 +197,19 @@ impl<S: Steps> Supervisors<S> {
 
     fn supervise(&self, wanted: &mut Wanted, task: Arc<TaskContainer>) {
         let id = task.task_id.clone();
+        let goal = Goal::new(Owner::Task(id.clone()), task.desired);
+        let entry = Arc::new(ContainerEntry::new(goal.owner.clone(), task.container.clone()));
         let (sender, receiver) = watch::channel(task);
         wanted.insert(id.clone(), sender);
-        let (steps, agent, observer) = (Arc::clone(&self.steps), Arc::clone(&self.agent), Arc::clone(&self.observer));
-        let (connected, permits, stop) = (self.connected.clone(), Arc::clone(&self.permits), self.stop.clone());
-        let (all, reservations) = (Arc::clone(&self.wanted), Arc::clone(&self.reservations));
+        let mut assignment = Assignment::new(receiver, self.connected.clone(), Arc::clone(&self.shared));
+        let executor = Executor::new(Arc::clone(&self.steps), Arc::clone(&self.observer), Arc::clone(&entry));
+        let (steps, shared, all) = (Arc::clone(&self.steps), Arc::clone(&self.shared), Arc::clone(&self.wanted));
         self.tasks.spawn(async move {
-            let supervisor = Supervisor {
-                id: &id,
-                steps: steps.as_ref(),
-                agent: agent.as_ref(),
-                observer: observer.as_ref(),
-                connected,
-                permits: &permits,
-                reservations: &reservations,
-                stop: &stop,
-            };
-            if supervisor.run(receiver).await == Ended::Gone {
-                agent.forget(&id);
+            let Some(facts) = assignment.find(steps.as_ref(), &entry).await else { return };
+            let supervisor =
+                Supervisor::new(executor, Lifecycle { goal, facts }, Some(assignment), shared.stop.clone());
+            if supervisor.run().await == Ended::Gone {
+                shared.agent.forget(&id);
                 all.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
             }
         });
@@ -280,7 +235,6 @@ fn update(entry: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
 /// The tasks of the swarm that this node is in.
 pub struct Tasks {
     supervisors: Supervisors<NodeSteps>,
-    sandboxes: watch::Receiver<Vec<String>>,
 }
 
 impl std::fmt::Debug for Tasks {
@@ -295,12 +249,11 @@ impl Engine {
     ///
     /// Call inside a Tokio runtime.
     pub fn tasks(&self, agent: Arc<dyn Agent>, connected: watch::Receiver<Option<String>>) -> Tasks {
-        // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
-        let sandboxes = watch::Sender::new(self.network().task_sandboxes());
-        let receiver = sandboxes.subscribe();
-        let steps = Arc::new(NodeSteps::new(self.clone(), Arc::clone(&agent), sandboxes));
+        let steps = Arc::new(NodeSteps(self.clone()));
         let supervisors = Supervisors::new(steps, agent, Arc::clone(&self.0.observer), connected);
-        Tasks { supervisors, sandboxes: receiver }
+        // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
+        supervisors.shared.sandboxes.send_replace(self.network().task_sandboxes());
+        Tasks { supervisors }
     }
 }
 
@@ -324,13 +277,13 @@ impl Tasks {
 
     /// Tasks whose network namespace is open: their networks have to be connected.
     pub fn sandboxes(&self) -> watch::Receiver<Vec<String>> {
-        self.sandboxes.clone()
+        self.supervisors.shared.sandboxes.subscribe()
     }
 
     /// Ends the supervisors within a time; containers go on.
     pub async fn drain(&self, within: Duration) {
         self.supervisors.drain(within).await;
-        self.supervisors.steps.forget_tasks();
+        self.supervisors.steps.0.forget_tasks();
     }
 }
 

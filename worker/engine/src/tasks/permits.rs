@@ -3,10 +3,11 @@
 //!
 //! Starts and removals have limits of their own, so that neither waits for the other.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_lifecycle::Command;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Containers for each core that are being started at a time, and as many that are being removed.
 pub(super) const PER_CORE: usize = 8;
@@ -37,30 +38,30 @@ impl PermitKind {
 #[derive(Debug)]
 pub(super) struct Permits {
     pub(super) per_kind: usize,
-    starts: Semaphore,
-    removals: Semaphore,
+    starts: Arc<Semaphore>,
+    removals: Arc<Semaphore>,
 }
 
 /// The permission to start or remove one task.
 #[derive(Debug)]
-pub(super) struct Permit<'a> {
+pub(super) struct Permit {
     pub(super) kind: PermitKind,
-    _permit: SemaphorePermit<'a>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Permits {
     pub(super) fn new(cores: usize) -> Self {
         let per_kind = cores * PER_CORE;
-        Self { per_kind, starts: Semaphore::new(per_kind), removals: Semaphore::new(per_kind) }
+        Self { per_kind, starts: Arc::new(Semaphore::new(per_kind)), removals: Arc::new(Semaphore::new(per_kind)) }
     }
 
     /// Waits for a permit, in the order of the calls. `None` once the node stops.
-    pub(super) async fn take(&self, kind: PermitKind) -> Option<Permit<'_>> {
+    pub(super) async fn take(&self, kind: PermitKind) -> Option<Permit> {
         let semaphore = match kind {
             PermitKind::Start => &self.starts,
             PermitKind::Removal => &self.removals,
         };
-        semaphore.acquire().await.ok().map(|permit| Permit { kind, _permit: permit })
+        Arc::clone(semaphore).acquire_owned().await.ok().map(|permit| Permit { kind, _permit: permit })
     }
 }
 

@@ -8,7 +8,7 @@ use skep_lifecycle::{Exclusive, conflict};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
-use super::Steps;
+use super::TaskSteps;
 
 /// Pause before the containers of this node are listed again, after that has failed.
 const RETRY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ struct ReservedResources {
 
 impl Reservations {
     /// Waits until no other task uses the resources, and reserves them.
-    pub(super) async fn take(&self, steps: &impl Steps, task_id: &str, wanted: &Exclusive) {
+    pub(super) async fn take(&self, steps: &impl TaskSteps, task_id: &str, wanted: &Exclusive) {
         self.found.get_or_init(|| self.find(steps)).await;
         let mut used = self.used.subscribe();
         loop {
@@ -49,12 +49,12 @@ impl Reservations {
     }
 
     /// Loads the reservations of an earlier daemon's containers.
-    async fn find(&self, steps: &impl Steps) {
+    async fn find(&self, steps: &impl TaskSteps) {
         let found = loop {
             match steps.in_use().await {
                 Ok(found) => break found,
                 Err(error) => {
-                    tracing::warn!(error = error.message, "the containers of tasks can't be listed; trying again");
+                    tracing::warn!(%error, "the containers of tasks can't be listed; trying again");
                     sleep(RETRY).await;
                 }
             }

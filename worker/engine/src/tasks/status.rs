@@ -2,44 +2,15 @@
 
 use std::time::SystemTime;
 
-use skep_lifecycle::{Command, Container, Readiness, TaskFacts};
+use skep_lifecycle::{Container, Facts, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
-
-use super::Process;
 
 /// Maximum length of a reported error in characters. Managers refuse statuses over 8 KiB.
 const MAX_ERROR: usize = 1024;
 
-/// Describes a command for the task's status; `None` if the command may wait indefinitely.
-pub(super) fn step(command: Command) -> Option<&'static str> {
-    Some(match command {
-        Command::EnsureImage => "reading the image",
-        Command::Reserve => "finding out what other containers of this node use",
-        Command::OpenSandbox => "creating the network namespace",
-        Command::AwaitNetworks => "connecting the container to its networks",
-        Command::CreateContainer | Command::RenewContainer => "creating the container",
-        Command::StartContainer => "starting the container",
-        Command::CloseSandbox => "removing the network namespace",
-        Command::RemoveContainer => "removing the container",
-        // A container may take its time to stop: that is no error.
-        Command::StopContainer
-        | Command::AwaitReady
-        | Command::AwaitExit
-        | Command::AwaitDrained
-        | Command::AwaitRestart(_)
-        | Command::Rest
-        | Command::Forget => {
-            return None;
-        }
-    })
-}
-
-pub(super) fn status(container_id: &str, state: TaskState, facts: &TaskFacts, process: Process) -> TaskStatus {
-    let exit = match &facts.container {
-        Container::Exited(exit) => Some(exit),
-        _ => None,
-    };
+pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> TaskStatus {
+    let (exit, process) = (facts.exit(), facts.process);
     let (code, oom_killed) = exit.map_or((0, false), |exit| (exit.code, exit.oom_killed));
     let error = match (&facts.failure, state, exit.and_then(|exit| exit.error.as_deref())) {
         (Some(failure), _, _) => failure.message.clone(),
@@ -75,7 +46,7 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &TaskFacts, pr
     TaskStatus {
         at_ns: if at_ns > 0 { at_ns } else { unix_ns(SystemTime::now()) },
         state: state.into(),
-        message: match facts.restarts {
+        message: match facts.restarts.count {
             0 => message.to_owned(),
             1 => format!("{message}; restarted once while no manager was there"),
             n => format!("{message}; restarted {n} times while no manager was there"),
@@ -123,8 +94,8 @@ mod tests {
             // Its networks are being closed.
             (exited, Readiness::Ready, true),
         ] {
-            let facts = TaskFacts { container, readiness, ..TaskFacts::default() };
-            let told = status("c", TaskState::Running, &facts, Process::default());
+            let facts = Facts { container, readiness, ..Facts::default() };
+            let told = status("c", TaskState::Running, &facts);
             assert_eq!(told.unready, unready, "{facts:?}");
         }
     }

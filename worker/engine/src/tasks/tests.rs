@@ -1,24 +1,33 @@
 //! Tests of the supervisor with fake steps that record their calls.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use skep_lifecycle::{Condition, Container, Delay, HealthStatus, RECONNECT_GRACE, Sandbox};
+use skep_lifecycle::{
+    AfterRun, Condition, Container, Delay, Exit, Facts, Health, HealthStatus, Process, RECONNECT_GRACE, Sandbox,
+};
 use skep_proto::v1::{ContainerSpec, TaskState};
 use tokio::sync::{Notify, Semaphore};
 
-use super::supervisor::{RECOVERY_TIMEOUT, SLOW, STEP_TIMEOUT};
+use super::assignment::{RECOVERY_TIMEOUT, SLOW};
 use super::*;
+use crate::container::executor::STEP_TIMEOUT;
+use crate::error::{Error, Result};
 use crate::events::{Action, Event};
+
+mod users;
 
 /// Does everything at once; the process ends when it is told to, or killed by `end`.
 #[derive(Default)]
 struct Fake {
     exits: Notify,
-    found: TaskFacts,
+    found: Facts,
     unreadable: AtomicBool,
     recreates_badly: bool,
+    /// This step always fails.
+    failing: Option<&'static str>,
     /// Blocks creations, and counts the current and the maximum number of blocked calls.
     gate: Option<Semaphore>,
     making: AtomicUsize,
@@ -33,32 +42,47 @@ struct Fake {
 }
 
 impl Fake {
-    fn note(&self, step: &'static str) {
+    fn note(&self, step: &'static str) -> Result<()> {
         self.done.lock().unwrap().push(step);
+        if self.failing == Some(step) { Err(Error::Conflict(format!("{step} has failed"))) } else { Ok(()) }
+    }
+}
+
+impl TaskSteps for Fake {
+    async fn find(&self, _: &Arc<ContainerEntry>, _: &AssignedTask) -> Result<Facts> {
+        if self.unreadable.load(Ordering::Relaxed) {
+            return Err(Error::Failed("its record is torn".to_owned()));
+        }
+        let end_unreported = self.found.exit().is_some() && self.found.sandbox.is_open();
+        Ok(Facts { process: Process { pid: 7, started_ns: 1_000 }, end_unreported, ..self.found.clone() })
+    }
+    async fn ensure_image(&self, _: &ContainerEntry, _: &AssignedTask) -> Result<()> {
+        self.note("image")
+    }
+    async fn is_ready(&self, _: &TaskContainer) -> bool {
+        !self.deaf.load(Ordering::Relaxed)
+    }
+    async fn leftovers(&self) -> Result<Vec<String>> {
+        let running = self.found.container == Container::Running;
+        Ok(running.then(|| "t".to_owned()).into_iter().collect())
+    }
+    async fn in_use(&self) -> Result<BTreeMap<String, Exclusive>> {
+        Ok(self.in_use.clone())
     }
 }
 
 impl Steps for Fake {
-    async fn find(&self, _: &TaskContainer) -> Result<(TaskFacts, Process), Failure> {
-        if self.unreadable.load(Ordering::Relaxed) {
-            return Err(Failure { message: "its record is torn".to_owned(), rejected: false });
-        }
-        Ok((self.found.clone(), Process { pid: 7, started_ns: 1_000 }))
+    fn begin_run(&self, _: &ContainerEntry, _: u64) -> Result<()> {
+        self.note("begin")
     }
-    async fn ensure_image(&self, _: &TaskContainer) -> Result<(), Failure> {
-        self.note("image");
-        Ok(())
+    async fn open_sandbox(&self, _: &ContainerEntry, _: Option<&AssignedTask>) -> Result<()> {
+        self.note("open")
     }
-    async fn open_sandbox(&self, _: &TaskContainer) -> Result<(), Failure> {
-        self.note("open");
-        Ok(())
+    async fn await_networks(&self, _: &ContainerEntry) -> Result<()> {
+        self.note("wires")
     }
-    async fn await_networks(&self, _: &TaskContainer) -> Result<(), Failure> {
-        self.note("wires");
-        Ok(())
-    }
-    async fn create(&self, _: &TaskContainer) -> Result<(), Failure> {
-        self.note("create");
+    async fn create(&self, _: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
+        self.note("create")?;
         if let Some(gate) = &self.gate {
             let making = self.making.fetch_add(1, Ordering::SeqCst) + 1;
             self.most.fetch_max(making, Ordering::SeqCst);
@@ -67,53 +91,42 @@ impl Steps for Fake {
         }
         Ok(())
     }
-    async fn start(&self, _: &str) -> Result<Process, Failure> {
-        self.note("start");
+    async fn renew(&self, _: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
+        self.note("recreate")?;
+        if self.recreates_badly { Err(Error::Failed("the disk is full".to_owned())) } else { Ok(()) }
+    }
+    async fn start(&self, _: &ContainerEntry) -> Result<Process> {
+        self.note("start")?;
         Ok(Process { pid: 42, started_ns: skep_proto::time::unix_ns(std::time::SystemTime::now()) })
     }
-    async fn is_ready(&self, _: &TaskContainer) -> bool {
-        !self.deaf.load(Ordering::Relaxed)
-    }
-    fn health(&self, _: &str) -> Option<watch::Receiver<Health>> {
+    fn health(&self, _: &ContainerEntry) -> Option<watch::Receiver<Health>> {
         self.health.clone()
     }
-    async fn wait(&self, _: &str) -> Result<Exit, Failure> {
+    async fn wait(&self, _: &ContainerEntry) -> Result<Exit> {
         self.exits.notified().await;
-        self.note("wait");
+        self.note("wait")?;
         Ok(Exit { code: 137, oom_killed: true, ..Exit::default() })
     }
-    async fn stop_signal(&self, _: &str) -> Option<i32> {
+    async fn stop_signal(&self, _: &ContainerEntry) -> Option<i32> {
         Some(3)
     }
-    async fn stop(&self, task: &TaskContainer) -> Result<Exit, Failure> {
-        assert!(task.task_id.starts_with('t'), "also where no manager assigns it any more");
-        self.note("stop");
+    async fn stop(&self, entry: &ContainerEntry, _: Option<i32>, _: Duration) -> Result<Exit> {
+        let is_known = !entry.owner.is_task() || entry.sandbox_id().starts_with('t');
+        assert!(is_known, "also where no manager assigns it any more");
+        self.note("stop")?;
         if self.never_stops {
             std::future::pending::<()>().await;
         }
         Ok(Exit { code: 0, ..Exit::default() })
     }
-    async fn close_sandbox(&self, _: &str) -> Result<(), Failure> {
-        self.note("close");
-        Ok(())
+    async fn close_sandbox(&self, _: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
+        self.note("close")
     }
-    async fn recreate(&self, _: &TaskContainer) -> Result<(), Failure> {
-        self.note("recreate");
-        if self.recreates_badly {
-            return Err(Failure { message: "the disk is full".to_owned(), rejected: false });
-        }
-        Ok(())
-    }
-    async fn remove(&self, _: &str) -> Result<(), Failure> {
-        self.note("remove");
-        Ok(())
-    }
-    async fn leftovers(&self) -> Result<Vec<String>, Failure> {
-        let running = self.found.container == Container::Running;
-        Ok(running.then(|| "t".to_owned()).into_iter().collect())
-    }
-    async fn in_use(&self) -> Result<BTreeMap<String, Exclusive>, Failure> {
-        Ok(self.in_use.clone())
+    async fn record_end(&self, _: &ContainerEntry, _: &Facts, _: AfterRun) {}
+    fn emit_attachment_events(&self, _: &ContainerEntry, _: bool) {}
+    async fn remove_files(&self, _: &ContainerEntry) {}
+    async fn remove(&self, _: &ContainerEntry, _: bool) -> Result<()> {
+        self.note("remove")
     }
 }
 
@@ -284,8 +297,7 @@ async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
 
 #[tokio::test(start_paused = true)]
 async fn leftover_tasks_are_stopped_and_removed() {
-    let found =
-        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
+    let found = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     assert!(world.supervisors.adopt_leftovers().await);
     assert!(!world.supervisors.idle());
@@ -324,12 +336,8 @@ async fn a_manager_that_comes_back_during_the_pause_decides() {
 #[tokio::test]
 async fn an_exit_without_a_daemon_is_reported_by_the_next_daemon() {
     let exit = Exit { code: 1, ..Exit::default() };
-    let found = TaskFacts {
-        container: Container::Exited(exit),
-        sandbox: Sandbox::Attached,
-        image: true,
-        ..TaskFacts::default()
-    };
+    let found =
+        Facts { container: Container::Exited(exit), sandbox: Sandbox::Attached, image: true, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Failed).await;
@@ -338,16 +346,14 @@ async fn an_exit_without_a_daemon_is_reported_by_the_next_daemon() {
 
 #[tokio::test]
 async fn reported_times_survive_a_restart_of_the_daemon() {
-    let running =
-        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
+    let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
     let world = World::new(Fake { found: running, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Running).await;
     assert_eq!(world.statuses.get("t").map(|s| s.at_ns), Some(1_000));
     let why = Some("its supervisor was killed".to_owned());
     let exit = Exit { code: 255, error: why, at_ns: 3_000, ..Exit::default() };
-    let found =
-        TaskFacts { container: Container::Exited(exit), sandbox: Sandbox::Closed, image: true, ..TaskFacts::default() };
+    let found = Facts { container: Container::Exited(exit), sandbox: Sandbox::Closed, image: true, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Failed).await;
@@ -359,8 +365,7 @@ async fn reported_times_survive_a_restart_of_the_daemon() {
 async fn a_stop_request_survives_a_restart_of_the_daemon() {
     let exit = Exit { code: 143, ..Exit::default() };
     let container = Container::Exited(exit);
-    let found =
-        TaskFacts { container, sandbox: Sandbox::Attached, image: true, stop_sent: true, ..TaskFacts::default() };
+    let found = Facts { container, sandbox: Sandbox::Attached, image: true, stop_sent: true, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     // What that daemon remembered is older than the request to stop it, and no manager is there.
     world.connected.send_replace(None);
@@ -371,8 +376,7 @@ async fn a_stop_request_survives_a_restart_of_the_daemon() {
 
 #[tokio::test(start_paused = true)]
 async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started() {
-    let running =
-        TaskFacts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..TaskFacts::default() };
+    let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
     let world = World::new(Fake { found: running, unreadable: AtomicBool::new(true), ..Fake::default() });
     world.want(Some(TaskState::Running));
     tokio::time::sleep(RECOVERY_TIMEOUT / 2).await;

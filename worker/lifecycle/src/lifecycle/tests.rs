@@ -5,12 +5,34 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use skep_proto::v1::TaskState;
 
 use super::*;
-use crate::{Condition, Delay, Exclusive, conflict};
+use crate::{Condition, Delay, Exclusive, Policy, conflict};
 
-fn facts(image: bool, sandbox: Sandbox, container: Container) -> TaskFacts {
-    TaskFacts { image, reserved: image, sandbox, container, ..TaskFacts::default() }
+mod users;
+
+/// The reported state and the next command.
+#[derive(Debug, PartialEq)]
+struct Next {
+    state: TaskState,
+    command: Command,
+}
+
+fn task(desired: Desired, facts: Facts) -> Lifecycle {
+    Lifecycle { goal: Goal::new(Owner::Task("t".to_owned()), desired), facts }
+}
+
+fn next_of(task: &Lifecycle) -> Next {
+    Next { state: task.task_state(), command: task.next() }
+}
+
+fn next(desired: Desired, facts: &Facts) -> Next {
+    next_of(&task(desired, facts.clone()))
+}
+
+fn facts(image: bool, sandbox: Sandbox, container: Container) -> Facts {
+    Facts { image, reserved: image, sandbox, container, ..Facts::default() }
 }
 
 #[test]
@@ -25,7 +47,7 @@ fn the_straight_path() {
         ),
         (
             Desired::Running,
-            TaskFacts { reserved: false, ..facts(true, Sandbox::Absent, Container::Absent) },
+            Facts { reserved: false, ..facts(true, Sandbox::Absent, Container::Absent) },
             TaskState::Preparing,
             Command::Reserve,
         ),
@@ -47,7 +69,7 @@ fn the_straight_path() {
         (Desired::Running, facts(true, Sandbox::Attached, Container::Running), TaskState::Running, Command::AwaitReady),
         (
             Desired::Running,
-            TaskFacts { readiness: Readiness::Ready, ..facts(true, Sandbox::Attached, Container::Running) },
+            Facts { readiness: Readiness::Ready, ..facts(true, Sandbox::Attached, Container::Running) },
             TaskState::Running,
             Command::AwaitExit,
         ),
@@ -68,19 +90,18 @@ fn the_straight_path() {
 fn how_a_task_ends_says_why() {
     let ended = |desired, code, stop_sent| {
         let container = Container::Exited(Exit { code, ..Exit::default() });
-        next(desired, &TaskFacts { stop_sent, ..facts(true, Sandbox::Closed, container) }).state
+        next(desired, &Facts { stop_sent, ..facts(true, Sandbox::Closed, container) }).state
     };
     assert_eq!(ended(Desired::Running, 0, false), TaskState::Complete);
     assert_eq!(ended(Desired::Running, 1, false), TaskState::Failed);
     assert_eq!(ended(Desired::Stopped, 143, true), TaskState::Shutdown);
     assert_eq!(ended(Desired::Stopped, 1, false), TaskState::Failed, "it failed before it was asked to stop");
     let container = Container::Exited(Exit { code: 143, ..Exit::default() });
-    let unhealthy =
-        TaskFacts { stop_sent: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
+    let unhealthy = Facts { stop_sent: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
     assert_eq!(next(Desired::Running, &unhealthy).state, TaskState::Failed, "its node stopped it, nobody else");
     let refused = |rejected| {
         let failure = Some(Failure { message: "no such image".into(), rejected });
-        next(Desired::Running, &TaskFacts { failure, ..TaskFacts::default() }).state
+        next(Desired::Running, &Facts { failure, ..Facts::default() }).state
     };
     assert_eq!(refused(true), TaskState::Rejected);
     assert_eq!(refused(false), TaskState::Failed);
@@ -91,16 +112,10 @@ fn without_managers_the_node_follows_the_restart_policy_itself() {
     let told = |restart, code, without_manager, restarts, passed| {
         let container = Container::Exited(Exit { code, ..Exit::default() });
         let policy = Policy { condition: restart, attempts: Some(3), delay: Delay::Fixed(Duration::ZERO) };
-        next(
-            Desired::Running,
-            &TaskFacts {
-                without_manager,
-                policy,
-                restarts,
-                restart_delay_passed: passed,
-                ..facts(true, Sandbox::Attached, container)
-            },
-        )
+        let restarts = Restarts { count: restarts, delay: None, is_due: passed };
+        let mut task = task(Desired::Running, Facts { restarts, ..facts(true, Sandbox::Attached, container) });
+        (task.goal.without_manager, task.goal.policy) = (without_manager, policy);
+        next_of(&task)
     };
     let table = [
         // The managers are there: they replace the task.
@@ -119,12 +134,24 @@ fn without_managers_the_node_follows_the_restart_policy_itself() {
         let what = format!("{restart:?} {code} {without_manager} {restarts} {passed}");
         assert_eq!(next, Next { state: TaskState::Running, command }, "{what}");
     }
-    let mut again = facts(true, Sandbox::Attached, Container::Exited(Exit { code: 1, ..Exit::default() }));
-    again.restart_delay_passed = true;
-    again.renewed();
-    assert_eq!((again.restarts, again.restart_delay_passed), (1, false));
-    let said = next(Desired::Running, &again);
+    let exited = Container::Exited(Exit { code: 1, ..Exit::default() });
+    let mut again = task(Desired::Running, facts(true, Sandbox::Attached, exited));
+    again.completed(Command::AwaitRestart(RECONNECT_GRACE));
+    again.completed(Command::RenewContainer);
+    assert_eq!((again.facts.restarts.count, again.facts.restarts.is_due), (1, false));
+    let said = next_of(&again);
     assert_eq!(said, Next { state: TaskState::Running, command: Command::StartContainer }, "the same sandbox is used");
+}
+
+#[test]
+fn a_task_that_a_user_stops_has_ended_by_itself() {
+    for request in [Request::Stop, Request::Restart, Request::Remove { force: true }] {
+        let mut task = task(Desired::Running, facts(true, Sandbox::Attached, Container::Running));
+        task.request(request);
+        let commands = [Command::StopContainer, Command::ReportEnd(AfterRun::Nothing), Command::CloseSandbox];
+        assert_eq!(settle(&mut task, None), commands, "{request:?}");
+        assert_eq!(next_of(&task), Next { state: TaskState::Failed, command: Command::Rest }, "{request:?}");
+    }
 }
 
 #[test]
@@ -158,81 +185,78 @@ fn a_task_waits_for_what_another_one_uses_alone() {
     }
 }
 
-/// A world that carries out commands, now and then failing one or ending the process.
-fn carry_out(command: Command, facts: &mut TaskFacts, fails: bool) {
-    if fails
-        && matches!(
-            command,
-            Command::EnsureImage
-                | Command::OpenSandbox
-                | Command::AwaitNetworks
-                | Command::CreateContainer
-                | Command::StartContainer
-                | Command::RenewContainer
-        )
-    {
-        facts.failure = Some(Failure { message: "it failed".into(), rejected: false });
-        return;
-    }
+/// Carries out a command like a supervisor. `fails`: the command fails, or the process ends with an error.
+fn carry_out(command: Command, container: &mut Lifecycle, fails: bool) {
+    let exit = |code| Exit { code, ..Exit::default() };
     match command {
-        Command::EnsureImage => facts.image = true,
         // Another task may never end.
-        Command::Reserve => facts.reserved = !fails,
-        Command::OpenSandbox => facts.sandbox = Sandbox::Open,
-        Command::AwaitNetworks => facts.sandbox = Sandbox::Attached,
-        Command::CreateContainer => facts.container = Container::Created,
-        Command::StartContainer => facts.container = Container::Running,
-        Command::AwaitReady if fails => facts.exited(Exit { code: 1, ..Exit::default() }),
-        Command::AwaitReady => facts.readiness = Readiness::Ready,
-        Command::AwaitExit if fails && facts.restarts.is_multiple_of(2) => facts.readiness = Readiness::Unhealthy,
-        Command::AwaitDrained => facts.readiness = Readiness::Drained,
-        Command::AwaitExit => facts.exited(Exit { code: i32::from(fails), ..Exit::default() }),
-        Command::AwaitRestart(_) => facts.restart_delay_passed = true,
-        Command::StopContainer => {
-            facts.stop_sent = true;
-            facts.exited(Exit { code: 143, ..Exit::default() });
+        Command::Reserve if fails => {}
+        _ if fails && !command.is_idle() => {
+            container.failed(command, Failure { message: "it failed".into(), rejected: false })
         }
-        Command::CloseSandbox => facts.sandbox = Sandbox::Closed,
-        Command::RenewContainer => facts.renewed(),
-        Command::RemoveContainer => facts.container = Container::Absent,
-        Command::Rest | Command::Forget => {}
+        Command::StartContainer => container.started(Process { pid: 1, started_ns: 0 }),
+        Command::AwaitReady if fails => container.exited(exit(1)),
+        Command::AwaitReady => container.facts.readiness = Readiness::Ready,
+        Command::AwaitExit if fails && container.is_task() && container.facts.restarts.count.is_multiple_of(2) => {
+            container.facts.readiness = Readiness::Unhealthy;
+        }
+        Command::AwaitDrained => container.facts.readiness = Readiness::Drained,
+        Command::AwaitExit => container.exited(exit(i32::from(fails))),
+        Command::StopContainer => {
+            container.stopping();
+            container.exited(exit(143));
+        }
+        _ => container.completed(command),
+    }
+}
+
+/// Carries out commands until the container is idle or gone, and returns them. `failing` fails the first time.
+fn settle(container: &mut Lifecycle, mut failing: Option<Command>) -> Vec<Command> {
+    let mut commands = Vec::new();
+    loop {
+        let command = container.next();
+        if command.is_idle() || command == Command::Forget {
+            return commands;
+        }
+        carry_out(command, container, failing.take_if(|failing| *failing == command).is_some());
+        commands.push(command);
+        assert!(commands.len() < 20, "the container never becomes idle: {commands:?}");
     }
 }
 
 proptest! {
     #[test]
     fn states_never_go_back_and_every_desired_state_is_reached(
-        wishes in prop::collection::vec((0usize..4, any::<bool>(), any::<bool>(), 1usize..4), 1..12),
+        goals in prop::collection::vec((0usize..4, any::<bool>(), any::<bool>(), any::<bool>(), 1usize..4), 1..12),
         restart in prop::sample::select(vec![Condition::Never, Condition::OnFailure, Condition::Always]),
     ) {
-        let policy = Policy { condition: restart, attempts: Some(2), delay: Delay::Doubling };
         let all = [Desired::Ready, Desired::Running, Desired::Stopped, Desired::Gone];
-        let (mut facts, mut desired, mut reported) = (TaskFacts { policy, ..TaskFacts::default() }, Desired::Ready, TaskState::New);
-        for (wish, fails, without_manager, steps) in wishes {
-            facts.without_manager = without_manager;
+        let (mut task, mut reported) = (task(Desired::Ready, Facts::default()), TaskState::New);
+        task.goal.policy = Policy { condition: restart, attempts: Some(2), delay: Delay::Doubling };
+        for (desired, fails, without_manager, user_stops, steps) in goals {
+            task.goal.without_manager = without_manager;
             // Desired states only move forward: the managers never revoke a stop.
-            desired = desired.max(all[wish]);
+            task.goal.desired = task.goal.desired.max(all[desired]);
+            if user_stops {
+                task.request(Request::Stop);
+            }
             for _ in 0..steps {
-                let said = next(desired, &facts);
+                let said = next_of(&task);
                 prop_assert!(said.state >= reported || reported.is_terminal() && said.state == TaskState::Remove, "{reported:?} -> {:?}", said.state);
-                if said.state.is_terminal() && desired != Desired::Gone {
-                    prop_assert!(!matches!(facts.sandbox, Sandbox::Open | Sandbox::Attached), "an address of a dead task is held");
+                if said.state.is_terminal() && task.goal.desired != Desired::Gone {
+                    prop_assert!(!task.facts.sandbox.is_open(), "an address of a dead task is held");
                 }
                 reported = said.state;
-                carry_out(said.command, &mut facts, fails);
+                carry_out(said.command, &mut task, fails);
             }
         }
-        prop_assert!(facts.restarts <= 2);
-        for _ in 0..12 {
-            let said = next(Desired::Stopped.max(desired), &facts);
-            carry_out(said.command, &mut facts, false);
-        }
-        prop_assert!(next(Desired::Stopped.max(desired), &facts).state.is_terminal());
-        for _ in 0..12 {
-            let said = next(Desired::Gone, &facts);
-            carry_out(said.command, &mut facts, false);
-        }
-        prop_assert_eq!(next(Desired::Gone, &facts).command, Command::Forget);
-        prop_assert_eq!(&facts.container, &Container::Absent);
+        prop_assert!(task.facts.restarts.count <= 2);
+        task.goal.desired = task.goal.desired.max(Desired::Stopped);
+        settle(&mut task, None);
+        prop_assert!(task.task_state().is_terminal());
+        task.goal.desired = Desired::Gone;
+        settle(&mut task, None);
+        prop_assert_eq!(task.next(), Command::Forget);
+        prop_assert_eq!(&task.facts.container, &Container::Absent);
     }
 }

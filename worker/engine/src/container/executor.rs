@@ -1,0 +1,256 @@
+//! Carries out the commands of a container's life cycle: calls the [`Steps`], records their results, and emits the events.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness};
+use skep_proto::time::unix_ns;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::container::requests::Options;
+use crate::container::state::ContainerEntry;
+use crate::container::steps::Steps;
+use crate::container::{SIGKILL, spec};
+use crate::error::{Error, Result};
+use crate::events::{Action, Event, Observer};
+use crate::tasks::{AssignedTask, TaskContainer, TaskSteps};
+
+/// Timeout of a command that changes something. Longer than the timeouts inside of a step.
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// First interval between readiness probes. It doubles up to [`PROBE_INTERVAL_MAX`].
+const PROBE_INTERVAL: Duration = Duration::from_millis(5);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// How long balancers may take to remove an unhealthy task, before the task is stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Describes a command for errors and for a task's status; `None` if the command may wait indefinitely.
+pub(crate) fn describe(command: Command) -> Option<&'static str> {
+    Some(match command {
+        Command::EnsureImage => "reading the image",
+        Command::Reserve => "finding out what other containers of this node use",
+        Command::OpenSandbox => "creating the network namespace",
+        Command::AwaitNetworks => "connecting the container to its networks",
+        Command::CreateContainer | Command::RenewContainer => "creating the container",
+        Command::BeginRun | Command::StartContainer => "starting the container",
+        Command::CloseSandbox => "removing the network namespace",
+        Command::CloseSandboxAndRemoveFiles | Command::RemoveContainer => "removing the container",
+        // A container may use its whole grace period.
+        Command::StopContainer
+        | Command::ReportEnd(_)
+        | Command::AwaitReady
+        | Command::AwaitExit
+        | Command::AwaitDrained
+        | Command::AwaitRestart(_)
+        | Command::Rest
+        | Command::Forget => return None,
+    })
+}
+
+/// Carries out the commands of one container.
+pub(crate) struct Executor<S> {
+    steps: Arc<S>,
+    observer: Arc<dyn Observer>,
+    entry: Arc<ContainerEntry>,
+    /// The report of the run's end includes a `stop` event.
+    was_stopped: bool,
+}
+
+impl<S: Steps + TaskSteps> Executor<S> {
+    pub(crate) fn new(steps: Arc<S>, observer: Arc<dyn Observer>, entry: Arc<ContainerEntry>) -> Self {
+        Self { steps, observer, entry, was_stopped: false }
+    }
+
+    pub(crate) fn entry(&self) -> &Arc<ContainerEntry> {
+        &self.entry
+    }
+
+    /// Carries out a command within its deadline, and records a success in `lifecycle`. `task`: the container's task.
+    pub(crate) async fn carry_out(
+        &mut self,
+        command: Command,
+        lifecycle: &mut Lifecycle,
+        task: Option<&AssignedTask>,
+        options: Options,
+    ) -> Result<()> {
+        if command.is_idle() {
+            self.wait(command, lifecycle, task.map(|task| task.container.as_ref())).await?;
+        } else {
+            // Boxed, so that the supervisor of an idle container stays small.
+            let work = Box::pin(self.change(command, lifecycle, task, options));
+            // Each part of an image's transfer has its own deadline. Two tasks must never write to one volume.
+            match describe(command).filter(|_| !matches!(command, Command::EnsureImage | Command::Reserve)) {
+                Some(step) => timeout(STEP_TIMEOUT, work).await.unwrap_or_else(|_| {
+                    Err(Error::Failed(format!("{step} took longer than {} s", STEP_TIMEOUT.as_secs())))
+                })?,
+                None => work.await?,
+            }
+        }
+        lifecycle.completed(command);
+        Ok(())
+    }
+
+    async fn change(
+        &mut self,
+        command: Command,
+        lifecycle: &mut Lifecycle,
+        task: Option<&AssignedTask>,
+        options: Options,
+    ) -> Result<()> {
+        let (steps, entry) = (self.steps.as_ref(), &self.entry);
+        match (command, task) {
+            (Command::BeginRun, _) => steps.begin_run(entry, lifecycle.restarts_of_next_run())?,
+            (Command::EnsureImage, Some(task)) => steps.ensure_image(entry, task).await?,
+            (Command::Reserve, Some(task)) => task.reserve(steps).await,
+            (Command::OpenSandbox, _) => steps.open_sandbox(entry, task).await?,
+            (Command::AwaitNetworks, _) => steps.await_networks(entry).await?,
+            (Command::CreateContainer, _) => {
+                steps.create(entry, task).await?;
+                // A user's container has had this event since its registration.
+                task.inspect(|_| self.emit(Action::Create));
+            }
+            (Command::RenewContainer, _) => steps.renew(entry, task).await?,
+            (Command::StartContainer, _) => {
+                lifecycle.started(steps.start(entry).await?);
+                steps.emit_attachment_events(entry, true);
+                self.emit(Action::Start);
+                if let Some(task) = task {
+                    lifecycle.facts.readiness = self.readiness(&task.container).await;
+                }
+            }
+            (Command::StopContainer, _) => self.stop(lifecycle, task, options).await?,
+            (Command::CloseSandbox, _) => steps.close_sandbox(entry, task).await?,
+            (Command::CloseSandboxAndRemoveFiles, _) => {
+                tokio::join!(steps.close_sandbox(entry, task), steps.remove_files(entry)).0?;
+            }
+            (Command::ReportEnd(after), _) => self.report_end(lifecycle, after).await,
+            (Command::RemoveContainer, _) => {
+                steps.remove(entry, !options.keeps_volumes).await?;
+                self.emit(Action::Destroy);
+            }
+            (Command::EnsureImage | Command::Reserve, None)
+            | (
+                Command::AwaitReady
+                | Command::AwaitExit
+                | Command::AwaitDrained
+                | Command::AwaitRestart(_)
+                | Command::Rest
+                | Command::Forget,
+                _,
+            ) => debug_assert!(false, "{command:?} changes nothing"),
+        }
+        Ok(())
+    }
+
+    async fn stop(&mut self, lifecycle: &mut Lifecycle, task: Option<&AssignedTask>, options: Options) -> Result<()> {
+        // A stop that is repeated, also by the next daemon, sends no second signal.
+        if !lifecycle.facts.stop_sent || lifecycle.goal.stop_requested {
+            let own = self.steps.stop_signal(&self.entry).await;
+            options.signal.or(own).inspect(|&signal| self.emit(Action::Kill { signal }));
+        }
+        lifecycle.stopping();
+        let own_grace =
+            task.map_or_else(|| spec::grace(&self.entry.record()), |task| spec::grace(&task.container.container));
+        let exit = self.steps.stop(&self.entry, options.signal, options.grace.unwrap_or(own_grace)).await?;
+        if exit.signal == Some(SIGKILL) && !exit.oom_killed {
+            // The process did not end within the grace period.
+            self.emit(Action::Kill { signal: SIGKILL });
+        }
+        self.was_stopped = !options.removes;
+        lifecycle.exited(exit);
+        Ok(())
+    }
+
+    /// Emits the events last, because clients stop or remove a container as soon as they receive them.
+    async fn report_end(&mut self, lifecycle: &Lifecycle, after: AfterRun) {
+        self.steps.record_end(&self.entry, &lifecycle.facts, after).await;
+        if let Some(Exit { code, oom_killed, .. }) = lifecycle.facts.exit() {
+            oom_killed.then(|| self.emit(Action::Oom));
+            self.emit(Action::Die { exit_code: *code });
+            self.steps.emit_attachment_events(&self.entry, false);
+        }
+        if std::mem::take(&mut self.was_stopped) {
+            self.emit(Action::Stop);
+        }
+    }
+
+    /// Waits until an idle container changes by itself.
+    async fn wait(&self, command: Command, lifecycle: &mut Lifecycle, task: Option<&TaskContainer>) -> Result<()> {
+        match command {
+            Command::AwaitRestart(delay) => sleep(delay).await,
+            Command::Rest => std::future::pending().await,
+            _ => tokio::select! {
+                exit = self.steps.wait(&self.entry) => lifecycle.exited(exit?),
+                readiness = self.next_readiness(command, task, lifecycle.facts.process.started_ns) => {
+                    lifecycle.facts.readiness = readiness;
+                }
+            },
+        }
+        Ok(())
+    }
+
+    /// Waits until the readiness of a running task changes. Never returns for a user's container.
+    async fn next_readiness(&self, command: Command, task: Option<&TaskContainer>, started_ns: i64) -> Readiness {
+        let Some(task) = task else { return std::future::pending().await };
+        match command {
+            Command::AwaitReady => self.await_ready(task, started_ns).await,
+            Command::AwaitDrained => {
+                sleep(DRAIN_TIMEOUT).await;
+                Readiness::Drained
+            }
+            _ => {
+                // The check ends with the process.
+                if let Some(mut health) = self.steps.health(&self.entry)
+                    && health.wait_for(|health| health.status == HealthStatus::Unhealthy).await.is_ok()
+                {
+                    return Readiness::Unhealthy;
+                }
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Waits until the process is healthy, and either accepts connections or has reached its readiness timeout. The
+    /// timeout continues across restarts of the daemon.
+    async fn await_ready(&self, task: &TaskContainer, started_ns: i64) -> Readiness {
+        let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(started_ns));
+        let until = Instant::now() + task.ready_within.unwrap_or_default().saturating_sub(running);
+        let mut pause = PROBE_INTERVAL;
+        loop {
+            let readiness = self.readiness(task).await;
+            if readiness != Readiness::Pending {
+                return readiness;
+            }
+            if self.health() != Some(HealthStatus::Starting) && Instant::now() >= until {
+                tracing::warn!(
+                    task.id = task.task_id,
+                    "receives traffic, but not every published port accepts connections"
+                );
+                return Readiness::TimedOut;
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(PROBE_INTERVAL_MAX);
+        }
+    }
+
+    /// Probes once whether the process of a task is healthy and accepts connections.
+    pub(crate) async fn readiness(&self, task: &TaskContainer) -> Readiness {
+        match self.health() {
+            Some(HealthStatus::Starting) => Readiness::Pending,
+            Some(HealthStatus::Unhealthy) => Readiness::Unhealthy,
+            Some(HealthStatus::Healthy) | None => {
+                let accepts = task.ready_within.is_none() || self.steps.is_ready(task).await;
+                if accepts { Readiness::Ready } else { Readiness::Pending }
+            }
+        }
+    }
+
+    fn health(&self) -> Option<HealthStatus> {
+        self.steps.health(&self.entry).map(|health| health.borrow().status)
+    }
+
+    fn emit(&self, action: Action) {
+        self.observer.event(Event::now(self.entry.record(), action));
+    }
+}

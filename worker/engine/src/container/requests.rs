@@ -1,0 +1,171 @@
+//! Users' requests that start, stop or remove a container.
+//!
+//! A request takes the container's lock, is checked against the container's state, and goes to the supervisor together with the
+//! lock. The supervisor completes the request also if the client disconnects.
+
+use std::time::Duration;
+
+use skep_lifecycle::{Phase, Request, RequestAction};
+use tokio::sync::oneshot;
+
+use crate::container::state::{ContainerEntry, Lock};
+use crate::container::{SIGKILL, spec};
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use crate::events::Action;
+
+/// How long a forced removal waits for another change of the container.
+const FORCED_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a container that was killed may take to end: the kernel first finishes what its processes do.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A request on its way to the supervisor.
+#[derive(Debug)]
+pub(crate) struct UserRequest {
+    pub(crate) request: Request,
+    pub(crate) options: Options,
+    pub(crate) lock: Lock,
+    /// Receives the lock back when the container is idle again, or the first error.
+    pub(crate) reply: oneshot::Sender<Result<Lock>>,
+}
+
+/// The parameters of a request.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Options {
+    /// Replaces the container's stop signal.
+    pub(crate) signal: Option<i32>,
+    /// Replaces the container's grace period.
+    pub(crate) grace: Option<Duration>,
+    /// The request is a removal.
+    pub(crate) removes: bool,
+    /// The anonymous volumes stay after the removal.
+    pub(crate) keeps_volumes: bool,
+}
+
+impl Engine {
+    /// Starts a container.
+    ///
+    /// # Errors
+    /// `Unchanged` if the container runs already, or the reason why it can't start.
+    pub async fn start(&self, reference: &str) -> Result<()> {
+        let entry = self.find_of_user(reference)?;
+        self.request(&entry, entry.lock().await, Request::Start, Options::default()).await.map(drop)
+    }
+
+    /// Stops a container: `signal`, and a kill after `grace`. By default both are the container's own.
+    ///
+    /// # Errors
+    /// `Unchanged` if it does not run.
+    pub async fn stop(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
+        let entry = self.find(reference)?;
+        let lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
+        self.request(&entry, lock, Request::Stop, Options { signal, grace, ..Options::default() }).await.map(drop)
+    }
+
+    /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
+    /// what follows.
+    ///
+    /// # Errors
+    /// Those of [`Engine::start`].
+    pub async fn restart(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
+        let entry = self.find(reference)?;
+        if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {
+            return self.stop(reference, signal, grace).await;
+        }
+        let options = Options { signal, grace, ..Options::default() };
+        let _lock = self.request(&entry, entry.lock().await, Request::Restart, options).await?;
+        self.emit(&entry.record(), Action::Restart);
+        Ok(())
+    }
+
+    /// Sends a signal to a container's process. SIGKILL and the stop signal also prevent restarts. Waits for the exit
+    /// only after SIGKILL.
+    ///
+    /// # Errors
+    /// `Conflict` if the container does not run.
+    pub async fn kill(&self, reference: &str, signal: i32) -> Result<()> {
+        let entry = self.find(reference)?;
+        let record = entry.record();
+        let answer = self.answer(&entry, Request::Kill);
+        let answer = answer.map_err(|error| Error::Conflict(format!("Cannot kill container: {reference}: {error}")))?;
+        if answer == RequestAction::StopFirst {
+            let lock = entry.lock().await;
+            if entry.phase() == Phase::Restarting {
+                return self.request(&entry, lock, Request::Kill, Options::default()).await.map(drop);
+            }
+        }
+        if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
+            self.change(&entry, |record| record.wanted = false)?;
+        }
+        let (mut life, ends) = (entry.life.subscribe(), entry.life.borrow().ends);
+        self.0.runtime.signal(&record.id, signal).await.map_err(|e| Error::failed("cannot kill container", &e))?;
+        self.emit(&record, Action::Kill { signal });
+        if signal == SIGKILL {
+            let ended = life.wait_for(|life| life.ends > ends || life.phase == Phase::Removed);
+            if tokio::time::timeout(KILL_TIMEOUT, ended).await.is_err() {
+                let name = &record.name;
+                return Err(Error::Failed(format!(
+                    "container {name} was killed, but runs on: see the node's kernel log"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a container with its log and writable layer. `force`: kills a running container first. `volumes`: also
+    /// removes its anonymous volumes. A task's container that runs is only killed, because the managers need its exit status.
+    ///
+    /// # Errors
+    /// `Conflict` if it runs.
+    pub async fn remove(&self, reference: &str, force: bool, volumes: bool) -> Result<()> {
+        let entry = self.find(reference)?;
+        let lock = if force { self.lock_within(&entry, FORCED_LOCK_TIMEOUT).await } else { entry.lock().await };
+        let request = Request::Remove { force };
+        if entry.owner.is_task() && self.answer(&entry, request)? == RequestAction::Proceed {
+            // The task stays until the managers remove it, and its supervisor emits the event then.
+            return self.discard(&entry, true).await;
+        }
+        // The end of a run with automatic removal always removes the anonymous volumes, and so does the removal of a task.
+        let is_automatic = entry.owner.is_task() || (entry.record().auto_remove && entry.phase().is_running());
+        let keeps_volumes = !volumes && !is_automatic;
+        let options = Options { signal: None, grace: Some(Duration::ZERO), removes: true, keeps_volumes };
+        self.request(&entry, lock, request, options).await.map(drop)
+    }
+
+    /// Checks a request, passes it to the container's supervisor, and waits until the container is idle again.
+    async fn request(&self, entry: &ContainerEntry, lock: Lock, request: Request, options: Options) -> Result<Lock> {
+        if self.answer(entry, request)? == RequestAction::Unchanged {
+            return Err(Error::Unchanged(entry.record().id.clone()));
+        }
+        if request != Request::Start && entry.phase().is_active() {
+            // Stored first, so that the next daemon does not restart the container either.
+            self.change(entry, |record| record.wanted = false)?;
+        }
+        if request != Request::Start && entry.phase() == Phase::Restarting {
+            // There is no process whose end the supervisor could report.
+            entry.life.send_modify(|life| life.phase = Phase::Exited);
+            if matches!(request, Request::Stop | Request::Restart) {
+                self.emit(&entry.record(), Action::Stop);
+            }
+        }
+        entry.request(lock, request, options).await
+    }
+
+    /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
+    /// the container is killed, so that this request can go on.
+    async fn lock_within(&self, entry: &ContainerEntry, timeout: Duration) -> Lock {
+        if let Ok(lock) = tokio::time::timeout(timeout, entry.lock()).await {
+            return lock;
+        }
+        let id = entry.record().id.clone();
+        if let Err(error) = self.0.runtime.signal(&id, SIGKILL).await {
+            tracing::debug!(container.id = id, %error, "there is nothing to kill");
+        }
+        entry.lock().await
+    }
+
+    /// The signal that asks a container's process to end; `None` when the container can't be read.
+    pub(crate) async fn stop_signal(&self, id: &str) -> Option<i32> {
+        self.0.runtime.inspect(id).await.ok().map(|record| record.stop_signal)
+    }
+}

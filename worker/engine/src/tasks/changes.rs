@@ -1,0 +1,124 @@
+//! Stores the networks and limits that users give to the running container of a task, because such a container has no record on
+//! disk. The changes end with the task: its successor has the networks and limits of the service.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use skep_lifecycle::Owner;
+use skep_proto::v1::{ContainerSpec, LocalContainer};
+
+use crate::container::spec;
+use crate::container::state::ContainerEntry;
+use crate::engine::Engine;
+use crate::error::Result;
+use crate::network::attach;
+use crate::network::node::Local;
+use crate::records::Records;
+use crate::{is_local, task_container_id};
+
+/// The results of [`changeable_part`] for the tasks that users have changed, by container id.
+#[derive(Debug)]
+pub(crate) struct TaskChanges {
+    records: Records<LocalContainer>,
+    by_container: Mutex<BTreeMap<String, LocalContainer>>,
+}
+
+impl TaskChanges {
+    pub(crate) fn open(dir: &Path) -> Result<Self> {
+        let (records, stored) = Records::<LocalContainer>::open(dir.join("task-connections"), |record| &record.id)?;
+        stored.lost.iter().try_for_each(|id| records.remove(id))?;
+        let by_container = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
+        Ok(Self { records, by_container })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
+        // The map is still valid after a panic.
+        self.by_container.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Stores a change of a task's container, if it affects the changeable part.
+    pub(crate) fn save(&self, before: &LocalContainer, after: &LocalContainer) -> Result<()> {
+        let changed = changeable_part(after);
+        if changed != changeable_part(before) {
+            self.records.save(&changed.id, &changed)?;
+            self.lock().insert(changed.id.clone(), changed);
+        }
+        Ok(())
+    }
+
+    /// Applies the stored changes to a container that is as its service describes it.
+    pub(super) fn apply(&self, container: &mut LocalContainer) {
+        if let Some(stored) = self.lock().get(&container.id) {
+            container.networks.extend_from_slice(&stored.networks);
+            container.swarm_networks.clone_from(&stored.swarm_networks);
+            // Only `docker update` gives the container of a task a `HostConfig`.
+            if !stored.host_config.is_empty() {
+                container.host_config.clone_from(&stored.host_config);
+                container.resources = stored.resources;
+                container.spec.get_or_insert_default().fine_limits =
+                    stored.spec.as_ref().and_then(|spec| spec.fine_limits.clone());
+            }
+        }
+    }
+
+    /// Whether a task uses the attachment that this hidden service represents. Also works before the task is registered.
+    pub(crate) fn uses_attachment(&self, service_id: &str) -> bool {
+        self.lock().values().flat_map(|stored| &stored.swarm_networks).any(|at| at.service_id == service_id)
+    }
+
+    fn remove(&self, id: &str) {
+        let stored = self.lock().remove(id);
+        if let Some(Err(error)) = stored.map(|_| self.records.remove(id)) {
+            tracing::warn!(container.id = id, %error, "the record of the task's changes stays until the daemon restarts");
+        }
+    }
+}
+
+/// Reduces the container of a task to its DNS names, its limits and the networks that a user has connected.
+pub(crate) fn changeable_part(container: &LocalContainer) -> LocalContainer {
+    LocalContainer {
+        id: container.id.clone(),
+        name: container.name.clone(),
+        spec: Some(ContainerSpec {
+            hostname: spec::hostname(container),
+            fine_limits: container.spec.as_ref().and_then(|spec| spec.fine_limits.clone()),
+            ..ContainerSpec::default()
+        }),
+        resources: container.resources,
+        host_config: container.host_config.clone(),
+        networks: container.networks.iter().filter(|at| is_local(&at.network_id)).cloned().collect(),
+        swarm_networks: container.swarm_networks.clone(),
+        ..LocalContainer::default()
+    }
+}
+
+impl Engine {
+    /// Discards the changes of a task whose network namespace is gone. Works in the background, because a request may hold the
+    /// container's lock for a long time.
+    pub(crate) fn discard_task_changes(&self, entry: &Arc<ContainerEntry>) {
+        let (engine, entry) = (self.clone(), Arc::clone(entry));
+        self.0.jobs.tasks.spawn(async move {
+            let _lock = entry.lock().await;
+            engine.release_local_addresses(&entry.record().id);
+            engine.leave_swarm_networks(&entry);
+            engine.0.task_changes.remove(&entry.record().id);
+        });
+    }
+
+    /// Restores the connections of tasks whose network namespaces still exist, and deletes the other records.
+    pub(crate) fn recover_task_changes(&self, local: &mut Local) {
+        let tasks = self.0.network.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
+        let mut tasks: BTreeMap<String, String> = tasks.collect();
+        let all = self.0.task_changes.lock().clone();
+        for (id, stored) in all {
+            let Some(task_id) = tasks.remove(&id) else {
+                self.0.task_changes.remove(&id);
+                continue;
+            };
+            if let Err(error) = attach::restore(local, &Owner::Task(task_id), &stored, &self.0.networks) {
+                tracing::error!(container.id = id, %error, "the networks that a user connected can't be restored");
+            }
+        }
+    }
+}
