@@ -555,7 +555,8 @@ async fn configure_network(
         let current = Arc::clone(&assigned.borrow_and_update());
         let open = sandboxes.borrow_and_update().clone();
         let (mut desired, problems) = builder.desired(&current, &open);
-        nodes.others.send_replace(reachability::others(&desired));
+        let others = reachability::others(&desired);
+        nodes.others.send_if_modified(|before| std::mem::replace(before, others) != *before);
         reachability::leave_out(&mut desired, &nodes.lost.borrow_and_update());
         for problem in problems {
             tracing::error!(

@@ -32,15 +32,15 @@ type FailureCounts = BTreeMap<IpAddr, u8>;
 /// Checks the nodes `others`, and publishes in `lost` those that are not reachable.
 pub(crate) async fn watch(
     mut connected: watch::Receiver<Option<String>>,
-    others: watch::Receiver<BTreeSet<IpAddr>>,
+    mut others: watch::Receiver<BTreeSet<IpAddr>>,
     lost: watch::Sender<BTreeSet<IpAddr>>,
 ) {
     let mut known = FailureCounts::new();
     loop {
         let has_manager = connected.borrow_and_update().is_some();
-        let others = others.borrow().clone();
-        known.retain(|address, _| others.contains(address));
-        let asked = others.into_iter().filter(|address| !has_manager || !known.contains_key(address));
+        let addresses = others.borrow_and_update().clone();
+        known.retain(|address, _| addresses.contains(address));
+        let asked = addresses.into_iter().filter(|address| !has_manager || !known.contains_key(address));
         let answers = futures::stream::iter(asked).map(|address| async move { (address, answers(address).await) });
         for (address, answered) in answers.buffer_unordered(MAX_PARALLEL).collect::<Vec<_>>().await {
             count_answer(&mut known, address, answered);
@@ -61,6 +61,8 @@ pub(crate) async fn watch(
         tokio::select! {
             () = tokio::time::sleep(period) => {}
             changed = connected.changed() => if changed.is_err() { return },
+            // A new node is checked at once: if it failed before its first answer, it would never count as lost.
+            changed = others.changed() => if changed.is_err() { return },
         }
     }
 }

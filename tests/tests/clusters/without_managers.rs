@@ -186,9 +186,9 @@ fn without_managers_unreachable_nodes_get_no_requests() -> Result<()> {
     let address = cluster.published_address("n3")?;
     let ask = || cluster.lab.ask(OUTSIDE, address, REQUEST_TIMEOUT);
     eventually("an answer", ask)?;
-    // The only manager and a worker end at the same time, so that no manager can report the lost worker.
-    cluster.lab.kill("n1")?;
+    // The only manager ends right after a worker, so that it can't report the lost worker.
     cluster.lab.kill("n2")?;
+    cluster.lab.kill("n1")?;
     eventually("thirty answers one after the other", || (0..30).try_for_each(|_| ask().map(drop)))?;
     cluster.down()
 }
