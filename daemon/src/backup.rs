@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use skep_api::backend::Failure;
+use skep_api::ApiError;
 use skep_manager::backup::Backup;
 use skep_manager::ca::{self, Issuer};
 use skep_manager::peer::Peer;
@@ -83,9 +83,9 @@ pub(crate) struct Restored {
 }
 
 /// Makes `own` the only manager of the swarm in the backup.
-pub(crate) fn plan(backup: Backup, own: NewManager) -> Result<Restored, Failure> {
+pub(crate) fn plan(backup: Backup, own: NewManager) -> Result<Restored, ApiError> {
     let invalid =
-        |error: &dyn std::fmt::Display| Failure::Invalid(format!("the backup can't be restored here: {error}"));
+        |error: &dyn std::fmt::Display| ApiError::bad_request(format!("the backup can't be restored here: {error}"));
     let state = &backup.state;
     let cluster = state.cluster().ok_or_else(|| invalid(&"it contains no swarm"))?;
     validate::joining(state, &own.description.networks).map_err(|error| invalid(&error))?;

@@ -6,7 +6,8 @@
 use std::time::SystemTime;
 
 use serde_json::Value;
-use skep_api::backend::{Failure, Import, Refused};
+use skep_api::ApiError;
+use skep_api::facilities::{Import, Refused};
 use skep_manager::ca::RootCa;
 use skep_plan::validate;
 use skep_proto::v1::{
@@ -34,8 +35,8 @@ const EXPECTED: &str = "known from the former swarm; it gets this id and its lab
 ///
 /// # Errors
 /// The swarm can't be taken over at all.
-pub fn review(body: Value) -> Result<Vec<Refused>, Failure> {
-    let import = skep_api::import::read(body).map_err(Failure::Invalid)?;
+pub fn review(body: Value) -> Result<Vec<Refused>, ApiError> {
+    let import = skep_api::import::read(body).map_err(ApiError::bad_request)?;
     let description = NodeDescription { networks: addresses::subnets(), ..NodeDescription::default() };
     plan(import, description, "127.0.0.1:2377", &mut skep_proto::id::new).map(|imported| imported.refused)
 }
@@ -46,7 +47,7 @@ pub(crate) fn plan(
     description: NodeDescription,
     address: &str,
     ids: &mut dyn FnMut() -> String,
-) -> Result<Imported, Failure> {
+) -> Result<Imported, ApiError> {
     let Import { init, node_id, cluster, nodes, .. } = import;
     let own = nodes.iter().find(|node| node.id == node_id && !node_id.is_empty());
     let own = own.map(|node| node.spec().clone()).unwrap_or_default();
@@ -56,7 +57,7 @@ pub(crate) fn plan(
         // An external CA has the private key, so a new root CA is created. The join tokens change with it.
         _ => RootCa::create(SystemTime::now()),
     };
-    let root = root.map_err(|error| Failure::Invalid(error.to_string()))?;
+    let root = root.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let keeps_tokens = cluster.root_ca.as_ref().is_some_and(|old| old.certificate_pem == root.certificate_pem());
     let auto_lock = cluster.spec().auto_lock;
     let settings = NewCluster {

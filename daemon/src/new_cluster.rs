@@ -9,7 +9,7 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use skep_api::backend::Failure;
+use skep_api::ApiError;
 
 const VXLAN_PORT: u32 = 4789;
 /// The address pool from which networks get their subnets, and the prefix length of each subnet.
@@ -52,24 +52,24 @@ pub(crate) fn first_objects(
     cluster_settings: &NewCluster,
     root: &RootCa,
     ids: &mut dyn FnMut() -> String,
-) -> Result<Vec<Action>, Failure> {
+) -> Result<Vec<Action>, ApiError> {
     let (mut objects, state) = cluster_and_node(cluster_settings, root)?;
     let ingress = validate::network(&state, validate::default_ingress(), &ids()).map_err(invalid)?;
     objects.push(put(object::Kind::Network(ingress)));
     Ok(objects)
 }
 
-fn invalid(error: validate::Error) -> Failure {
-    Failure::Invalid(error.to_string())
+fn invalid(error: validate::Error) -> ApiError {
+    ApiError::bad_request(error.to_string())
 }
 
 /// The cluster and its first node, and a state with both, which the validation of further objects needs: the subnets of networks
 /// come from the cluster's pools and must not overlap the node's own networks.
-pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> Result<(Vec<Action>, State), Failure> {
+pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> Result<(Vec<Action>, State), ApiError> {
     let stored = root.to_stored();
     let tokens = match &cluster_settings.tokens {
         Some(tokens) => tokens.clone(),
-        None => ca::new_tokens(&stored).map_err(|e| Failure::Internal(e.to_string()))?,
+        None => ca::new_tokens(&stored).map_err(|e| ApiError::internal(e.to_string()))?,
     };
     let mut spec = cluster_settings.spec.clone();
     spec.annotations.get_or_insert_with(|| Annotations { name: "default".to_owned(), ..Annotations::default() });

@@ -42,7 +42,8 @@ use crate::member::{Dependencies, ManagerStart, Member, Removal};
 use crate::seal::{self, Seal};
 use crate::subordinate_ids;
 use crate::swarm_record::{self, SwarmRecord};
-use skep_api::backend::{Failure, SwarmFacts, SwarmState};
+use skep_api::ApiError;
+use skep_api::facilities::{SwarmFacts, SwarmState};
 
 pub(crate) struct Node {
     config: Arc<Config>,
@@ -227,11 +228,11 @@ impl Node {
     /// Runs a change of membership in its own task, so that it continues if the client disconnects.
     pub(crate) async fn run_to_completion<T: Send + 'static>(
         &self,
-        change: impl Future<Output = Result<T, Failure>> + Send + 'static,
-    ) -> Result<T, Failure> {
+        change: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+    ) -> Result<T, ApiError> {
         match self.changes.running.spawn(change).await {
             Ok(result) => result,
-            Err(error) => Err(Failure::Internal(format!("the request failed: {error}"))),
+            Err(error) => Err(ApiError::internal(format!("the request failed: {error}"))),
         }
     }
 
@@ -262,7 +263,7 @@ impl Node {
         started
     }
 
-    pub(crate) async fn leave(&self, force: bool) -> Result<(), Failure> {
+    pub(crate) async fn leave(&self, force: bool) -> Result<(), ApiError> {
         if self.cancel_join() {
             return Ok(());
         }
@@ -275,20 +276,18 @@ impl Node {
                 return self.forget_failed_swarm();
             }
             if self.is_locked() {
-                return Err(Failure::Unavailable(
+                return Err(ApiError::unavailable(
                     "This manager is locked. Use \"docker swarm unlock\" first, or \"docker swarm leave --force\" to delete its \
-                     copy of the swarm's state."
-                        .to_owned(),
+                     copy of the swarm's state.",
                 ));
             }
             if is_stopped {
-                return Err(Failure::Unavailable(
+                return Err(ApiError::unavailable(
                     "This node was a manager and can't take part in its swarm any more. Leaving deletes its copy of the \
-                     swarm's state: use \"docker swarm leave --force\" to do so."
-                        .to_owned(),
+                     swarm's state: use \"docker swarm leave --force\" to do so.",
                 ));
             }
-            return Err(Failure::Unavailable("This node is not part of a swarm".to_owned()));
+            return Err(ApiError::unavailable("This node is not part of a swarm"));
         };
         if !force {
             member.wait_for_demotion().await;
@@ -296,7 +295,7 @@ impl Node {
         if let Some(manager) = member.manager()
             && !force
         {
-            return Err(Failure::Unavailable(leave_warning(manager.other_managers().len())));
+            return Err(ApiError::unavailable(leave_warning(manager.other_managers().len())));
         }
         let left = member.leave().await;
         *self.member.write().unwrap_or_else(PoisonError::into_inner) = None;
@@ -331,7 +330,7 @@ impl Node {
         self.former_tasks.finish(member).await;
     }
 
-    fn forget_failed_swarm(&self) -> Result<(), Failure> {
+    fn forget_failed_swarm(&self) -> Result<(), ApiError> {
         self.forget().map_err(internal)?;
         self.locked.store(false, Ordering::Release);
         *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = None;
@@ -350,19 +349,18 @@ impl Node {
         swarm_record::forget(&self.config.data_dir)
     }
 
-    fn require_no_swarm(&self) -> Result<(), Failure> {
+    fn require_no_swarm(&self) -> Result<(), ApiError> {
         let swarm_error = self.swarm_error.read().unwrap_or_else(PoisonError::into_inner).is_some();
         if self.member().is_some() || swarm_error || self.is_locked() || self.pending_join().is_some() {
-            return Err(Failure::Unavailable(
+            return Err(ApiError::unavailable(
                 "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another \
-                 one."
-                .to_owned(),
+                 one.",
             ));
         }
         Ok(())
     }
 
-    fn addresses(&self, given: &skep_api::backend::Addresses) -> Result<Addresses, Failure> {
+    fn addresses(&self, given: &skep_api::facilities::Addresses) -> Result<Addresses, ApiError> {
         let or = |given: &str, default: &str| if given.is_empty() { default.to_owned() } else { given.to_owned() };
         let interfaces = addresses::interfaces().map_err(internal)?;
         addresses::choose(
@@ -371,7 +369,7 @@ impl Node {
             &or(&given.data_path, &self.config.swarm.data_path),
             &interfaces,
         )
-        .map_err(|e| Failure::Invalid(e.to_string()))
+        .map_err(|e| ApiError::bad_request(e.to_string()))
     }
 
     fn identity_dir(&self) -> PathBuf {
@@ -511,6 +509,6 @@ fn leave_warning(others: usize) -> String {
     format!("{start}{rest}")
 }
 
-fn internal(error: impl Into<anyhow::Error>) -> Failure {
-    Failure::Internal(skep_common::error_chain(error.into().as_ref()))
+fn internal(error: impl Into<anyhow::Error>) -> ApiError {
+    ApiError::internal(skep_common::error_chain(error.into().as_ref()))
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use ring::digest::{Context, SHA256};
-use skep_api::backend::{Failure, Upload};
-use skep_api::{ManagerFacts, Program, ProgramFacts, ProgramVersion};
+use skep_api::facilities::Upload;
+use skep_api::{ApiError, ManagerFacts, Program, ProgramFacts, ProgramVersion};
 use skep_image::Digest;
 use tokio::sync::{Mutex, Notify, OnceCell};
 use tokio::task::spawn_blocking;
@@ -82,7 +82,7 @@ impl ProgramFile {
         &self.path
     }
 
-    async fn running(&self) -> Result<&Digest, Failure> {
+    async fn running(&self) -> Result<&Digest, ApiError> {
         let read = || digest_of(Path::new("/proc/self/exe"));
         self.digest.get_or_try_init(move || async move { spawn_blocking(read).await?.map_err(file_failure) }).await
     }
@@ -97,18 +97,18 @@ impl ProgramFile {
         })
     }
 
-    async fn install(&self, digest: Digest, upload: Upload) -> Result<(), Failure> {
+    async fn install(&self, digest: Digest, upload: Upload) -> Result<(), ApiError> {
         let _guard = self.replacing.try_lock().map_err(|_| {
-            Failure::Conflict("the program of this node is being replaced by another request; wait for it".to_owned())
+            ApiError::conflict("the program of this node is being replaced by another request; wait for it")
         })?;
         let candidate = Candidate(with_suffix(&self.path, CANDIDATE));
         receive(&candidate.0, &digest, upload).await?;
-        let new = ask_version(&candidate.0).await.map_err(Failure::Invalid)?;
+        let new = ask_version(&candidate.0).await.map_err(ApiError::bad_request)?;
         let cluster = self.manager().await.map_or(0, |manager| manager.cluster_wire_version);
-        check::compatible(&new, &version(), cluster).map_err(Failure::Invalid)?;
+        check::compatible(&new, &version(), cluster).map_err(ApiError::bad_request)?;
         // No await from here on: if the client goes away, a replaced program must still start.
         tokio::task::block_in_place(|| swap(&self.path, &candidate.0, &digest))
-            .map_err(|error| Failure::Internal(format!("{} can't be replaced: {error}", self.path.display())))?;
+            .map_err(|error| ApiError::internal(format!("{} can't be replaced: {error}", self.path.display())))?;
         self.replaced.notify_one();
         tracing::info!(path = %self.path.display(), version = %new, "the program was replaced; the daemon restarts");
         Ok(())
@@ -125,7 +125,7 @@ impl Drop for Candidate {
 }
 
 impl Program for ProgramFile {
-    fn facts(&self) -> BoxFuture<'_, Result<ProgramFacts, Failure>> {
+    fn facts(&self) -> BoxFuture<'_, Result<ProgramFacts, ApiError>> {
         Box::pin(async {
             let files = std::fs::read_to_string(PACKAGE_FILES).unwrap_or_default();
             Ok(ProgramFacts {
@@ -141,11 +141,11 @@ impl Program for ProgramFile {
         })
     }
 
-    fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), Failure>> {
+    fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async {
             if !self.node.config().allow_upgrade {
                 let text = "this node does not let others replace its program (allow-upgrade = false in its settings)";
-                return Err(Failure::Conflict(text.to_owned()));
+                return Err(ApiError::conflict(text));
             }
             self.install(digest, upload).await
         })
@@ -168,24 +168,25 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Writes the upload to a file. Fails if it has another digest.
-async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::Internal(format!("{} can't be written: {error}", path.display()));
+async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(), ApiError> {
+    let failed = |error: io::Error| ApiError::internal(format!("{} can't be written: {error}", path.display()));
     let mut file = File::create(path).map_err(failed)?;
     let (mut hash, mut bytes) = (Context::new(&SHA256), 0);
-    let stalled =
-        |_| Failure::Invalid(format!("no part of the program arrived for {} s; try again", UPLOAD_PAUSE.as_secs()));
+    let stalled = |_| {
+        ApiError::bad_request(format!("no part of the program arrived for {} s; try again", UPLOAD_PAUSE.as_secs()))
+    };
     while let Some(part) = tokio::time::timeout(UPLOAD_PAUSE, upload.next()).await.map_err(stalled)? {
         let part =
-            part.map_err(|error| Failure::Invalid(format!("the program was not received completely: {error}")))?;
+            part.map_err(|error| ApiError::bad_request(format!("the program was not received completely: {error}")))?;
         bytes += part.len() as u64;
         if bytes > MAX_BYTES {
-            return Err(Failure::Invalid(format!("the program is larger than {} MiB", MAX_BYTES >> 20)));
+            return Err(ApiError::bad_request(format!("the program is larger than {} MiB", MAX_BYTES >> 20)));
         }
         hash.update(&part);
         tokio::task::block_in_place(|| file.write_all(&part)).map_err(failed)?;
     }
     if finish(hash) != digest.as_str() {
-        return Err(Failure::Invalid("the program has changed on its way to this node; try again".to_owned()));
+        return Err(ApiError::bad_request("the program has changed on its way to this node; try again"));
     }
     file.set_permissions(Permissions::from_mode(0o755)).map_err(failed)?;
     spawn_blocking(move || file.sync_all()).await?.map_err(file_failure)
@@ -245,8 +246,8 @@ fn finish(hash: Context) -> String {
     format!("sha256:{hex}")
 }
 
-fn file_failure(error: io::Error) -> Failure {
-    Failure::Internal(format!("the program file can't be read or written: {error}"))
+fn file_failure(error: io::Error) -> ApiError {
+    ApiError::internal(format!("the program file can't be read or written: {error}"))
 }
 
 #[cfg(test)]
@@ -257,7 +258,7 @@ mod tests {
     async fn an_upload_that_stalls_is_given_up() -> anyhow::Result<()> {
         let file = tempfile::NamedTempFile::new()?;
         let received = receive(file.path(), &digest_of(file.path())?, Box::pin(futures::stream::pending())).await;
-        assert!(matches!(received, Err(Failure::Invalid(text)) if text.contains("no part of the program")));
+        assert!(received.is_err_and(|error| error.status == 400 && error.message.contains("no part of the program")));
         Ok(())
     }
 }

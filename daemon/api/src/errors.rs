@@ -6,7 +6,6 @@ use http::StatusCode;
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::backend::Failure;
 use super::convert;
 
 /// A failed request.
@@ -41,6 +40,16 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
+    /// 409: the object already exists or is in use.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    /// 500: the node failed to execute a valid request.
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+
     /// 501: Skep does not support the request.
     pub fn unsupported(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
@@ -58,22 +67,6 @@ impl IntoResponse for ApiError {
             return self.status.into_response();
         }
         (self.status, Json(ErrorBody { message: &self.message })).into_response()
-    }
-}
-
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
-        let status = match &failure {
-            Failure::Invalid(_) => StatusCode::BAD_REQUEST,
-            Failure::NotFound(_) => StatusCode::NOT_FOUND,
-            Failure::Conflict(_) => StatusCode::CONFLICT,
-            Failure::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Failure::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
-            Failure::Unauthorized(_) => StatusCode::UNAUTHORIZED,
-            Failure::Unchanged(_) => StatusCode::NOT_MODIFIED,
-            Failure::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::new(status, failure.to_string())
     }
 }
 
@@ -97,7 +90,49 @@ impl From<Status> for ApiError {
 
 impl From<skep_engine::Error> for ApiError {
     fn from(error: skep_engine::Error) -> Self {
-        Failure::from(error).into()
+        use skep_engine::Error as E;
+        let status = match error {
+            E::NotFound { .. } | E::NoVolume(_) | E::NoFile { .. } => StatusCode::NOT_FOUND,
+            E::Invalid(_) => StatusCode::BAD_REQUEST,
+            E::Conflict(_) => StatusCode::CONFLICT,
+            E::Unchanged(_) => StatusCode::NOT_MODIFIED,
+            E::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, error.to_string())
+    }
+}
+
+impl From<skep_image::Error> for ApiError {
+    fn from(error: skep_image::Error) -> Self {
+        use skep_image::Error as E;
+        // The message of an error often contains the message of its cause.
+        let text = skep_common::error_chain(&error);
+        match error {
+            // Clients look for these words.
+            E::NotFound(name) => Self::not_found(format!("No such image: {name}")),
+            E::Conflict { .. } => Self::conflict(text),
+            E::Io { .. } | E::Damaged { .. } | E::Busy { .. } => Self::internal(text),
+            _ => Self::bad_request(text),
+        }
+    }
+}
+
+impl From<skep_registry::Error> for ApiError {
+    fn from(error: skep_registry::Error) -> Self {
+        use skep_registry::Error as E;
+        let text = error.to_string();
+        match error {
+            E::Image(error) => error.into(),
+            E::NoManifest(_) | E::Denied { .. } | E::NoPlatform { .. } => Self::not_found(text),
+            E::Unauthorized { .. } | E::NoCredentials(_) => Self::new(StatusCode::UNAUTHORIZED, text),
+            _ => Self::internal(text),
+        }
+    }
+}
+
+impl From<tokio::task::JoinError> for ApiError {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::internal(format!("a background task panicked or was cancelled: {error}"))
     }
 }
 
@@ -109,7 +144,19 @@ impl From<convert::Error> for ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
+
+    #[test]
+    fn error_causes_are_not_repeated() {
+        let cause = || io::Error::new(io::ErrorKind::UnexpectedEof, "the archive ends early");
+        let text = |why: String| ApiError::from(skep_image::Error::Archive { why, source: Some(cause()) }).message;
+        let repeats = text(cause().to_string());
+        assert_eq!(repeats.matches("the archive ends early").count(), 1, "{repeats}");
+        let adds = text("its third file".to_owned());
+        assert!(adds.ends_with("its third file: the archive ends early"), "{adds}");
+    }
 
     #[test]
     fn grpc_codes_map_to_http_statuses() {

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio_stream::wrappers::BroadcastStream;
 
 use super::Api;
-use super::backend::{BoxStream, Event, Scope};
+use super::facilities::{BoxStream, Event, Scope};
 
 /// Number of events in the history, the same as in Docker.
 const HISTORY_LEN: usize = 256;

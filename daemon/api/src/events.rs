@@ -12,7 +12,7 @@ use futures::StreamExt;
 use http::header;
 use serde_json::{Value, json};
 
-use super::backend::{BoxStream, Event, Scope};
+use super::facilities::{BoxStream, Event, Scope};
 use super::filters::Filters;
 use super::params::Params;
 use super::{Api, ApiError, clock, images};

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use skep_build::Pattern;
 use skep_image::{History, Image, ImageConfig, Layer, Removed};
 
-use super::backend::{Failure, Upload};
+use super::facilities::Upload;
 use super::filters::Filters;
 use super::local::{Container, Import};
 use super::params::{Params, Path};
@@ -157,11 +157,11 @@ impl SharedBody {
     }
 
     /// Returns the store's result. After an error, first reads the rest of the body.
-    pub(super) async fn drain_on_error<T>(self, result: Result<T, Failure>) -> Result<T, ApiError> {
+    pub(super) async fn drain_on_error<T>(self, result: Result<T, ApiError>) -> Result<T, ApiError> {
         if result.is_err() {
             body::discard(self).await;
         }
-        Ok(result?)
+        result
     }
 }
 

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skep_proto::v1;
 
-use super::backend::{Addresses, Import, Init, Refused};
+use super::facilities::{Addresses, Import, Init, Refused};
 use super::json::{self, UnknownFields};
 use super::{Api, ApiError, convert, swarm, unlock_key};
 

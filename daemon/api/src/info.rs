@@ -6,7 +6,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::v1;
 
-use super::backend::{NodeFacts, SwarmFacts, SwarmState};
+use super::facilities::{NodeFacts, SwarmFacts, SwarmState};
 use super::local::ContainerState;
 use super::{Api, ApiError, clock, convert};
 

@@ -1,13 +1,12 @@
 //! The Docker Engine API, which the `docker` command, its SDKs and `skep` use.
 //!
-//! This crate parses requests and formats responses; the facilities of [`backend`] do the work. Each module implements one
+//! This crate parses requests and formats responses; the facilities of [`facilities`] do the work. Each module implements one
 //! resource. [`convert`] converts between the API's objects and the cluster's messages. The daemon opens the listeners and
 //! passes them to [`serve`].
 #![forbid(unsafe_code)]
 
 mod archive;
 mod attach;
-pub mod backend;
 mod body;
 mod build;
 mod buildkit;
@@ -20,6 +19,7 @@ mod errors;
 mod event_hub;
 mod events;
 mod exec;
+pub mod facilities;
 mod filters;
 mod forward;
 mod images;
@@ -69,18 +69,18 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-pub use backend::Backend;
 pub use clock::human_duration;
 pub use errors::ApiError;
 pub use event_hub::{EventHub, follow_cluster};
+pub use facilities::Backend;
 pub use local::{Images, Local};
 pub use negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use program::{ManagerFacts, Program, ProgramFacts, ProgramVersion};
 pub use serve::serve;
 pub use usage::record_usage;
 
-use backend::{Control, SwarmFacts, SwarmState};
 use event_hub::Follower;
+use facilities::{Control, SwarmFacts, SwarmState};
 use local::Container;
 use serve::Caller;
 

@@ -11,7 +11,7 @@ use http::header;
 use skep_common::frames::{self, Output};
 use skep_proto::v1::{Driver, LogBatch, LogLine, LogOptions, TaskView};
 
-use super::backend::{BoxStream, Failure};
+use super::facilities::BoxStream;
 use super::local::Container;
 use super::params::Params;
 use super::{Api, ApiError, ApiVersion, clock};
@@ -151,7 +151,7 @@ fn answer(
     api: &Api,
     version: ApiVersion,
     format: LineFormat,
-    batches: BoxStream<Result<LogBatch, Failure>>,
+    batches: BoxStream<Result<LogBatch, ApiError>>,
     origin: impl Fn(&LogLine) -> String + Send + 'static,
 ) -> Response {
     let media = match format.raw {
@@ -175,13 +175,13 @@ fn answer(
 }
 
 /// Formats a batch without timestamps and origins.
-pub(super) fn plain(batch: Result<LogBatch, Failure>, raw: bool) -> Bytes {
+pub(super) fn plain(batch: Result<LogBatch, ApiError>, raw: bool) -> Bytes {
     render(batch, LineFormat { timestamps: false, details: false, raw }, &|_| String::new()).0
 }
 
 /// Formats a batch. Also returns the failures that it reports.
 fn render(
-    batch: Result<LogBatch, Failure>,
+    batch: Result<LogBatch, ApiError>,
     format: LineFormat,
     origin: &impl Fn(&LogLine) -> String,
 ) -> (Bytes, Vec<String>) {

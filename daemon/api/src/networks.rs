@@ -14,7 +14,6 @@ use skep_common::Hinted;
 use skep_engine::{Engine, Error};
 use skep_proto::v1;
 
-use super::backend::Control;
 use super::body::JsonBody;
 use super::convert::local_container;
 use super::convert::network::{
@@ -22,6 +21,7 @@ use super::convert::network::{
 };
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
+use super::facilities::Control;
 use super::filters::Filters;
 use super::local::{Container, ContainerState};
 use super::params::{Params, Path};

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::header;
 
-use super::backend::{NodeInfo, SwarmFacts, SwarmState};
+use super::facilities::{NodeInfo, SwarmFacts, SwarmState};
 
 pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {
     Router::new().route("/_ping", get(ping))

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::backend::Upload;
+use super::facilities::Upload;
 
 /// Chunks of an upload or download that may wait.
 const CAPACITY: usize = 16;

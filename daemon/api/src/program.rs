@@ -12,7 +12,7 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use skep_image::Digest;
 
-use super::backend::{Failure, Upload};
+use super::facilities::Upload;
 use super::images::SharedBody;
 use super::params::Params;
 use super::{Api, ApiError};
@@ -96,11 +96,11 @@ pub struct ManagerFacts {
 /// The program file of the node's daemon.
 pub trait Program: Send + Sync + 'static {
     /// Describes the program that the daemon runs now.
-    fn facts(&self) -> BoxFuture<'_, Result<ProgramFacts, Failure>>;
+    fn facts(&self) -> BoxFuture<'_, Result<ProgramFacts, ApiError>>;
 
     /// Replaces the file by the upload, and restarts the daemon after the response. Changes nothing if the upload has another
     /// digest, does not run on this node, or can't read its data.
-    fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), Failure>>;
+    fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
 pub(super) fn routes() -> Router<Api> {

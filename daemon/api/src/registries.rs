@@ -10,8 +10,8 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
-use super::backend::{BoxStream, Failure};
 use super::body::JsonBody;
+use super::facilities::BoxStream;
 use super::local::Pull;
 use super::params::{Params, Path};
 use super::{Api, ApiError};
@@ -42,10 +42,10 @@ pub(super) async fn pull(api: &Api, name: &str, params: &Params, headers: &Heade
         tag => format!("{name}:{tag}"),
     };
     let pull = Pull { name, platform: params.text("platform").to_owned(), credentials: credentials(headers)? };
-    let pulled = api.local()?.registries.pull(pull).await.map_err(|failure| match failure {
+    let pulled = api.local()?.registries.pull(pull).await.map_err(|error| match error.status {
         // Not 401: clients would then prompt for credentials, and scripts would hang.
-        Failure::Unauthorized(text) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, text),
-        other => other.into(),
+        StatusCode::UNAUTHORIZED => ApiError::internal(error.message),
+        _ => error,
     });
     Ok(messages(pulled?))
 }
@@ -60,7 +60,7 @@ pub(super) async fn push(api: &Api, name: &str, params: &Params, headers: &Heade
 }
 
 /// Streams progress as JSON lines, in the form that clients show. An error is the last line.
-fn messages(updates: BoxStream<Result<Update, Failure>>) -> Response {
+fn messages(updates: BoxStream<Result<Update, ApiError>>) -> Response {
     let lines = updates.map(|update| {
         let message = update.map_or_else(
             |failure| {

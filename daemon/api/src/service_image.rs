@@ -1,11 +1,10 @@
 //! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the same
 //! image.
 
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 use skep_image::Reference;
 use skep_proto::v1;
 
-use super::backend::Failure;
 use super::{Api, ApiError, registries};
 
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
@@ -38,7 +37,7 @@ pub(super) async fn resolve(
     }
     let found = match &api.backend.local {
         Some(local) => local.registries.distribution(&container.image, &credentials).await,
-        None => Err(Failure::Unavailable("this node reaches no registry".to_owned())),
+        None => Err(ApiError::unavailable("this node reaches no registry")),
     };
     let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
     let mut warning = None;
@@ -48,7 +47,7 @@ pub(super) async fn resolve(
         Err(error) => match (own.or(in_services(api, container).await?), error) {
             (Some(digest), _) if !named => container.image_digest = digest,
             // Refuse the update before any task is stopped.
-            (None, Failure::NotFound(why)) if named => {
+            (None, why) if named && why.status == StatusCode::NOT_FOUND => {
                 return Err(ApiError::bad_request(format!("image {} does not exist: {why}", container.image)));
             }
             // Not an error: each node resolves the name by itself.

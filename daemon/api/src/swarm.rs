@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use skep_proto::v1;
 
-use super::backend::{Addresses, Init, Join, SwarmState};
 use super::body::JsonBody;
+use super::facilities::{Addresses, Init, Join, SwarmState};
 use super::params::Params;
 use super::warning::with_warning;
 use super::{Api, ApiError, convert};

@@ -11,7 +11,7 @@ use http::{StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use serde_json::{Value, json};
 
-use super::backend::{Addresses, Restore};
+use super::facilities::{Addresses, Restore};
 use super::params::Params;
 use super::serve::Caller;
 use super::{Api, ApiError, body, convert, no_manager, swarm};

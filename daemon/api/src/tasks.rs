@@ -11,7 +11,7 @@ use skep_plan::update;
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
 
-use super::backend::Control;
+use super::facilities::Control;
 use super::filters::Filters;
 use super::params::{Params, Path};
 use super::{Api, ApiError, ApiVersion, convert, logs, networks, nodes};

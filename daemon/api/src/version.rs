@@ -8,7 +8,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::formats;
 
-use super::backend::NodeInfo;
+use super::facilities::NodeInfo;
 use super::{MAX_VERSION, MIN_VERSION};
 
 pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {

@@ -6,7 +6,7 @@ mod server;
 
 use serde_json::{Value, json};
 use server::{DEADLINE, Server, service};
-use skep_api::backend::Event;
+use skep_api::facilities::Event;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 

@@ -9,7 +9,8 @@ use skep_registry::Distribution;
 use tokio::io::DuplexStream;
 
 use crate::node::Node;
-use skep_api::backend::{Cluster, Control, EngineNode, Failure, Import, Init, Join, Refused, Restore, TaskContainer};
+use skep_api::ApiError;
+use skep_api::facilities::{Cluster, Control, EngineNode, Import, Init, Join, Refused, Restore, TaskContainer};
 
 /// Provides the swarm membership to the API.
 pub(crate) struct ClusterFacility(pub(crate) Arc<Node>);
@@ -23,27 +24,27 @@ impl Cluster for ClusterFacility {
         extensions.insert(skep_manager::control::InProcess);
     }
 
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, Failure>> {
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).init(request)))
     }
 
-    fn import(&self, request: Import) -> BoxFuture<'_, Result<Vec<Refused>, Failure>> {
+    fn import(&self, request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).import(request)))
     }
 
-    fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
         Box::pin(self.0.backup(user))
     }
 
-    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<String, Failure>> {
+    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).restore(request)))
     }
 
-    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), Failure>> {
+    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).join(request)))
     }
 
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), Failure>> {
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
         let node = Arc::clone(&self.0);
         Box::pin(self.0.run_to_completion(async move { node.leave(force).await }))
     }
@@ -72,11 +73,11 @@ impl Cluster for ClusterFacility {
         super::engines::task_container(&self.0, reference)
     }
 
-    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, Failure>> {
+    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>> {
         Box::pin(super::engines::connect(&self.0, node))
     }
 
-    fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), Failure>> {
+    fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
         let node = Arc::clone(&self.0);
         Box::pin(self.0.run_to_completion(async move { node.unlock(&unlock_key).await }))
     }

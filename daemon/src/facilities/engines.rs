@@ -3,7 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use skep_api::backend::{EngineNode, Failure, TaskContainer};
+use skep_api::ApiError;
+use skep_api::facilities::{EngineNode, TaskContainer};
 use skep_proto::v1::{NodeState, Task, TaskState};
 use skep_worker::images::PORT;
 use tokio::io::DuplexStream;
@@ -59,9 +60,9 @@ fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<Ta
 }
 
 /// Opens a connection to the Engine API of another node.
-pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<DuplexStream, Failure> {
+pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<DuplexStream, ApiError> {
     let EngineNode { id, name, address, .. } = other;
-    let unreachable = |why: &str| Failure::Unavailable(format!("node {name} ({address}) can't be reached: {why}"));
+    let unreachable = |why: &str| ApiError::unavailable(format!("node {name} ({address}) can't be reached: {why}"));
     let member = node.member().ok_or_else(|| unreachable("this node is in no swarm"))?;
     let address: IpAddr = address.parse().map_err(|_| unreachable("its address is not known"))?;
     let address = SocketAddr::new(address, PORT).to_string();

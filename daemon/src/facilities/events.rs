@@ -8,8 +8,8 @@ use skep_proto::time::unix_ns;
 use skep_proto::v1::LocalNetwork;
 
 use skep_api::EventHub;
-use skep_api::backend::{Event, Scope};
 use skep_api::convert::network::predefined_network_id;
+use skep_api::facilities::{Event, Scope};
 
 /// Publishes the engine's events.
 pub(crate) struct EventsFacility(pub(crate) Arc<EventHub>);

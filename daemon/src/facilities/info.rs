@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 
 use crate::node::Node;
 use crate::{addresses, docker_paths};
-use skep_api::backend::{GatewayFacts, NodeFacts, NodeInfo, Software};
+use skep_api::facilities::{GatewayFacts, NodeFacts, NodeInfo, Software};
 
 /// Provides the node's information in the API's form.
 pub(crate) struct InfoFacility(pub(crate) Arc<Node>);

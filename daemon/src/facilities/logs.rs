@@ -8,7 +8,8 @@ use skep_proto::v1::{LogBatch, LogOptions};
 use tokio_stream::StreamExt;
 
 use crate::node::Node;
-use skep_api::backend::{BoxStream, Failure, TaskLogs};
+use skep_api::ApiError;
+use skep_api::facilities::{BoxStream, TaskLogs};
 
 /// Provides the logs of tasks to the API.
 pub(crate) struct LogsFacility(pub(crate) Arc<Node>);
@@ -19,11 +20,10 @@ impl TaskLogs for LogsFacility {
         task_ids: Vec<String>,
         service_id: Option<String>,
         options: LogOptions,
-    ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, Failure>>, Failure>> {
+    ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>> {
         Box::pin(async move {
-            let manager =
-                self.0.manager().ok_or_else(|| Failure::Unavailable("this node is not a swarm manager".to_owned()))?;
-            let failure = |status: tonic::Status| Failure::Unavailable(status.message().to_owned());
+            let manager = self.0.manager().ok_or_else(|| ApiError::unavailable("this node is not a swarm manager"))?;
+            let failure = |status: tonic::Status| ApiError::unavailable(status.message().to_owned());
             let batches = manager.task_logs(LogTasks { task_ids, service_id }, options).map_err(failure)?;
             Ok(Box::pin(batches.map(move |batch| batch.map_err(failure))) as _)
         })

@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
-use skep_api::backend::{Failure, Restore};
+use skep_api::ApiError;
+use skep_api::facilities::Restore;
 use skep_manager::backup::{Backup, FORMAT, Header};
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::peers_client::PeersClient;
@@ -32,8 +33,8 @@ const MAX_ASKED: usize = 64;
 
 impl Node {
     /// The whole state of the swarm, encoded. `user`: who asks for it.
-    pub(crate) async fn backup(&self, user: String) -> Result<Vec<u8>, Failure> {
-        let manager = self.manager().ok_or_else(|| Failure::Unavailable("this node is not a manager".to_owned()))?;
+    pub(crate) async fn backup(&self, user: String) -> Result<Vec<u8>, ApiError> {
+        let manager = self.manager().ok_or_else(|| ApiError::unavailable("this node is not a manager"))?;
         let (_, hostname) = self.names();
         let user = if user.is_empty() { "unknown" } else { &user };
         let header = Header {
@@ -47,7 +48,7 @@ impl Node {
             created_by: format!("{user}@{hostname}"),
         };
         tracing::info!(user, "the swarm's state is handed out for a backup");
-        let backup = manager.backup(header).await.map_err(|error| Failure::Unavailable(error.to_string()))?;
+        let backup = manager.backup(header).await.map_err(|error| ApiError::unavailable(error.to_string()))?;
         // Compression takes a moment.
         let encoded = tokio::task::spawn_blocking(move || backup.encode()).await.map_err(internal)?;
         encoded.map_err(internal)
@@ -55,12 +56,12 @@ impl Node {
 
     /// Creates a swarm with the state of a backup, and this node as its only manager. Returns the node's id. Checks everything
     /// before it writes to the disk.
-    pub(crate) async fn restore(self: Arc<Self>, request: Restore) -> Result<String, Failure> {
+    pub(crate) async fn restore(self: Arc<Self>, request: Restore) -> Result<String, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
         let bytes = request.backup;
         let backup = tokio::task::spawn_blocking(move || Backup::decode(&bytes, crate::VERSION)).await;
-        let backup = backup.map_err(internal)?.map_err(|error| Failure::Invalid(error.to_string()))?;
+        let backup = backup.map_err(internal)?.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let addresses = self.addresses(&request.addresses)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let own = NewManager {
@@ -90,13 +91,13 @@ impl Node {
     }
 
     /// Fails if a former manager still runs. There would be two swarms with the same nodes, and the state of that manager is newer.
-    async fn require_lost_managers(&self, restored: &Restored, own: &str) -> Result<(), Failure> {
+    async fn require_lost_managers(&self, restored: &Restored, own: &str) -> Result<(), ApiError> {
         let dialer = Dialer::new(self.holder(issue(restored)?));
         let others = restored.former_managers.iter().map(|(_, address)| address).filter(|address| *address != own);
         let answers = others.map(async |address| is_manager(&dialer, address).await.then_some(address));
         match join_all(answers).await.into_iter().flatten().next() {
             None => Ok(()),
-            Some(address) => Err(Failure::Conflict(format!(
+            Some(address) => Err(ApiError::conflict(format!(
                 "the manager at {address} of this swarm still runs, and its state is newer than the backup: let this node join it. \
                  If the swarm has no leader, use `swarm init --force-new-cluster` there. To go back to the backup, use `swarm leave \
                  --force` on all its managers first."
@@ -106,7 +107,7 @@ impl Node {
 
     /// Fails if a node of the swarm still has a manager. This machine may be cut off from that manager, or the backup was restored on
     /// another machine before.
-    async fn require_nodes_without_manager(&self, restored: &Restored) -> Result<(), Failure> {
+    async fn require_nodes_without_manager(&self, restored: &Restored) -> Result<(), ApiError> {
         let dialer = Dialer::new(self.holder(issue(restored)?));
         let deadline = tokio::time::Instant::now() + LOSS_TIMEOUT;
         loop {
@@ -124,7 +125,7 @@ impl Node {
             let Some((node, manager)) = connected else { return Ok(()) };
             // A node may need some time to notice that its manager is lost.
             if tokio::time::Instant::now() > deadline || is_manager(&dialer, &manager).await {
-                return Err(Failure::Conflict(format!(
+                return Err(ApiError::conflict(format!(
                     "node {node} is connected to a manager of this swarm at {manager}, so there would be two swarms with the same nodes: \
                      let this node join that manager. To go back to the backup, use `swarm leave --force` on that manager first."
                 )));
@@ -147,7 +148,7 @@ async fn is_manager(dialer: &Dialer, address: &str) -> bool {
 }
 
 /// A certificate for the new manager.
-fn issue(restored: &Restored) -> Result<Identity, Failure> {
+fn issue(restored: &Restored) -> Result<Identity, ApiError> {
     let Restored { issuer, subject, certificate_lifetime, .. } = restored;
     Identity::issue(issuer, subject, *certificate_lifetime, &Clock::default()).map_err(internal)
 }

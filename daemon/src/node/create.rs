@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures::future::BoxFuture;
-use skep_api::backend::{Failure, Import, Init, Refused};
+use skep_api::ApiError;
+use skep_api::facilities::{Import, Init, Refused};
 use skep_manager::ca::{self, RootCa};
 use skep_manager::peer::Peer;
 use skep_proto::v1::{Action, Annotations, ClusterSpec, Role};
@@ -21,7 +22,7 @@ use crate::swarm_record::{self, SwarmRecord};
 
 impl Node {
     /// Creates a swarm. Validates the request and binds the port before it writes to the disk.
-    pub(crate) async fn init(self: Arc<Self>, request: Init) -> Result<String, Failure> {
+    pub(crate) async fn init(self: Arc<Self>, request: Init) -> Result<String, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         // A node without a swarm has no state to keep, so `--force-new-cluster` has no effect there.
         if request.force_new_cluster && self.require_no_swarm().is_err() {
@@ -61,7 +62,7 @@ impl Node {
     }
 
     /// Creates a swarm with the objects of another one. Returns those that were left out.
-    pub(crate) async fn import(self: Arc<Self>, request: Import) -> Result<Vec<Refused>, Failure> {
+    pub(crate) async fn import(self: Arc<Self>, request: Import) -> Result<Vec<Refused>, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
         let addresses = self.addresses(&request.init.addresses)?;
@@ -71,7 +72,7 @@ impl Node {
         let imported = import::plan(request, description, &addresses.advertise.to_string(), &mut skep_proto::id::new)?;
         if !imported.refused.is_empty() && !skip_refused {
             let refused: Vec<String> = imported.refused.iter().map(ToString::to_string).collect();
-            return Err(Failure::Invalid(format!("Skep does not support these objects:\n{}", refused.join("\n"))));
+            return Err(ApiError::bad_request(format!("Skep does not support these objects:\n{}", refused.join("\n"))));
         }
         let Imported { cluster, root, objects, refused } = imported;
         self.create_swarm(&cluster, &root, objects, addresses, listener).await?;
@@ -90,7 +91,7 @@ impl Node {
         objects: Vec<Action>,
         addresses: Addresses,
         listener: TcpListener,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ApiError> {
         let subject =
             Peer { node_id: cluster.node_id.clone(), role: Role::Manager, cluster_id: cluster.cluster_id.clone() };
         let lifetime = match cluster.spec.certificate_expiry_ns {

@@ -8,7 +8,7 @@ use skep_worker::netdrv;
 use crate::config::Config;
 use crate::identity::{Clock, Identity};
 use crate::swarm_record;
-use skep_api::backend::{SwarmFacts, SwarmState};
+use skep_api::facilities::{SwarmFacts, SwarmState};
 
 /// The settings of encrypted networks; `None` if this node has no TUN devices.
 pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> {

@@ -14,7 +14,8 @@ use crate::addresses;
 use crate::identity::{Clock, Holder, Identity};
 use crate::member::{self, ManagerStart, Member};
 use crate::swarm_record::{self, SwarmRecord};
-use skep_api::backend::{Failure, Init};
+use skep_api::ApiError;
+use skep_api::facilities::Init;
 
 /// A manager that has lost its leader notices it within this time.
 const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,7 +23,7 @@ const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 impl Node {
     /// Makes this manager the only one of a new cluster. Validates the request before it stops the member. Once `swarm.json` has
     /// `forcing`, this can't be cancelled: after a failure, the next start or the next request continues.
-    pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<String, Failure> {
+    pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<String, ApiError> {
         let member = self.member();
         let (old, identity) = self.require_manager_state(member.as_deref())?;
         if let Some(manager) = member.as_ref().and_then(|m| m.manager())
@@ -34,7 +35,7 @@ impl Node {
         let interfaces = addresses::interfaces().map_err(internal)?;
         let addresses =
             addresses::change(&old.addresses, &given.listen, &given.advertise, &given.data_path, &interfaces)
-                .map_err(|e| Failure::Invalid(e.to_string()))?;
+                .map_err(|e| ApiError::bad_request(e.to_string()))?;
         // This node's own manager may use the port; it is stopped below.
         let listener = match &member {
             Some(member) if member.membership().addresses.listen == addresses.listen => None,
@@ -62,13 +63,12 @@ impl Node {
     }
 
     /// This node's swarm record and identity. Fails unless the node is a manager that the swarm has not removed.
-    fn require_manager_state(&self, member: Option<&Member>) -> Result<(SwarmRecord, Holder), Failure> {
+    fn require_manager_state(&self, member: Option<&Member>) -> Result<(SwarmRecord, Holder), ApiError> {
         let data_dir = &self.config.data_dir;
         let old = swarm_record::load(data_dir).map_err(internal)?.ok_or_else(|| {
-            Failure::Unavailable(
+            ApiError::unavailable(
                 "This node is not part of a swarm, so it has no state for a new cluster. Use `swarm init` without \
-                 --force-new-cluster."
-                    .to_owned(),
+                 --force-new-cluster.",
             )
         })?;
         let identity = match member {
@@ -81,7 +81,7 @@ impl Node {
         if let Some(removal) =
             self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id)
         {
-            return Err(Failure::Unavailable(removal.to_string()));
+            return Err(ApiError::unavailable(removal.to_string()));
         }
         // A manager that was never admitted to the Raft group has no state.
         let is_manager = match member {
@@ -89,10 +89,9 @@ impl Node {
             None => identity.current().is_manager() && data_dir.join("raft").exists(),
         };
         if !is_manager {
-            return Err(Failure::Unavailable(
+            return Err(ApiError::unavailable(
                 "This node is not a swarm manager. Only a manager has the state that the new cluster needs; run this command on \
-                 a manager node."
-                    .to_owned(),
+                 a manager node.",
             ));
         }
         Ok((old, identity))
@@ -116,14 +115,13 @@ impl Node {
 
 /// Fails while the Raft group has a leader, or if it has removed this node: the other managers would continue as a second
 /// cluster. Waits a moment, because a manager does not notice the loss of the quorum at once.
-async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), Failure> {
+async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), ApiError> {
     let mut leadership = manager.raft().leadership();
     match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|l| l.leader.is_none())).await {
-        Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(Failure::Unavailable(error.to_string()))),
-        Err(_) => Err(Failure::Unavailable(
+        Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(ApiError::unavailable(error.to_string()))),
+        Err(_) => Err(ApiError::unavailable(
             "The swarm has a leader and a quorum of managers, so --force-new-cluster is not needed. To remove managers, demote \
-             them with `node demote`."
-                .to_owned(),
+             them with `node demote`.",
         )),
     }
 }

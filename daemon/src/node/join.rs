@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
-use skep_api::backend::{Failure, Join, SwarmFacts, SwarmState};
+use skep_api::ApiError;
+use skep_api::facilities::{Join, SwarmFacts, SwarmState};
 use skep_common::record;
 use skep_proto::v1::{Availability, Role};
 use tokio_util::sync::CancellationToken;
@@ -51,17 +52,17 @@ enum JoinFailure {
     Refused(String),
     /// The request to a manager failed, for example because the manager stopped meanwhile. The client gets the error. A
     /// join in the background tries again.
-    Attempt(Failure),
-    Final(Failure),
+    Attempt(ApiError),
+    Final(ApiError),
 }
 
 impl Node {
-    pub(crate) async fn join(self: Arc<Self>, request: Join) -> Result<(), Failure> {
+    pub(crate) async fn join(self: Arc<Self>, request: Join) -> Result<(), ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
         let addresses = self.addresses(&request.addresses)?;
         if request.remotes.is_empty() {
-            return Err(Failure::Invalid("give the address of a manager to join".to_owned()));
+            return Err(ApiError::bad_request("give the address of a manager to join"));
         }
         let remotes: Vec<String> = request.remotes.iter().map(|r| addresses::with_port(r)).collect();
         let plan = Plan { token: request.token, availability: request.availability.into(), addresses, remotes };
@@ -73,7 +74,7 @@ impl Node {
             match self.try_join(&plan, &cancel).await {
                 Err(JoinFailure::NoManager(error)) if started.elapsed() >= CLIENT_TIMEOUT => {
                     self.changes.running.spawn(Arc::clone(&self).join_later(plan, cancel));
-                    return Err(Failure::Unavailable(format!(
+                    return Err(ApiError::unavailable(format!(
                         "Timeout was reached before node joined. The attempt to join the swarm will continue in the \
                          background. Use the \"docker info\" command to see the current swarm status of your node.\n\
                          Last error: {error}"
@@ -81,7 +82,7 @@ impl Node {
                 }
                 Err(JoinFailure::Refused(error)) if started.elapsed() >= REFUSED_TIMEOUT => {
                     self.end_join();
-                    return Err(Failure::Internal(error));
+                    return Err(ApiError::internal(error));
                 }
                 Err(JoinFailure::NoManager(error) | JoinFailure::Refused(error)) => {
                     self.note_error(error);
@@ -179,7 +180,7 @@ impl Node {
         let listener = member::listen(plan.addresses.listen).await.map_err(|e| JoinFailure::Final(internal(e)))?;
         let requested = Box::pin(self.request_identity(plan));
         let identity = cancel.run_until_cancelled(requested).await;
-        let stopped = || JoinFailure::Final(Failure::Unavailable("the join was given up".to_owned()));
+        let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));
         let identity = identity.ok_or_else(stopped)??;
         // From now on, `swarm leave` waits until the node has joined.
         self.pending_join.write().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(stopped)?;
@@ -214,7 +215,7 @@ impl Node {
                     | JoinError::TokenRotated { .. }
                     | JoinError::Network { .. }),
                 ) => {
-                    return Err(JoinFailure::Final(Failure::Invalid(error.to_string())));
+                    return Err(JoinFailure::Final(ApiError::bad_request(error.to_string())));
                 }
                 Err(JoinError::Unreachable { source, address }) if source.kind() == ErrorKind::ConnectionRefused => {
                     last = JoinFailure::Refused(JoinError::Unreachable { source, address }.to_string());

@@ -7,19 +7,19 @@ use futures::future::BoxFuture;
 
 use super::{Node, internal};
 use crate::seal;
-use skep_api::backend::Failure;
+use skep_api::ApiError;
 
 impl Node {
     /// Decrypts the keys of this manager and starts its member.
-    pub(crate) async fn unlock(&self, unlock_key: &str) -> Result<(), Failure> {
+    pub(crate) async fn unlock(&self, unlock_key: &str) -> Result<(), ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         if !self.is_locked() {
-            return Err(Failure::Conflict("swarm is not locked".to_owned()));
+            return Err(ApiError::conflict("swarm is not locked"));
         }
         let invalid = || {
             let text = "invalid key: use the one that \"swarm unlock-key\" shows on another manager, or the last one if autolock was \
                         switched off since then";
-            Failure::Invalid(text.to_owned())
+            ApiError::bad_request(text)
         };
         let unlock_key = skep_api::unlock_key::parse(unlock_key).ok_or_else(invalid)?;
         let key = seal::unlock(&self.config.data_dir, &unlock_key).map_err(internal)?.ok_or_else(invalid)?;
@@ -27,7 +27,7 @@ impl Node {
         let resumed: BoxFuture<'_, ()> = Box::pin(self.resume_with(Some(key)));
         resumed.await;
         let error = self.swarm_error.read().unwrap_or_else(PoisonError::into_inner).clone();
-        error.map_or(Ok(()), |error| Err(Failure::Internal(error)))
+        error.map_or(Ok(()), |error| Err(ApiError::internal(error)))
     }
 
     /// Lets the next daemon start without the unlock key. For the restart of an upgrade only.

@@ -22,8 +22,8 @@ use super::session::Session;
 use super::solve::{Build, status};
 use super::{ActiveBuilds, MAX_ACTIVE, SESSION_HEADER, SESSION_WAIT, export};
 use crate::Api;
-use crate::backend::BoxStream;
 use crate::build::options::allows_host_network;
+use crate::facilities::BoxStream;
 
 /// Bytes that wait to be sent in a session: the default window of HTTP/2.
 const SESSION_BUFFER: usize = 64 << 10;
@@ -168,21 +168,15 @@ impl Control for Service {
     }
 
     async fn disk_usage(&self, _: Request<DiskUsageRequest>) -> Result<Response<DiskUsageResponse>, Status> {
-        let cache = self
-            .api
-            .local()
-            .map_err(|error| status(&error))?
-            .builder
-            .cache()
-            .await
-            .map_err(|error| status(&error.into()))?;
+        let cache =
+            self.api.local().map_err(|error| status(&error))?.builder.cache().await.map_err(|error| status(&error))?;
         Ok(Response::new(DiskUsageResponse { record: cache.iter().map(record).collect() }))
     }
 
     async fn prune(&self, request: Request<PruneRequest>) -> Result<Response<Self::PruneStream>, Status> {
         let request = request.into_inner();
         let builder = &self.api.local().map_err(|error| status(&error))?.builder;
-        let cache = builder.cache().await.map_err(|error| status(&error.into()))?;
+        let cache = builder.cache().await.map_err(|error| status(&error))?;
         let keep = u64::try_from(request.reserved_space).unwrap_or(0);
         let oldest = i128::from(request.keep_duration);
         let now = jiff::Timestamp::now().as_nanosecond();
@@ -191,8 +185,7 @@ impl Control for Service {
         });
         let keys = unwanted.map(|item| item.key.to_string()).collect();
         let limit = if keep == 0 { u64::MAX } else { keep };
-        let pruned =
-            builder.prune(keys, limit, keep == 0 && oldest == 0).await.map_err(|error| status(&error.into()))?;
+        let pruned = builder.prune(keys, limit, keep == 0 && oldest == 0).await.map_err(|error| status(&error))?;
         let removed: Vec<_> =
             cache.iter().filter(|item| pruned.keys.contains(&item.key)).map(|item| Ok(record(item))).collect();
         Ok(Response::new(Box::pin(futures::stream::iter(removed))))

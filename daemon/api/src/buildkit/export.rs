@@ -19,7 +19,7 @@ use super::MAX_MESSAGE;
 use super::control::answer;
 use super::solve::{Build, status};
 use crate::Api;
-use crate::backend::Upload;
+use crate::facilities::Upload;
 
 /// Maximum bytes of an archive in one message; clients accept less than 4 MiB.
 const ARCHIVE_CHUNK: usize = 1 << 20;
@@ -61,7 +61,7 @@ pub(super) async fn image(api: &Api, build: &Build, id: &str) -> Result<HashMap<
             let references: Vec<String> = names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
             let references = if references.is_empty() { vec![id.to_owned()] } else { references };
             let task = build.progress.start_task("exporting to an image archive");
-            let archive = api.backend.images.save(references).await.map_err(|error| status(&error.into()));
+            let archive = api.backend.images.save(references).await.map_err(|error| status(&error));
             (task, send(api, build, archive).await)
         }
         "tar" => {
@@ -72,7 +72,7 @@ pub(super) async fn image(api: &Api, build: &Build, id: &str) -> Result<HashMap<
                 .builder
                 .archive(id.to_owned())
                 .await
-                .map_err(|error| status(&error.into()));
+                .map_err(|error| status(&error));
             (task, send(api, build, archive).await)
         }
         "local" => (build.progress.start_task("exporting to client directory"), send_files(api, build, id).await),
@@ -128,7 +128,7 @@ async fn send_files(api: &Api, build: &Build, id: &str) -> Result<(), Status> {
         .builder
         .files(id.to_owned())
         .await
-        .map_err(|error| status(&error.into()))?;
+        .map_err(|error| status(&error))?;
     let (packets, outgoing) = mpsc::channel(CHANNEL_CAPACITY);
     let (requests, requested) = mpsc::channel(CHANNEL_CAPACITY);
     let mut client = FileClient::new(session.channel()).max_decoding_message_size(MAX_MESSAGE);

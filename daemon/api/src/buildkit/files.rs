@@ -20,7 +20,7 @@ use tonic::{Request, Status};
 
 use super::MAX_MESSAGE;
 use super::session::Session;
-use crate::backend::Upload;
+use crate::facilities::Upload;
 
 /// Number of received messages that are buffered.
 const CHANNEL_CAPACITY: usize = 64;

@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::control::{Service, worker};
 use super::solve::Build;
 use super::{definition, describe};
-use crate::backend::BoxStream;
+use crate::facilities::BoxStream;
 
 /// Header with the id of the build that a call belongs to.
 const BUILD: &str = "buildkit-controlapi-buildid";

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::ActiveBuilds;
 use super::progress::{ProgressSender, now};
-use crate::backend::BoxStream;
+use crate::facilities::BoxStream;
 
 /// Number of builds that are kept, the same as in BuildKit.
 const MAX_RECORDS: usize = 50;

@@ -36,8 +36,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::backend::Upload;
 use super::build::client::Client;
+use super::facilities::Upload;
 use super::{Api, ApiError, body};
 use history::History;
 use session::Session;

@@ -81,13 +81,8 @@ impl Build {
         build_request.options.cache.inline |= self.inline_cache;
         build_request.options.allow_host_network = self.allow_host_network;
         let session = api.buildkit.session(&self.session).await?;
-        let workspace = api
-            .local()
-            .map_err(|error| status(&error))?
-            .builder
-            .workspace()
-            .await
-            .map_err(|error| status(&error.into()))?;
+        let workspace =
+            api.local().map_err(|error| status(&error))?.builder.workspace().await.map_err(|error| status(&error))?;
         let (build_request, received) = self.receive(api, build_request, &session, workspace).await?;
         let file =
             Dockerfile::parse(&received.dockerfile).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -110,7 +105,7 @@ impl Build {
     pub(super) async fn dockerfile(&self, api: &Api, request: BuildRequest) -> Result<String, Status> {
         let session = api.buildkit.session(&self.session).await?;
         let builder = &api.local().map_err(|error| status(&error))?.builder;
-        let workspace = builder.workspace().await.map_err(|error| status(&error.into()))?;
+        let workspace = builder.workspace().await.map_err(|error| status(&error))?;
         if request.context_url.is_empty() {
             return Ok(read_file(&session, &workspace, &request).await?.0);
         }
@@ -136,13 +131,13 @@ impl Build {
                     let builder = &api.local().map_err(|error| status(&error))?.builder;
                     let received = builder.fetch(&build_request.context_url, build_request.file.clone(), session).await;
                     task.end(&received);
-                    return Ok((build_request, received.map_err(|error| status(&error.into()))?));
+                    return Ok((build_request, received.map_err(|error| status(&error))?));
                 }
             };
             let received =
                 api.local().map_err(|error| status(&error))?.builder.receive(upload, build_request.file.clone()).await;
             task.end(&received);
-            return Ok((build_request, received.map_err(|error| status(&error.into()))?));
+            return Ok((build_request, received.map_err(|error| status(&error))?));
         }
         let task = self.progress.start_task("[internal] load build definition from Dockerfile");
         let read = read_file(session, &workspace, &build_request).await;
@@ -166,7 +161,7 @@ impl Build {
                 Some(("http" | "https" | "git" | "ssh", _)) => {
                     let builder = &api.local().map_err(|error| status(&error))?.builder;
                     let fetched = builder.fetch_files(&workspace, &value, session).await;
-                    NamedContext::Directory(fetched.map_err(|error| status(&error.into()))?)
+                    NamedContext::Directory(fetched.map_err(|error| status(&error))?)
                 }
                 Some(("docker-image", image)) => NamedContext::Image(image.trim_start_matches('/').to_owned()),
                 _ => {

@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
 use crate::attach::copy_streams;
-use crate::backend::EngineNode;
+use crate::facilities::EngineNode;
 use crate::{Api, ApiError, ApiVersion};
 
 /// How long a node may take to answer one of the requests that find or list containers. It may be starved of CPU time.
@@ -59,7 +59,7 @@ pub(super) async fn forward(
     let connecting = async {
         let began = Instant::now();
         api.silent_nodes.check(&node.id, began)?;
-        let connection = api.backend.cluster.connect(node).await.map_err(ApiError::from);
+        let connection = api.backend.cluster.connect(node).await;
         connection.inspect_err(|error| api.silent_nodes.record(&node.id, &error.message, began, Instant::now()))
     };
     let connection = connecting.await;

@@ -21,7 +21,7 @@ use tower::ServiceExt;
 use super::connection::forward;
 use super::lists::NODE_LABEL;
 use super::target::{change_filters, has_parameter, set_parameter, take_filter};
-use crate::backend::{BoxStream, EngineNode};
+use crate::facilities::{BoxStream, EngineNode};
 use crate::warning::with_warning;
 use crate::{Api, ApiError, ApiVersion, clock};
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt;
 
 use super::connection::{document, get};
-use crate::backend::EngineNode;
+use crate::facilities::EngineNode;
 use crate::params::Params;
 use crate::warning::with_warning;
 use crate::{Api, ApiError, ApiVersion};

@@ -19,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode, Uri};
 use tower::ServiceExt;
 
-use crate::backend::EngineNode;
+use crate::facilities::EngineNode;
 use crate::{Api, ApiError, ApiVersion};
 pub(crate) use connection::SilentNodes;
 use connection::{document, forward, get};

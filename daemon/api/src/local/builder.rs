@@ -21,10 +21,10 @@ use tokio::task::spawn_blocking;
 use super::Node;
 use super::download::download;
 use super::git;
-use super::images::failure;
-use crate::backend::{Event, Failure, Scope, Upload};
+use crate::ApiError;
 use crate::build::client::Client;
 use crate::convert::inspect;
+use crate::facilities::{Event, Scope, Upload};
 use crate::pipe;
 
 /// A received build context.
@@ -39,17 +39,17 @@ pub(crate) struct BuildContext {
 }
 
 /// Prepares a build context whose files are in a directory.
-fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, Failure> {
-    let dockerfile = context::prepare(&directory, dockerfile).map_err(Failure::Invalid)?;
+fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, ApiError> {
+    let dockerfile = context::prepare(&directory, dockerfile).map_err(ApiError::bad_request)?;
     Ok(BuildContext { workspace, directory, dockerfile })
 }
 
 /// Unpacks an archive with a build context.
-fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, Failure> {
-    let directory = workspace.directory().map_err(|error| failure(&error))?;
-    let target = std::fs::File::open(&directory).map_err(|error| Failure::Internal(error.to_string()))?;
-    let extracted = workspace.extract(archive, target.into(), Some((0, 0)), &Limits::default());
-    extracted.map_err(|error| failure(&error)).map(|()| directory)
+fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, ApiError> {
+    let directory = workspace.directory()?;
+    let target = std::fs::File::open(&directory).map_err(|error| ApiError::internal(error.to_string()))?;
+    workspace.extract(archive, target.into(), Some((0, 0)), &Limits::default())?;
+    Ok(directory)
 }
 
 /// Parameters of `docker commit`: creating an image from a container.
@@ -77,16 +77,16 @@ pub(crate) struct Builder(pub(super) Arc<Node>);
 
 impl Builder {
     /// Creates a directory for the files of a build.
-    pub(crate) async fn workspace(&self) -> Result<Arc<Workspace>, Failure> {
+    pub(crate) async fn workspace(&self) -> Result<Arc<Workspace>, ApiError> {
         let store = Arc::clone(&self.0.store);
-        spawn_blocking(move || store.workspace().map(Arc::new).map_err(|error| failure(&error))).await?
+        spawn_blocking(move || store.workspace().map(Arc::new).map_err(ApiError::from)).await?
     }
 
     /// Receives a build context: a tar archive, possibly compressed. `dockerfile` is a path in it.
-    pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, Failure> {
+    pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, ApiError> {
         let (store, reader) = (Arc::clone(&self.0.store), pipe::reader(context));
         spawn_blocking(move || {
-            let workspace = store.workspace().map_err(|error| failure(&error))?;
+            let workspace = store.workspace()?;
             let directory = extract(&workspace, reader)?;
             prepared(Arc::new(workspace), directory, &dockerfile)
         })
@@ -100,15 +100,15 @@ impl Builder {
         url: &str,
         dockerfile: String,
         client: &dyn Client,
-    ) -> Result<BuildContext, Failure> {
+    ) -> Result<BuildContext, ApiError> {
         let workspace = self.workspace().await?;
         let (directory, is_whole) = fetch(&workspace, url, client).await?;
         spawn_blocking(move || {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
             }
-            let text = context::read(&directory, SINGLE_FILE).map_err(Failure::Invalid)?.unwrap_or_default();
-            let directory = workspace.directory().map_err(|error| failure(&error))?;
+            let text = context::read(&directory, SINGLE_FILE).map_err(ApiError::bad_request)?.unwrap_or_default();
+            let directory = workspace.directory()?;
             Ok(BuildContext { workspace, directory, dockerfile: text })
         })
         .await?
@@ -120,7 +120,7 @@ impl Builder {
         workspace: &Arc<Workspace>,
         url: &str,
         client: &dyn Client,
-    ) -> Result<PathBuf, Failure> {
+    ) -> Result<PathBuf, ApiError> {
         fetch(workspace, url, client).await.map(|(directory, _)| directory)
     }
 
@@ -143,34 +143,34 @@ impl Builder {
     }
 
     /// The file system of an image, for sending single files.
-    pub(crate) async fn files(&self, id: String) -> Result<Outgoing, Failure> {
+    pub(crate) async fn files(&self, id: String) -> Result<Outgoing, ApiError> {
         let store = Arc::clone(&self.0.store);
         spawn_blocking(move || open(&store, &id).map(|(root, workspace)| Outgoing::new(root, workspace))).await?
     }
 
     /// The file system of an image as a tar archive.
-    pub(crate) async fn archive(&self, id: String) -> Result<Upload, Failure> {
+    pub(crate) async fn archive(&self, id: String) -> Result<Upload, ApiError> {
         let store = Arc::clone(&self.0.store);
         let (root, workspace) = spawn_blocking(move || open(&store, &id)).await??;
         Ok(pipe::download(|writer| async move {
             spawn_blocking(move || {
                 let packed = skep_image::pack_files(&root, (0, 0), writer);
                 drop(workspace);
-                packed.map_err(|error| Failure::Internal(error.to_string()))
+                packed.map_err(|error| ApiError::internal(error.to_string()))
             })
             .await?
         }))
     }
 
     /// Creates an image from a container. Returns the image's id.
-    pub(crate) async fn commit(&self, commit: Commit) -> Result<String, Failure> {
+    pub(crate) async fn commit(&self, commit: Commit) -> Result<String, ApiError> {
         let reference = Some(&commit.reference).filter(|name| !name.is_empty()).map(|name| Reference::parse(name));
-        let reference = reference.transpose().map_err(|error| Failure::Invalid(error.to_string()))?;
+        let reference = reference.transpose().map_err(|error| ApiError::bad_request(error.to_string()))?;
         let found = self.0.engine.inspect(&commit.container);
         let container =
-            found.map_err(|_| Failure::NotFound(format!("No such container: {}", commit.container)))?.record;
+            found.map_err(|_| ApiError::not_found(format!("No such container: {}", commit.container)))?.record;
         let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let image = spawn_blocking(move || store.resolve(&image_id).map_err(|error| failure(&error))).await??;
+        let image = spawn_blocking(move || store.resolve(&image_id).map_err(ApiError::from)).await??;
         let wanted = skep_build::Commit {
             settings: inspect::committed(inspect::config(&container, &image.config, ""), &commit.config),
             changes: commit.changes,
@@ -184,16 +184,16 @@ impl Builder {
         let guard = workspace.cancel_on_drop();
         let container_id = container.id.clone();
         let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let create = move || -> Result<_, Failure> {
-            let (_, mut files, document) = workspace.image(&image_id).map_err(|error| failure(&error))?;
+        let create = move || -> Result<_, ApiError> {
+            let (_, mut files, document) = workspace.image(&image_id)?;
             if let Some(changes) = changes {
-                files = workspace.copy_layer(&files, &changes).map_err(|error| failure(&error))?;
+                files = workspace.copy_layer(&files, &changes)?;
             }
             let document = skep_build::commit(&document, &wanted, files.diff_ids(), jiff::Timestamp::now());
-            let document = document.map_err(Failure::Invalid)?;
+            let document = document.map_err(ApiError::bad_request)?;
             let names: Vec<Reference> = reference.into_iter().collect();
-            let made = workspace.create_image(&document, &files, &names).map_err(|error| failure(&error))?;
-            store.set_parent(&made.id, &image_id, container_id).map_err(|error| failure(&error))?;
+            let made = workspace.create_image(&document, &files, &names)?;
+            store.set_parent(&made.id, &image_id, container_id)?;
             Ok(made)
         };
         // In a separate task, so that the container is resumed even if the client disconnects.
@@ -201,17 +201,17 @@ impl Builder {
         let made = tokio::spawn(async move {
             // Fails if the container does not run or is paused already.
             let paused = commit.pause && engine.pause(&id, true).await.is_ok();
-            let made = spawn_blocking(create).await.map_err(Failure::from).flatten();
+            let made = spawn_blocking(create).await.map_err(ApiError::from).flatten();
             // The container may have ended just before the pause.
             if paused
                 && let Err(error) = engine.pause(&id, false).await
                 && engine.runtime().is_paused(&id)
             {
-                return Err(Failure::Internal(error.to_string()));
+                return Err(ApiError::internal(error.to_string()));
             }
             made
         });
-        let made = made.await.map_err(|error| Failure::Internal(error.to_string()))??;
+        let made = made.await.map_err(|error| ApiError::internal(error.to_string()))??;
         guard.disarm();
         if let Some(name) = made.references.first() {
             self.0.images.emit("tag", &made.id, name).await;
@@ -237,39 +237,36 @@ impl Builder {
     }
 
     /// Entries of the build cache.
-    pub(crate) async fn cache(&self) -> Result<Vec<CacheItem>, Failure> {
+    pub(crate) async fn cache(&self) -> Result<Vec<CacheItem>, ApiError> {
         let store = Arc::clone(&self.0.store);
-        spawn_blocking(move || store.cache().map_err(|error| failure(&error))).await?
+        spawn_blocking(move || store.cache().map_err(ApiError::from)).await?
     }
 
     /// Removes the given entries of the build cache, then the oldest others until at most `keep` bytes are left. `all`: also
     /// removes the directories of cache mounts.
-    pub(crate) async fn prune(&self, keys: Vec<String>, keep: u64, all: bool) -> Result<Pruned, Failure> {
+    pub(crate) async fn prune(&self, keys: Vec<String>, keep: u64, all: bool) -> Result<Pruned, ApiError> {
         let store = Arc::clone(&self.0.store);
         spawn_blocking(move || {
             let keys: Vec<Digest> = keys.iter().filter_map(|key| Digest::parse(key).ok()).collect();
             if all {
-                store.prune_cache_mounts().map_err(|error| failure(&error))?;
+                store.prune_cache_mounts()?;
             }
-            store.prune_cache(|item| keys.contains(&item.key), keep).map_err(|error| failure(&error))
+            store.prune_cache(|item| keys.contains(&item.key), keep).map_err(ApiError::from)
         })
         .await?
     }
 }
 
 /// The file system of an image, open for reading as long as the workspace lives.
-fn open(store: &Store, id: &str) -> Result<(OwnedFd, Workspace), Failure> {
-    let opened = || {
-        let workspace = store.workspace()?;
-        let (_, files, _) = workspace.image(id)?;
-        let mut layers = workspace.layers(&files);
-        // An overlay has at least one lower directory.
-        layers.insert(0, workspace.directory()?);
-        Ok((layers, workspace.directory()?, workspace.directory()?, workspace))
-    };
-    let (layers, upper, work, workspace) = opened().map_err(|error| failure(&error))?;
+fn open(store: &Store, id: &str) -> Result<(OwnedFd, Workspace), ApiError> {
+    let workspace = store.workspace()?;
+    let (_, files, _) = workspace.image(id)?;
+    let mut layers = workspace.layers(&files);
+    // An overlay has at least one lower directory.
+    layers.insert(0, workspace.directory()?);
+    let (upper, work) = (workspace.directory()?, workspace.directory()?);
     let root = skep_runtime::merge(&layers, &upper, &work);
-    let root = root.map_err(|error| Failure::Internal(format!("the layers of {id} can't be mounted: {error}")))?;
+    let root = root.map_err(|error| ApiError::internal(format!("the layers of {id} can't be mounted: {error}")))?;
     Ok((root, workspace))
 }
 
@@ -279,18 +276,18 @@ const GIT_TOKEN: &str = "GIT_AUTH_TOKEN";
 
 /// Fetches the files of an address. Returns their directory, and whether they are a whole build context: otherwise there is one
 /// file, [`SINGLE_FILE`].
-async fn fetch(workspace: &Arc<Workspace>, url: &str, client: &dyn Client) -> Result<(PathBuf, bool), Failure> {
-    let directory = workspace.directory().map_err(|error| failure(&error))?;
+async fn fetch(workspace: &Arc<Workspace>, url: &str, client: &dyn Client) -> Result<(PathBuf, bool), ApiError> {
+    let directory = workspace.directory()?;
     if let Some(repository) = Repository::parse(url) {
-        checkout(workspace, &repository, client, &directory).await.map_err(Failure::Invalid)?;
+        checkout(workspace, &repository, client, &directory).await.map_err(ApiError::bad_request)?;
         return Ok((directory, true));
     }
     let path = directory.join(SINGLE_FILE);
-    download(url, &path).await.map_err(Failure::Invalid)?;
+    download(url, &path).await.map_err(ApiError::bad_request)?;
     let workspace = Arc::clone(workspace);
     spawn_blocking(move || {
-        let file = std::fs::File::open(&path).map_err(|error| Failure::Internal(error.to_string()))?;
-        let is_archive = skep_image::is_archive(&file).map_err(|error| Failure::Internal(error.to_string()))?;
+        let file = std::fs::File::open(&path).map_err(|error| ApiError::internal(error.to_string()))?;
+        let is_archive = skep_image::is_archive(&file).map_err(|error| ApiError::internal(error.to_string()))?;
         if is_archive { Ok((extract(&workspace, file)?, true)) } else { Ok((directory, false)) }
     })
     .await?

@@ -12,7 +12,8 @@ use skep_runtime::{ContainerSpec, Names, ProcessSpec, Stats as Usage};
 
 use super::described::{addresses, local_network, mac, network_use, plain_network, status, system_cpu_ns};
 use super::{Container, ContainerNetwork, ContainerProcess, MountPoint, NetworkUse, Node, Stats};
-use crate::backend::{BoxStream, Failure};
+use crate::ApiError;
+use crate::facilities::BoxStream;
 
 /// The node's containers. A `name` is an id, an unambiguous prefix of one, or a name.
 #[derive(Clone)]
@@ -29,7 +30,7 @@ impl Containers {
     }
 
     /// Describes the container with this name.
-    pub(crate) async fn inspect(&self, name: &str) -> Result<Container, Failure> {
+    pub(crate) async fn inspect(&self, name: &str) -> Result<Container, ApiError> {
         Ok(self.describe(self.engine().inspect(name)?).await)
     }
 
@@ -38,16 +39,16 @@ impl Containers {
         &self,
         name: &str,
         options: LogOptions,
-    ) -> Result<BoxStream<Result<LogBatch, Failure>>, Failure> {
+    ) -> Result<BoxStream<Result<LogBatch, ApiError>>, ApiError> {
         let container = self.engine().inspect(name)?.record;
         if container.log_driver.as_ref().is_some_and(|driver| driver.name == "none") {
-            return Err(Failure::Invalid("configured logging driver does not support reading".to_owned()));
+            return Err(ApiError::bad_request("configured logging driver does not support reading"));
         }
         let log = ContainerLog::open(self.engine().runtime(), &container.id, &options);
         Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
             let batch = match log.next().await? {
                 Ok(line) => Ok(LogBatch { lines: vec![line], ..LogBatch::default() }),
-                Err(message) => Err(Failure::Internal(message)),
+                Err(message) => Err(ApiError::internal(message)),
             };
             Some((batch, log))
         })))
@@ -68,16 +69,16 @@ impl Containers {
     }
 
     /// Current resource usage; `None` when the container is not running.
-    pub(crate) async fn stats(&self, name: &str) -> Result<Option<Stats>, Failure> {
+    pub(crate) async fn stats(&self, name: &str) -> Result<Option<Stats>, ApiError> {
         self.stats_of(&self.inspect(name).await?).await
     }
 
     /// Like [`Containers::stats`], for a container that was described already.
-    pub(crate) async fn stats_of(&self, container: &Container) -> Result<Option<Stats>, Failure> {
+    pub(crate) async fn stats_of(&self, container: &Container) -> Result<Option<Stats>, ApiError> {
         if !container.status.state.runs() {
             return Ok(None);
         }
-        let used = self.engine().runtime().stats(&container.id).await.map_err(|e| Failure::Internal(e.to_string()))?;
+        let used = self.engine().runtime().stats(&container.id).await.map_err(|e| ApiError::internal(e.to_string()))?;
         let of_machine = u64::try_from(self.0.info.facts().await.resources.memory_bytes).unwrap_or_default();
         Ok(Some(Stats {
             cpu_ns: used.cpu_ns,

@@ -10,8 +10,8 @@ use skep_engine::{Engine, Owner};
 use skep_image::{Image, Layer, Limits, Platform, Reference, Removed, Store};
 use skep_proto::time::unix_ns;
 
-use crate::backend::{Event, Failure, Scope, Upload};
-use crate::{EventHub, pipe};
+use crate::facilities::{Event, Scope, Upload};
+use crate::{ApiError, EventHub, pipe};
 
 /// Parameters of an image import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,14 +44,14 @@ impl Images {
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> skep_image::Result<T> + Send + 'static,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, ApiError> {
         let store = Arc::clone(&self.store);
-        tokio::task::spawn_blocking(move || work(&store)).await?.map_err(|error| failure(&error))
+        Ok(tokio::task::spawn_blocking(move || work(&store)).await??)
     }
 
     /// All images. An image that was fetched for a task has the name that its service uses, unless that name means
     /// another image here.
-    pub(crate) async fn list(&self) -> Result<Vec<Image>, Failure> {
+    pub(crate) async fn list(&self) -> Result<Vec<Image>, ApiError> {
         let mut images = self.blocking(Store::list).await?;
         for (name, id) in self.names_of_tasks() {
             if !images.iter().any(|image| image.references.contains(&name))
@@ -78,32 +78,32 @@ impl Images {
     }
 
     /// The layers of each image by image id, base layer first. Images may share layers.
-    pub(crate) async fn layers(&self) -> Result<BTreeMap<String, Vec<Layer>>, Failure> {
+    pub(crate) async fn layers(&self) -> Result<BTreeMap<String, Vec<Layer>>, ApiError> {
         self.blocking(Store::layers_by_image).await
     }
 
     /// Describes the image with this name.
-    pub(crate) async fn inspect(&self, name: &str) -> Result<Image, Failure> {
+    pub(crate) async fn inspect(&self, name: &str) -> Result<Image, ApiError> {
         let wanted = name.to_owned();
         match self.blocking(move |store| store.resolve(&wanted)).await {
-            Err(Failure::NotFound(why)) => {
+            Err(error) if error.status == http::StatusCode::NOT_FOUND => {
                 let name = Reference::parse(name).map(|name| name.or_latest().familiar()).unwrap_or_default();
                 let images = self.list().await?.into_iter();
-                images.into_iter().find(|image| image.references.contains(&name)).ok_or(Failure::NotFound(why))
+                images.into_iter().find(|image| image.references.contains(&name)).ok_or(error)
             }
             found => found,
         }
     }
 
     /// The name, or the id of the image if the store does not have the name: see [`Self::names_of_tasks`].
-    async fn stored(&self, name: &str) -> Result<String, Failure> {
+    async fn stored(&self, name: &str) -> Result<String, ApiError> {
         let (image, wanted) = (self.inspect(name).await?, name.to_owned());
         let is_stored = self.blocking(move |store| Ok(store.resolve(&wanted).is_ok())).await?;
         Ok(if is_stored { name.to_owned() } else { image.id })
     }
 
     /// Loads an image archive. Returns a reference for each image, or its id if it has none.
-    pub(crate) async fn load(&self, archive: Upload) -> Result<Vec<String>, Failure> {
+    pub(crate) async fn load(&self, archive: Upload) -> Result<Vec<String>, ApiError> {
         let reader = pipe::reader(archive);
         let loaded = self.blocking(move |store| store.load(reader, &Limits::default())).await?;
         for image in &loaded {
@@ -116,7 +116,7 @@ impl Images {
     }
 
     /// Creates an image from a root file system. Returns its id.
-    pub(crate) async fn import(&self, root: Upload, request: Import) -> Result<String, Failure> {
+    pub(crate) async fn import(&self, root: Upload, request: Import) -> Result<String, ApiError> {
         let reader = pipe::reader(root);
         let loaded = self
             .blocking(move |store| {
@@ -134,7 +134,7 @@ impl Images {
     }
 
     /// Returns an archive of the images, in the format that `load` reads.
-    pub(crate) async fn save(&self, names: Vec<String>) -> Result<Upload, Failure> {
+    pub(crate) async fn save(&self, names: Vec<String>) -> Result<Upload, ApiError> {
         let (mut images, mut stored) = (Vec::new(), Vec::new());
         for name in &names {
             images.push(self.inspect(name).await?);
@@ -160,7 +160,7 @@ impl Images {
     }
 
     /// Adds a reference to an image.
-    pub(crate) async fn tag(&self, name: &str, reference: &str) -> Result<(), Failure> {
+    pub(crate) async fn tag(&self, name: &str, reference: &str) -> Result<(), ApiError> {
         let (name, tagged) = (self.stored(name).await?, reference.to_owned());
         self.blocking(move |store| store.tag(&name, &tagged)).await?;
         let image = self.inspect(reference).await?;
@@ -173,7 +173,7 @@ impl Images {
     ///
     /// # Errors
     /// An image that is unknown or in use.
-    pub async fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, Failure> {
+    pub async fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, ApiError> {
         let (image, stored, in_use) = (self.inspect(name).await?, self.stored(name).await?, self.in_use().await?);
         let removed = self.blocking(move |store| store.remove(&stored, force, &in_use)).await?;
         for removed in &removed {
@@ -191,10 +191,10 @@ impl Images {
     ///
     /// # Errors
     /// Containers that can't be listed.
-    pub async fn in_use(&self) -> Result<HashMap<String, String>, Failure> {
+    pub async fn in_use(&self) -> Result<HashMap<String, String>, ApiError> {
         let Some(engine) = &self.engine else { return Ok(HashMap::new()) };
         let runtime = engine.runtime();
-        let unreadable = |e: skep_runtime::Error| Failure::Internal(format!("containers can't be listed: {e}"));
+        let unreadable = |e: skep_runtime::Error| ApiError::internal(format!("containers can't be listed: {e}"));
         let mut in_use = HashMap::new();
         // The runtime doesn't know containers that never ran.
         for container in engine.list() {
@@ -232,35 +232,5 @@ pub(super) fn event(action: &str, id: &str, name: &str, labels: BTreeMap<String,
         id: id.to_owned(),
         attributes: labels.into_iter().chain(name).collect(),
         scope: Scope::Local,
-    }
-}
-
-pub(super) fn failure(error: &skep_image::Error) -> Failure {
-    // The message of an error often contains the message of its cause.
-    let text = skep_common::error_chain(error);
-    use skep_image::Error as E;
-    match error {
-        // Clients look for these words.
-        E::NotFound(name) => Failure::NotFound(format!("No such image: {name}")),
-        E::Conflict { .. } => Failure::Conflict(text),
-        E::Io { .. } | E::Damaged { .. } | E::Busy { .. } => Failure::Internal(text),
-        _ => Failure::Invalid(text),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-
-    use super::*;
-
-    #[test]
-    fn error_causes_are_not_repeated() {
-        let cause = || io::Error::new(io::ErrorKind::UnexpectedEof, "the archive ends early");
-        let repeats = skep_image::Error::Archive { why: cause().to_string(), source: Some(cause()) };
-        let text = failure(&repeats).to_string();
-        assert_eq!(text.matches("the archive ends early").count(), 1, "{text}");
-        let adds = skep_image::Error::Archive { why: "its third file".to_owned(), source: Some(cause()) };
-        assert!(failure(&adds).to_string().ends_with("its third file: the archive ends early"), "{}", failure(&adds));
     }
 }

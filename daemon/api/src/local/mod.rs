@@ -24,7 +24,7 @@ pub(crate) use images::Import;
 pub(crate) use registries::{Pull, Registries};
 
 use crate::EventHub;
-use crate::backend::{Cluster, NodeInfo};
+use crate::facilities::{Cluster, NodeInfo};
 
 /// The state that builds, registries and containers share.
 struct Node {

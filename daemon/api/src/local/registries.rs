@@ -12,13 +12,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Node;
-use super::images;
-use crate::backend::{BoxStream, Failure};
+use crate::ApiError;
+use crate::facilities::BoxStream;
 
 /// Deadline for a registry to resolve the name of an image that this node has.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Updates = BoxStream<Result<Update, Failure>>;
+type Updates = BoxStream<Result<Update, ApiError>>;
 
 /// Parameters of an image pull.
 #[derive(Clone, Debug, Default)]
@@ -38,21 +38,21 @@ pub(crate) struct Registries(pub(super) Arc<Node>);
 
 impl Registries {
     /// Pulls an image, from a registry or else from another manager that has it.
-    pub(crate) async fn pull(&self, pull: Pull) -> Result<Updates, Failure> {
+    pub(crate) async fn pull(&self, pull: Pull) -> Result<Updates, ApiError> {
         let name = parse(&pull.name)?;
         let platform = match pull.platform.as_str() {
             "" => None,
-            text => Some(Platform::parse(text).map_err(|e| images::failure(&e))?),
+            text => Some(Platform::parse(text)?),
         };
         let credentials = pull.credentials;
         let names = if name.tag().is_some() || name.digest().is_some() {
             vec![name]
         } else {
-            let tags = self.0.registries.tags(&name, &credentials).await.map_err(|e| failure(&e))?;
+            let tags = self.0.registries.tags(&name, &credentials).await?;
             tags.iter().map(|tag| parse(&format!("{name}:{tag}"))).collect::<Result<_, _>>()?
         };
         let Some(first) = names.first() else {
-            return Err(Failure::NotFound(format!("repository {} has no tags", pull.name)));
+            return Err(ApiError::not_found(format!("repository {} has no tags", pull.name)));
         };
         let found = self.0.registries.find(first, platform.as_ref(), &credentials).await;
         let (progress, updates) = Progress::new();
@@ -62,7 +62,7 @@ impl Registries {
             Err(error) => {
                 let elsewhere = async { self.0.cluster.find_image(&first.familiar()).await };
                 let found = if platform.is_none() { elsewhere.await } else { None };
-                let Some(found) = found else { return Err(failure(&error)) };
+                let Some(found) = found else { return Err(error.into()) };
                 let name = first.clone();
                 return Ok(streamed(
                     updates,
@@ -75,30 +75,28 @@ impl Registries {
             for name in &names {
                 let found = match found.take() {
                     Some(found) => found,
-                    None => {
-                        this.0.registries.find(name, platform.as_ref(), &credentials).await.map_err(|e| failure(&e))?
-                    }
+                    None => this.0.registries.find(name, platform.as_ref(), &credentials).await?,
                 };
-                this.pull_one(name, found, &progress).await.map_err(|e| failure(&e))?;
+                this.pull_one(name, found, &progress).await?;
             }
             Ok(())
         }))
     }
 
     /// Pushes an image. A name without a tag pushes all tags of the repository.
-    pub(crate) async fn push(&self, name: String, credentials: Credentials) -> Result<Updates, Failure> {
+    pub(crate) async fn push(&self, name: String, credentials: Credentials) -> Result<Updates, ApiError> {
         let name = parse(&name)?;
         let names = if name.tag().is_some() { vec![name.clone()] } else { self.tagged(&name).await? };
         if names.is_empty() {
             let text = format!("An image does not exist locally with the tag: {}", name.familiar_repository());
-            return Err(Failure::NotFound(text));
+            return Err(ApiError::not_found(text));
         }
         let (progress, updates) = Progress::new();
         let this = self.clone();
         Ok(streamed(updates, async move {
             progress.line(format!("The push refers to repository [{}]", name.repository())).await;
             for name in &names {
-                this.0.registries.push(name, &credentials, &progress).await.map_err(|e| failure(&e))?;
+                this.0.registries.push(name, &credentials, &progress).await?;
                 this.0.images.emit("push", &name.familiar(), &name.familiar_repository()).await;
             }
             Ok(())
@@ -111,7 +109,7 @@ impl Registries {
     }
 
     /// Returns the manifest descriptor of an image name.
-    pub(crate) async fn distribution(&self, name: &str, credentials: &Credentials) -> Result<Distribution, Failure> {
+    pub(crate) async fn distribution(&self, name: &str, credentials: &Credentials) -> Result<Distribution, ApiError> {
         let reference = parse(name)?;
         let local = self.local(name.to_owned()).await;
         if let Some((local, false)) = local {
@@ -124,7 +122,7 @@ impl Registries {
             return Ok(found);
         }
         let asked = self.0.registries.distribution(&reference, credentials);
-        let Some((local, _)) = local else { return asked.await.map_err(|error| failure(&error)) };
+        let Some((local, _)) = local else { return asked.await.map_err(ApiError::from) };
         match tokio::time::timeout(REGISTRY_TIMEOUT, asked).await {
             Ok(Ok(found)) => Ok(found),
             Ok(Err(error)) => {
@@ -136,8 +134,8 @@ impl Registries {
     }
 
     /// Checks credentials.
-    pub(crate) async fn login(&self, credentials: &Credentials) -> Result<(), Failure> {
-        self.0.registries.login(credentials).await.map_err(|error| failure(&error))
+    pub(crate) async fn login(&self, credentials: &Credentials) -> Result<(), ApiError> {
+        self.0.registries.login(credentials).await.map_err(ApiError::from)
     }
 
     /// Searches repositories.
@@ -146,8 +144,8 @@ impl Registries {
         term: &str,
         limit: usize,
         credentials: &Credentials,
-    ) -> Result<Vec<Hit>, Failure> {
-        self.0.registries.search(term, limit, credentials).await.map_err(|error| failure(&error))
+    ) -> Result<Vec<Hit>, ApiError> {
+        self.0.registries.search(term, limit, credentials).await.map_err(ApiError::from)
     }
 }
 
@@ -166,10 +164,10 @@ impl Registries {
     }
 
     /// Copies an image from a manager that built or loaded it.
-    async fn fetch(&self, name: &Reference, digest: &Digest, progress: &Progress) -> Result<(), Failure> {
+    async fn fetch(&self, name: &Reference, digest: &Digest, progress: &Progress) -> Result<(), ApiError> {
         let familiar = name.familiar();
         progress.line(format!("Pulling {familiar} from another node of the swarm")).await;
-        self.0.cluster.fetch_image(&familiar, digest).await.map_err(Failure::Internal)?;
+        self.0.cluster.fetch_image(&familiar, digest).await.map_err(ApiError::internal)?;
         progress.line(format!("Digest: {digest}")).await;
         progress.line(format!("Status: Downloaded newer image for {familiar}")).await;
         self.0.images.emit("pull", &familiar, &name.familiar_repository()).await;
@@ -190,41 +188,31 @@ impl Registries {
     }
 
     /// All names of a repository that this node has an image for.
-    async fn tagged(&self, repository: &Reference) -> Result<Vec<Reference>, Failure> {
+    async fn tagged(&self, repository: &Reference) -> Result<Vec<Reference>, ApiError> {
         let store = Arc::clone(&self.0.store);
         let images = tokio::task::spawn_blocking(move || store.list()).await;
-        let images = images.map_err(|e| Failure::Internal(e.to_string()))?.map_err(|e| images::failure(&e))?;
+        let images = images.map_err(|e| ApiError::internal(e.to_string()))??;
         let names = images.iter().flat_map(|image| &image.references).filter_map(|name| Reference::parse(name).ok());
         Ok(names.filter(|name| name.repository() == repository.repository()).collect())
     }
 }
 
-fn parse(name: &str) -> Result<Reference, Failure> {
-    Reference::parse(name).map_err(|error| Failure::Invalid(format!("invalid reference format: {error}")))
+fn parse(name: &str) -> Result<Reference, ApiError> {
+    Reference::parse(name).map_err(|error| ApiError::bad_request(format!("invalid reference format: {error}")))
 }
 
 /// The progress of a transfer, and its error at the end. Dropping the stream ends the transfer.
 fn streamed(
     updates: mpsc::Receiver<Update>,
-    transfer: impl Future<Output = Result<(), Failure>> + Send + 'static,
+    transfer: impl Future<Output = Result<(), ApiError>> + Send + 'static,
 ) -> Updates {
     let transfer = AbortOnDropHandle::new(tokio::spawn(transfer));
     let end = stream::once(async move {
         match transfer.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Err(error)),
-            Err(error) => Some(Err(Failure::Internal(format!("the transfer was ended: {error}")))),
+            Err(error) => Some(Err(ApiError::internal(format!("the transfer was ended: {error}")))),
         }
     });
     Box::pin(ReceiverStream::new(updates).map(Ok).chain(end.filter_map(std::future::ready)))
-}
-
-fn failure(error: &Error) -> Failure {
-    let text = error.to_string();
-    match error {
-        Error::Image(error) => images::failure(error),
-        Error::NoManifest(_) | Error::Denied { .. } | Error::NoPlatform { .. } => Failure::NotFound(text),
-        Error::Unauthorized { .. } | Error::NoCredentials(_) => Failure::Unauthorized(text),
-        _ => Failure::Internal(text),
-    }
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use skep_api::backend::*;
+use skep_api::ApiError;
+use skep_api::facilities::*;
 use skep_proto::v1;
 
 use super::{Fake, SECOND, State};
@@ -17,7 +18,7 @@ impl Cluster for Membership {
         manager.then(|| self.0.clone() as Arc<Control>)
     }
 
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, Failure>> {
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>> {
         Box::pin(async move {
             let mut state = self.0.state();
             let id = skep_proto::id::new();
@@ -92,18 +93,18 @@ impl Cluster for Membership {
         })
     }
 
-    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(
-            async move { Err(Failure::Invalid(format!("manager {} can't be reached", request.remotes.join(",")))) },
-        )
+    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            Err(ApiError::bad_request(format!("manager {} can't be reached", request.remotes.join(","))))
+        })
     }
 
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), Failure>> {
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             if !force {
                 let text =
                     "You are attempting to leave the swarm on a node that is participating as a manager. Use --force";
-                return Err(Failure::Unavailable(text.to_owned()));
+                return Err(ApiError::unavailable(text));
             }
             *self.0.state() = State::default();
             Ok(())

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use futures::StreamExt;
-use skep_api::backend::*;
+use skep_api::facilities::*;
 use skep_api::{Api, Backend, EventHub};
 use skep_image::Store;
 use skep_proto::v1::{self, control_server};

@@ -1,7 +1,8 @@
 //! Node information and logs of tasks.
 
 use futures::future::BoxFuture;
-use skep_api::backend::*;
+use skep_api::ApiError;
+use skep_api::facilities::*;
 use skep_proto::v1;
 
 use super::{Fake, SECOND, now_ns};
@@ -56,7 +57,7 @@ impl TaskLogs for Fake {
         task_ids: Vec<String>,
         _: Option<String>,
         _: v1::LogOptions,
-    ) -> BoxFuture<'_, Result<BoxStream<Result<v1::LogBatch, Failure>>, Failure>> {
+    ) -> BoxFuture<'_, Result<BoxStream<Result<v1::LogBatch, ApiError>>, ApiError>> {
         Box::pin(async move {
             let node = self.state().swarm.node_id.clone();
             let batches: Vec<_> = task_ids.iter().map(|id| Ok(two_lines(id, &node))).collect();

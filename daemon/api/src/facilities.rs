@@ -24,7 +24,7 @@ use tokio::io::DuplexStream;
 use tonic::Status;
 
 use super::local::{Images, Local};
-use super::{EventHub, Program};
+use super::{ApiError, EventHub, Program};
 
 /// A boxed stream that owns its source.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
@@ -34,55 +34,6 @@ pub type Upload = BoxStream<Result<Bytes, std::io::Error>>;
 
 /// The cluster's API: a manager's gRPC service. It forwards calls to the leader and limits their time.
 pub type Control = dyn control_server::Control<WatchEventsStream = BoxStream<Result<ClusterEvent, Status>>>;
-
-/// An error of the node. Each variant has an HTTP status, and a message for the client.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    /// The request is invalid (400).
-    #[error("{0}")]
-    Invalid(String),
-    /// The object does not exist (404).
-    #[error("{0}")]
-    NotFound(String),
-    /// The object already exists or is in use (409).
-    #[error("{0}")]
-    Conflict(String),
-    /// The node's state does not allow the request, e.g. it is already in a swarm (503, as clients of `/swarm` expect).
-    #[error("{0}")]
-    Unavailable(String),
-    /// This build or node does not support the request (501).
-    #[error("{0}")]
-    Unsupported(String),
-    /// The object is already in the requested state (304).
-    #[error("{0}")]
-    Unchanged(String),
-    /// A registry rejected the credentials (401).
-    #[error("{0}")]
-    Unauthorized(String),
-    /// An internal error (500).
-    #[error("{0}")]
-    Internal(String),
-}
-
-impl From<skep_engine::Error> for Failure {
-    fn from(error: skep_engine::Error) -> Self {
-        use skep_engine::Error as E;
-        let text = error.to_string();
-        match error {
-            E::NotFound { .. } | E::NoVolume(_) | E::NoFile { .. } => Self::NotFound(text),
-            E::Invalid(_) => Self::Invalid(text),
-            E::Conflict(_) => Self::Conflict(text),
-            E::Unchanged(_) => Self::Unchanged(text),
-            E::Failed(_) => Self::Internal(text),
-        }
-    }
-}
-
-impl From<tokio::task::JoinError> for Failure {
-    fn from(error: tokio::task::JoinError) -> Self {
-        Self::Internal(format!("a background task panicked or was cancelled: {error}"))
-    }
-}
 
 /// Everything that the API needs from one node.
 #[derive(Clone)]
@@ -261,29 +212,29 @@ pub trait Cluster: Send + Sync + 'static {
     fn mark(&self, _extensions: &mut tonic::Extensions) {}
 
     /// Creates a swarm with this node as its only manager. Returns the node's id.
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, Failure>>;
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>>;
 
     /// Creates a swarm with the objects of another one. Returns those that were left out. Changes nothing if there are some and
     /// `request.skip_refused` is false.
-    fn import(&self, _request: Import) -> BoxFuture<'_, Result<Vec<Refused>, Failure>> {
-        Box::pin(async { Err(Failure::Unsupported("this node can't take over a swarm".to_owned())) })
+    fn import(&self, _request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>> {
+        Box::pin(async { Err(ApiError::unsupported("this node can't take over a swarm")) })
     }
 
     /// The whole state of the swarm with its keys and secrets, encoded. `user`: who asks for it.
-    fn backup(&self, _user: String) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async { Err(Failure::Unsupported("this node makes no backups".to_owned())) })
+    fn backup(&self, _user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
+        Box::pin(async { Err(ApiError::unsupported("this node makes no backups")) })
     }
 
     /// Creates a swarm with the state of a backup and this node as its only manager. Returns the node's id.
-    fn restore(&self, _request: Restore) -> BoxFuture<'_, Result<String, Failure>> {
-        Box::pin(async { Err(Failure::Unsupported("this node can't restore a swarm".to_owned())) })
+    fn restore(&self, _request: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
+        Box::pin(async { Err(ApiError::unsupported("this node can't restore a swarm")) })
     }
 
     /// Joins a swarm. Returns when the node is a member, or when joining has failed.
-    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), Failure>>;
+    fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Leaves the swarm. A manager needs `force`.
-    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), Failure>>;
+    fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Finds a port that is already in use by a process or a user's container, among ports that a service wants to publish
     /// on all nodes. Returns the port, and its user with the node.
@@ -317,15 +268,15 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// Opens a connection to the Engine API of another node.
-    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, Failure>> {
+    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>> {
         Box::pin(async {
-            Err(Failure::Unavailable(format!("node {} can't be reached: this node is no manager", node.name)))
+            Err(ApiError::unavailable(format!("node {} can't be reached: this node is no manager", node.name)))
         })
     }
 
     /// Unlocks a locked manager.
-    fn unlock(&self, _unlock_key: String) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async { Err(Failure::Conflict("swarm is not locked".to_owned())) })
+    fn unlock(&self, _unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async { Err(ApiError::conflict("swarm is not locked")) })
     }
 }
 
@@ -467,7 +418,7 @@ pub trait TaskLogs: Send + Sync + 'static {
         task_ids: Vec<String>,
         service_id: Option<String>,
         options: LogOptions,
-    ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, Failure>>, Failure>>;
+    ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>>;
 }
 
 /// The scope of an event.
