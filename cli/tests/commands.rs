@@ -1,4 +1,5 @@
-//! Tests of the `skep` program with an in-memory node: command lines, output and exit codes.
+//! Tests of the `skep` program with an in-memory node: command lines, output and exit codes. The commands for networks and
+//! images need a container engine, and are tested in `tests/tests/clusters/api.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 #[path = "../../daemon/api/tests/api_fake/mod.rs"]
@@ -9,7 +10,8 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_api::{follow_cluster, serve};
+use api_fake::Mount;
+use skep_api::serve;
 use tokio::net::UnixListener;
 
 /// Creating a service waits five seconds until its tasks count as stable.
@@ -32,8 +34,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let listener = UnixListener::bind(&path).unwrap();
-        let (api, fake) = api_fake::api();
-        tokio::spawn(follow_cluster(api.clone()));
+        let (api, fake) = api_fake::api(&[Mount::Node, Mount::Swarm, Mount::Events]);
         tokio::spawn(serve(api, listener, |_| String::new()));
         Self { host: format!("unix://{}", path.display()), dir, fake }
     }
@@ -42,15 +43,6 @@ impl Node {
         let path: PathBuf = self.dir.path().join(name);
         std::fs::write(&path, content).unwrap();
         path.display().to_string()
-    }
-
-    /// An archive of the image `saved:latest`, which this node no longer has.
-    async fn saved_image(&self) -> String {
-        self.fake.add_image("saved:latest");
-        let archive = self.file("saved", "");
-        self.ok(&format!("image save -o {archive} saved")).await;
-        self.ok("image rm saved").await;
-        archive
     }
 
     async fn skep(&self, line: &str) -> CommandOutput {
@@ -140,21 +132,12 @@ async fn a_swarm_and_its_services_are_managed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_networks_secrets_images_and_events() {
+async fn nodes_secrets_and_events() {
     let node = Node::start();
     node.ok("swarm init").await;
     assert!(node.ok("swarm join-token -q manager").await.starts_with("SWMTKN-1-"));
     assert_ne!(node.ok("swarm join-token -q worker").await, node.ok("swarm join-token --rotate -q worker").await);
-    node.ok("network create --subnet 10.9.0.0/24 back").await;
-    assert!(node.ok("network ls").await.contains("back            overlay   swarm"));
-    node.ok("network rm back").await;
-    node.fails("network rm back", "network back not found").await;
-    node.fails("network create -d weave x", "unknown driver \"weave\"; use").await;
-    node.ok("network create --ingress mesh").await;
-    node.fails("network rm mesh", "use --force").await;
-    assert!(node.ok("network ls").await.contains("mesh"), "it was removed unasked");
-    assert_eq!(node.ok("network rm -f mesh nowhere").await, "mesh\n");
-    for verb in ["service ls", "task ls", "network ls", "node ls", "image ls", "ps", "secret ls"] {
+    for verb in ["service ls", "task ls", "node ls", "secret ls"] {
         let words: Vec<&str> = verb.split(' ').chain(["--format", "{{.Bogus}}"]).collect();
         let seen = node.args(&words).await;
         assert!(seen.code == 1 && seen.err.contains("no field \"Bogus\"") && seen.err.contains("ID"), "{}", seen.err);
@@ -195,14 +178,11 @@ async fn nodes_networks_secrets_images_and_events() {
     }
     assert!(node.ok("info").await.contains("Is Manager: true"));
     assert!(node.ok("version").await.contains("API version"));
-    let saved = node.saved_image().await;
-    assert_eq!(node.ok(&format!("image load -i {saved}")).await, "Loaded image: saved:latest\n");
-    assert!(node.ok("image ls").await.contains("1.23MB"));
     let heard = async {
         for number in 0.. {
-            // The event subscription may not be open yet, so create networks until one is reported.
-            node.ok(&format!("network create e{number}")).await;
-            if node.ok("events --since 10m --until 0s --filter type=network").await.contains("network create") {
+            // The event subscription may not be open yet, so create services until one is reported.
+            node.ok(&format!("service create -d --name e{number} busybox")).await;
+            if node.ok("events --since 10m --until 0s --filter type=service").await.contains("service create") {
                 return;
             }
         }
@@ -274,7 +254,7 @@ async fn tasks_of_the_swarm_are_listed_inspected_and_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_with_an_oci_layout_is_loaded() {
+async fn a_directory_with_an_oci_layout_is_checked_before_it_is_sent() {
     let node = Node::start();
     let path = node.dir.path().join("layout");
     std::fs::create_dir_all(path.join("blobs/sha256")).unwrap();
@@ -286,12 +266,6 @@ async fn a_directory_with_an_oci_layout_is_loaded() {
         std::fs::write(path.join(name), "{}").unwrap();
     }
     node.fails(&format!("{nowhere} image load -i {dir}"), "Is the skep daemon running?").await;
-    std::fs::remove_dir_all(&path).unwrap();
-    let archive = std::fs::File::open(node.saved_image().await).unwrap();
-    tar::Archive::new(archive).unpack(&path).unwrap();
-    assert_eq!(node.ok("image ls -q").await, "");
-    assert_eq!(node.ok(&format!("image load --input {dir}")).await, "Loaded image: saved:latest\n");
-    assert_eq!(node.ok("image ls -q").await.lines().count(), 1);
     std::os::unix::fs::symlink("a", path.join("blobs/sha256/b")).unwrap();
     let refused = "blobs/sha256/b is neither a regular file nor a directory";
     node.fails(&format!("{nowhere} image load -i {dir}"), refused).await;

@@ -49,9 +49,10 @@ pub use program::{RESTART_STATUS, version};
 pub use skep_doctor::{Finding, Severity};
 
 use docker_paths::DockerPaths;
+use facilities::{ClusterFacility, InfoFacility, LogsFacility};
 use node::Node;
 use program::ProgramFile;
-use skep_api::{Api, Backend, EventHub};
+use skep_api::{Api, EventHub, Images, Swarm, UsageHistory, routes};
 
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -114,39 +115,39 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     node.engine().recover().await;
     let backups = node.open_backups()?;
     let program = Arc::new(ProgramFile::new(Arc::clone(&node)).context("the path of the skep program can't be read")?);
-    let backend = backend(&node, &events).with_backups(backups.clone()).with_program(Arc::clone(&program) as _);
-    let images = backend.images.clone();
-    let api = Api::new(backend, stop.clone()).list_all_containers(node.config().api.list_all_containers);
+    let engine = node.engine();
+    let (info, cluster) = (Arc::new(InfoFacility(Arc::clone(&node))), Arc::new(ClusterFacility(Arc::clone(&node))));
+    let swarm = Swarm::new(Arc::clone(&info) as _, Arc::clone(&cluster) as _, stop.clone());
+    let images =
+        Images::new(engine.clone(), Arc::clone(node.registries()), Arc::clone(&cluster) as _, Arc::clone(&events));
+    let usage = UsageHistory::default();
+    let routes = routes::node(info)
+        .merge(routes::events(Arc::clone(&events), stop.clone()))
+        .merge(routes::program(Arc::clone(&program) as _))
+        .merge(routes::swarm(&swarm, Arc::new(LogsFacility(Arc::clone(&node))), Arc::new(images.clone())))
+        .merge(routes::engine(&swarm, &images, &backups, usage.clone()));
+    let local_api = Api::new(routes, stop.clone());
+    let api = local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers);
     let mut kept = api_socket::KeptSockets::take();
     for path in &sockets {
-        let listener = kept.listen(path)?;
-        let api = api.clone();
-        servers.spawn(async move {
-            if let Err(error) = skep_api::serve(api, listener, caller::local_user).await {
-                tracing::error!(error = %error, "the API server failed");
-            }
-        });
+        servers.spawn(skep_api::serve(api.clone(), kept.listen(path)?, caller::local_user));
     }
     let docker_paths = node.config().docker_paths.as_deref();
     let socket = sockets.first().map(PathBuf::as_path);
-    let docker_paths = DockerPaths::create(docker_paths, socket, node.engine().volumes_dir());
+    let docker_paths = DockerPaths::create(docker_paths, socket, engine.volumes_dir());
     // The socket files are new, unless systemd has kept the sockets.
-    node.engine().renew_socket_mounts(&sockets).await;
+    engine.renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {
         let listener = tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
-        let api = api.clone();
-        servers
-            .spawn(async move { skep_api::serve(api, listener, caller::certificate_name).await.unwrap_or_default() });
+        servers.spawn(skep_api::serve(api.clone(), listener, caller::certificate_name));
     }
-    let for_managers = api.for_managers();
-    // Connections of managers get no user name: they forward only requests about this node.
-    let nobody = |_: &_| String::new();
-    servers.spawn(async move { skep_api::serve(for_managers, managers, nobody).await.unwrap_or_default() });
-    servers.spawn(skep_api::record_usage(api.clone()));
-    servers.spawn(skep_api::follow_cluster(api));
+    // Managers forward only requests about this node, so their connections need no user name and no forwarding.
+    servers.spawn(skep_api::serve(local_api, managers, |_| String::new()));
+    servers.spawn(stop.clone().run_until_cancelled_owned(usage.record(engine.clone())));
+    servers.spawn(skep_api::follow_cluster(swarm, events));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(&node), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
-    let dns = host_dns::follow(node.engine().clone(), node.config().dns.clone());
+    let dns = host_dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
     servers.spawn(backups.clone().follow_schedules());
     let removals = Arc::clone(&node).handle_removals();
@@ -236,15 +237,4 @@ async fn wait_for_stop_signal(term: &mut Signal, int: &mut Signal, hup: &mut Sig
             _ = hup.recv() => reload.reload(),
         }
     }
-}
-
-fn backend(node: &Arc<Node>, events: &Arc<EventHub>) -> Backend {
-    let backend = Backend::new(
-        Arc::new(facilities::InfoFacility(Arc::clone(node))),
-        Arc::new(facilities::ClusterFacility(Arc::clone(node))),
-        Arc::new(facilities::LogsFacility(Arc::clone(node))),
-        Arc::clone(events),
-        Arc::clone(node.images()),
-    );
-    backend.with_engine(node.engine().clone(), Arc::clone(node.registries()))
 }

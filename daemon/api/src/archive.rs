@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use skep_engine::{Engine, FileChange, PathStat};
 
 use super::params::{Params, Path};
-use super::{Api, ApiError, clock, pipe};
+use super::{ApiError, clock, pipe};
 
 /// Bytes of an unwanted upload that are read and dropped before the error is sent.
 const DISCARD_MAX: usize = 16 << 20;
@@ -24,11 +24,12 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Header with a file's metadata, JSON in base64. `docker cp` requests it first.
 const PATH_STAT: HeaderName = HeaderName::from_static("x-docker-container-path-stat");
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(engine: Engine) -> Router {
     Router::new()
         .route("/containers/{id}/archive", get(read).head(stat).put(write))
         .route("/containers/{id}/export", get(export))
         .route("/containers/{id}/changes", get(changes))
+        .with_state(engine)
 }
 
 fn path(params: &Params) -> Result<&str, ApiError> {
@@ -38,12 +39,12 @@ fn path(params: &Params) -> Result<&str, ApiError> {
     }
 }
 
-async fn stat(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+async fn stat(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let stat = engine.stat(&name, path(&params)?).await?;
     Ok(([(PATH_STAT, encode_stat(&stat))], ()).into_response())
 }
 
-async fn read(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+async fn read(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let path = path(&params)?;
     let stat = engine.stat(&name, path).await?;
     let path = path.to_owned();
@@ -52,7 +53,12 @@ async fn read(engine: Engine, Path(name): Path, params: Params) -> Result<Respon
     Ok((headers, Body::from_stream(archive)).into_response())
 }
 
-async fn write(engine: Engine, Path(name): Path, params: Params, request: Request) -> Result<StatusCode, ApiError> {
+async fn write(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+    request: Request,
+) -> Result<StatusCode, ApiError> {
     let mut archive = request.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other));
     if let Err(error) = engine.stat(&name, path(&params)?).await {
         // Read the upload first: a client that is still writing would report a broken connection, not this error.
@@ -73,14 +79,14 @@ async fn write(engine: Engine, Path(name): Path, params: Params, request: Reques
     Ok(StatusCode::OK)
 }
 
-async fn export(engine: Engine, Path(name): Path) -> Result<Response, ApiError> {
+async fn export(State(engine): State<Engine>, Path(name): Path) -> Result<Response, ApiError> {
     // After the response headers, an error can't be reported.
     engine.inspect(&name)?;
     let archive = pipe::download(|writer| async move { engine.export(&name, writer).await });
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(archive)).into_response())
 }
 
-async fn changes(engine: Engine, Path(name): Path) -> Result<Json<Value>, ApiError> {
+async fn changes(State(engine): State<Engine>, Path(name): Path) -> Result<Json<Value>, ApiError> {
     let changes = engine.changes(&name).await?;
     let entry = |(path, change): (&std::path::PathBuf, &FileChange)| {
         let kind = match change {

@@ -13,16 +13,17 @@ use futures::StreamExt;
 use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use skep_engine::Attachment;
-use skep_proto::v1::LogOptions;
+use skep_engine::{Attachment, Engine};
+use skep_proto::v1::{LocalContainer, LogOptions};
 use skep_runtime::Attach;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
+use tokio_util::sync::CancellationToken;
 
 use super::detach::DetachKeys;
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion, body, logs};
+use super::{ApiError, ApiVersion, body, logs};
 
 /// How long a client may keep writing after the process has ended. Closing earlier could cut off the last output.
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,8 +33,11 @@ const PYTHON_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of one frame of a container's output, in bytes.
 const MAX_FRAME: usize = 1 << 20;
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/containers/{id}/attach", post(attach)).route("/containers/{id}/attach/ws", get(websocket))
+pub(super) fn routes(engine: Engine, ending: CancellationToken) -> Router {
+    Router::new()
+        .route("/containers/{id}/attach", post(attach))
+        .route("/containers/{id}/attach/ws", get(websocket))
+        .with_state((engine, ending))
 }
 
 /// A client's request to use its connection for the streams of a process.
@@ -74,12 +78,17 @@ impl AttachTarget {
     }
 }
 
+/// Whether a container has a terminal. Its output is then one raw stream.
+fn has_tty(container: &LocalContainer) -> bool {
+    container.spec.as_ref().is_some_and(|spec| spec.tty)
+}
+
 fn requested_streams(params: &Params) -> Attach {
     Attach { stdin: params.flag("stdin"), stdout: params.flag("stdout"), stderr: params.flag("stderr") }
 }
 
 async fn attach(
-    State(api): State<Api>,
+    State((engine, ending)): State<(Engine, CancellationToken)>,
     Extension(version): Extension<ApiVersion>,
     Path(name): Path,
     params: Params,
@@ -87,26 +96,27 @@ async fn attach(
 ) -> Result<Response, ApiError> {
     let keys = DetachKeys::parse(params.text("detachKeys"))?;
     let upgrade = Upgrade::take(&mut request);
-    let tty = api.local()?.containers.inspect(&name).await?.process.tty;
-    let history = history(&api, &name, tty, &params).await?;
+    let container = engine.inspect(&name)?.record;
+    let tty = has_tty(&container);
+    let history = history(&engine, &container, &params).await?;
     if !params.flag("stream") {
         body::discard(request.into_body()).await;
-        return Ok(connect_client(&api, version, upgrade, AttachTarget::Nothing, tty, None, history));
+        return Ok(connect_client(ending, version, upgrade, AttachTarget::Nothing, tty, None, history));
     }
-    let attachment = api.engine()?.attach(&name, requested_streams(&params)).await?;
-    Ok(connect_client(&api, version, upgrade, AttachTarget::Container(attachment), tty, tty.then_some(keys), history))
+    let attachment = engine.attach(&name, requested_streams(&params)).await?;
+    Ok(connect_client(ending, version, upgrade, AttachTarget::Container(attachment), tty, tty.then_some(keys), history))
 }
 
 /// Returns the container's earlier output if the client asks for it with `logs`.
-async fn history(api: &Api, name: &str, tty: bool, params: &Params) -> Result<Bytes, ApiError> {
+async fn history(engine: &Engine, container: &LocalContainer, params: &Params) -> Result<Bytes, ApiError> {
     if !params.flag("logs") {
         return Ok(Bytes::new());
     }
     let options = LogOptions { stdout: params.flag("stdout"), stderr: params.flag("stderr"), ..LogOptions::default() };
-    let mut batches = api.local()?.containers.logs(name, options).await?;
+    let mut batches = logs::read(engine, container, &options)?;
     let mut all = BytesMut::new();
     while let Some(batch) = batches.next().await {
-        all.extend_from_slice(&logs::plain(batch, tty));
+        all.extend_from_slice(&logs::plain(batch, has_tty(container)));
     }
     Ok(all.freeze())
 }
@@ -121,7 +131,7 @@ fn media_type(version: ApiVersion, tty: bool) -> &'static str {
 
 /// Connects the client to the process: in both directions after an upgrade, else the response body is the output.
 pub(super) fn connect_client(
-    api: &Api,
+    ending: CancellationToken,
     version: ApiVersion,
     upgrade: Option<Upgrade>,
     source: AttachTarget,
@@ -130,7 +140,6 @@ pub(super) fn connect_client(
     history: Bytes,
 ) -> Response {
     let media = HeaderValue::from_static(media_type(version, tty));
-    let ending = api.ending.clone();
     let Some(upgrade) = upgrade else {
         let output = async move {
             let (stream, guard) = source.open().await;
@@ -201,18 +210,17 @@ pub(super) async fn copy_streams<T>(
 }
 
 async fn websocket(
-    State(api): State<Api>,
+    State((engine, ending)): State<(Engine, CancellationToken)>,
     Path(name): Path,
     params: Params,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response, ApiError> {
-    let tty = api.local()?.containers.inspect(&name).await?.process.tty;
+    let tty = has_tty(&engine.inspect(&name)?.record);
     // Old clients select no stream; they expect all three.
     let wanted = requested_streams(&params);
     let none = !(wanted.stdin || wanted.stdout || wanted.stderr);
     let wanted = if none { Attach { stdin: true, stdout: true, stderr: true } } else { wanted };
-    let mut attachment = api.engine()?.attach(&name, wanted).await?;
-    let ending = api.ending.clone();
+    let mut attachment = engine.attach(&name, wanted).await?;
     Ok(upgrade.on_upgrade(move |socket| async move {
         if let Some(stream) = attachment.stream().await {
             ending.run_until_cancelled_owned(copy_websocket(socket, stream, tty)).await;

@@ -88,6 +88,19 @@ impl From<Status> for ApiError {
     }
 }
 
+/// For BuildKit clients, which speak gRPC.
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let code = match error.status {
+            StatusCode::NOT_FOUND => Code::NotFound,
+            StatusCode::BAD_REQUEST => Code::InvalidArgument,
+            StatusCode::NOT_IMPLEMENTED => Code::Unimplemented,
+            _ => Code::Unknown,
+        };
+        Self::new(code, error.message)
+    }
+}
+
 impl From<skep_engine::Error> for ApiError {
     fn from(error: skep_engine::Error) -> Self {
         use skep_engine::Error as E;

@@ -10,8 +10,8 @@ use skep_proto::v1::{ClusterEvent, EventAction, ObjectKind, WatchEventsRequest};
 use tokio::sync::{Notify, broadcast, watch};
 use tokio_stream::wrappers::BroadcastStream;
 
-use super::Api;
-use super::facilities::{BoxStream, Event, Scope};
+use super::Swarm;
+use super::facilities::BoxStream;
 
 /// Number of events in the history, the same as in Docker.
 const HISTORY_LEN: usize = 256;
@@ -24,6 +24,33 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How long the response to `swarm init` waits until the event stream is open.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The scope of an event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// This node.
+    #[default]
+    Local,
+    /// The swarm.
+    Swarm,
+}
+
+/// An event.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Event {
+    /// Unix nanoseconds.
+    pub at_ns: i64,
+    /// `container`, `image`, `network`, `node`, `service`, `secret`, `config`, `daemon`.
+    pub kind: String,
+    /// `create`, `start`, `die`, `load`, …
+    pub action: String,
+    /// Id of the object.
+    pub id: String,
+    /// Attributes of the object; nearly always with `name`.
+    pub attributes: BTreeMap<String, String>,
+    /// Its scope.
+    pub scope: Scope,
+}
 
 /// A bounded history of events, and their subscribers.
 #[derive(Debug)]
@@ -123,15 +150,14 @@ impl Published {
 
 /// Publishes the swarm's events on this node until the daemon stops. Run it as one task per node. While the node is not a
 /// manager, it retries.
-pub async fn follow_cluster(api: Api) {
-    let ending = api.ending.clone();
-    let Follower { follows, wake } = &api.follower;
+pub async fn follow_cluster(swarm: Swarm, hub: Arc<EventHub>) {
+    let Follower { follows, wake } = &swarm.follower;
     let mut published = Published::default();
     let follow = async {
         follows.send_replace(Some(false));
         loop {
-            if let Some(control) = api.backend.cluster.control()
-                && let Ok(events) = control.watch_events(api.call(WatchEventsRequest {})).await
+            if let Some(control) = swarm.cluster.control()
+                && let Ok(events) = control.watch_events(swarm.call(WatchEventsRequest {})).await
             {
                 let mut events = events.into_inner();
                 follows.send_replace(Some(true));
@@ -139,7 +165,7 @@ pub async fn follow_cluster(api: Api) {
                 while let Some(Ok(event)) = events.next().await {
                     if !before.includes(&event) {
                         published.add(&event);
-                        api.backend.events.publish(from_cluster(event));
+                        hub.publish(from_cluster(event));
                     }
                 }
             }
@@ -147,10 +173,7 @@ pub async fn follow_cluster(api: Api) {
             tokio::select! { () = tokio::time::sleep(RETRY_DELAY) => {}, () = wake.notified() => {} }
         }
     };
-    tokio::select! {
-        () = follow => {}
-        () = ending.cancelled() => {}
-    }
+    swarm.ending.run_until_cancelled(follow).await;
 }
 
 /// Converts an event of the swarm to the Engine API's types and actions.

@@ -1,5 +1,6 @@
 //! `/events`: streams events of this node and, on a manager, of the swarm as JSON lines.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -11,11 +12,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
-use super::facilities::{BoxStream, Event, Scope};
+use super::facilities::BoxStream;
 use super::filters::Filters;
 use super::params::Params;
-use super::{Api, ApiError, clock, images};
+use super::{ApiError, Event, EventHub, Scope, clock, images};
 
 /// Supported filters. A filter that is named after an object type matches the object's id or name.
 const FILTERS: [&str; 16] = [
@@ -37,28 +39,28 @@ const FILTERS: [&str; 16] = [
     "reload",
 ];
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/events", get(events))
+/// `/events`. Cancelling `ending` ends the streams.
+pub fn routes(hub: Arc<EventHub>, ending: CancellationToken) -> Router {
+    Router::new().route("/events", get(events)).with_state((hub, ending))
 }
 
-async fn events(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
+async fn events(
+    State((hub, ending)): State<(Arc<EventHub>, CancellationToken)>,
+    params: Params,
+) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let since = clock::parse("since", params.text("since"))?;
     let until = clock::parse("until", params.text("until"))?;
     let now = clock::now_ns();
     // Without `since` and `until`, past events are not sent.
     let from = if params.text("since").is_empty() && until == 0 { now } else { since };
-    let source: BoxStream<Event> = if until != 0 && until <= now {
-        Box::pin(futures::stream::iter(api.backend.events.past_events()))
-    } else {
-        api.backend.events.subscribe()
-    };
+    let source: BoxStream<Event> =
+        if until != 0 && until <= now { Box::pin(futures::stream::iter(hub.past_events())) } else { hub.subscribe() };
     let chosen = source.filter(move |event| {
         let in_time = event.at_ns >= from && (until == 0 || event.at_ns <= until);
         std::future::ready(in_time && matches_filters(event, &filters))
     });
     let remaining = if until == 0 { None } else { Some(Duration::from_nanos(u64::try_from(until - now).unwrap_or(0))) };
-    let ending = api.ending.clone();
     let end = async move {
         match remaining {
             // With `until` in the past, only the history is sent. Else the stream ends at `until`.
@@ -112,8 +114,8 @@ fn matches_filters(event: &Event, filters: &Filters) -> bool {
 }
 
 /// Publishes that unused objects of a kind were removed. `reclaimed`: bytes.
-pub(super) fn pruned(api: &Api, kind: &str, reclaimed: u64) {
-    api.backend.events.publish(Event {
+pub(super) fn pruned(hub: &EventHub, kind: &str, reclaimed: u64) {
+    hub.publish(Event {
         at_ns: clock::now_ns(),
         kind: kind.to_owned(),
         action: "prune".to_owned(),

@@ -10,23 +10,25 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::{Engine, ExecConfig};
 use skep_runtime::ExecSpec;
+use tokio_util::sync::CancellationToken;
 
 use super::attach::{AttachTarget, Upgrade, connect_client};
 use super::body::{JsonBody, OptionalJson};
 use super::detach::DetachKeys;
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion};
+use super::{ApiError, ApiVersion};
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(engine: Engine, ending: CancellationToken) -> Router {
     Router::new()
         .route("/containers/{id}/exec", post(create))
-        .route("/exec/{id}/start", post(start))
+        .route("/exec/{id}/start", post(start).with_state((engine.clone(), ending)))
         .route("/exec/{id}/resize", post(resize))
         .route("/exec/{id}/json", get(inspect))
+        .with_state(engine)
 }
 
 async fn create(
-    engine: Engine,
+    State(engine): State<Engine>,
     Path(name): Path,
     JsonBody(body): JsonBody<models::ExecConfig>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -63,7 +65,7 @@ fn size(size: Option<Vec<usize>>) -> Option<(u16, u16)> {
 }
 
 async fn start(
-    State(api): State<Api>,
+    State((engine, ending)): State<(Engine, CancellationToken)>,
     Extension(version): Extension<ApiVersion>,
     Path(id): Path,
     mut request: Request,
@@ -75,16 +77,18 @@ async fn start(
     // As with Docker, this request decides whether the output is framed, and the create request decides whether the
     // process has a terminal.
     let raw = body.tty.unwrap_or(false);
-    let config = api.engine()?.inspect_exec(&id).await?.config;
+    let config = engine.inspect_exec(&id).await?.config;
     let keys = config.program.tty.then(|| DetachKeys::parse(&config.detach_keys)).transpose()?;
-    let streams = api.engine()?.start_exec(&id, detached, raw, size(body.console_size)).await?;
+    let streams = engine.start_exec(&id, detached, raw, size(body.console_size)).await?;
     Ok(match streams {
-        Some(stream) => connect_client(&api, version, upgrade, AttachTarget::Program(stream), raw, keys, Bytes::new()),
+        Some(stream) => {
+            connect_client(ending, version, upgrade, AttachTarget::Program(stream), raw, keys, Bytes::new())
+        }
         None => StatusCode::OK.into_response(),
     })
 }
 
-async fn resize(engine: Engine, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn resize(State(engine): State<Engine>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
     engine.resize_exec(&id, rows, columns)?;
     Ok(StatusCode::OK)
@@ -99,7 +103,7 @@ pub(super) fn terminal_size(params: &Params) -> Result<(u16, u16), ApiError> {
     Ok((number("h")?, number("w")?))
 }
 
-async fn inspect(engine: Engine, Path(id): Path) -> Result<Json<Value>, ApiError> {
+async fn inspect(State(engine): State<Engine>, Path(id): Path) -> Result<Json<Value>, ApiError> {
     let exec = engine.inspect_exec(&id).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));

@@ -1,30 +1,25 @@
-//! The node's facilities that the API calls. Traits are used for facilities with several implementations: the daemon,
-//! and the in-memory swarm of tests. The cluster's objects are the messages of `skep.v1`, so a manager's gRPC service
-//! can be used directly as [`Control`].
+//! The traits through which the API calls the daemon, which depends on this crate. The cluster's objects are the messages of
+//! `skep.v1`, so a manager's gRPC service can be used directly as [`Control`].
 //!
 //! The methods return boxed futures instead of using `async_trait`: its `Send` bounds on every method made the compiler
 //! check the whole manager again for each method, which doubled this crate's compile time.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
-use skep_backup::Backups;
-use skep_engine::Engine;
-use skep_image::{Digest, Store};
+use skep_image::Digest;
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
     control_server,
 };
-use skep_registry::{Distribution, Registries};
+use skep_registry::Distribution;
 use tokio::io::DuplexStream;
 use tonic::Status;
 
-use super::local::{Images, Local};
-use super::{ApiError, EventHub, Program};
+use super::ApiError;
 
 /// A boxed stream that owns its source.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
@@ -34,68 +29,6 @@ pub type Upload = BoxStream<Result<Bytes, std::io::Error>>;
 
 /// The cluster's API: a manager's gRPC service. It forwards calls to the leader and limits their time.
 pub type Control = dyn control_server::Control<WatchEventsStream = BoxStream<Result<ClusterEvent, Status>>>;
-
-/// Everything that the API needs from one node.
-#[derive(Clone)]
-pub struct Backend {
-    /// Information about the node.
-    pub node: Arc<dyn NodeInfo>,
-    /// Swarm membership and the cluster's API.
-    pub cluster: Arc<dyn Cluster>,
-    /// Logs of tasks anywhere in the cluster.
-    pub logs: Arc<dyn TaskLogs>,
-    /// The node's events.
-    pub events: Arc<EventHub>,
-    /// The node's images.
-    pub images: Images,
-    /// Builds, registries and containers; `None`: this node only serves the swarm and its images.
-    pub local: Option<Local>,
-    /// Backups of the node's volumes.
-    pub backups: Option<Backups>,
-    /// The program of the node's daemon; `None`: it can't be replaced.
-    pub program: Option<Arc<dyn Program>>,
-}
-
-impl Backend {
-    /// The API of a node with these images. [`Backend::with_engine`] adds its containers.
-    pub fn new(
-        node: Arc<dyn NodeInfo>,
-        cluster: Arc<dyn Cluster>,
-        logs: Arc<dyn TaskLogs>,
-        events: Arc<EventHub>,
-        images: Arc<Store>,
-    ) -> Self {
-        let images = Images::new(images, None, Arc::clone(&events));
-        Self { node, cluster, logs, events, images, local: None, backups: None, program: None }
-    }
-
-    /// Adds the program of the node's daemon.
-    #[must_use]
-    pub fn with_program(self, program: Arc<dyn Program>) -> Self {
-        Self { program: Some(program), ..self }
-    }
-
-    /// Adds containers, registries and builds. `registries` has the image store that `engine` uses.
-    #[must_use]
-    pub fn with_engine(mut self, engine: Engine, registries: Arc<Registries>) -> Self {
-        self.images = Images::new(Arc::clone(registries.store()), Some(engine.clone()), Arc::clone(&self.events));
-        let (events, node, cluster) = (Arc::clone(&self.events), Arc::clone(&self.node), Arc::clone(&self.cluster));
-        self.local = Some(Local::new(engine, self.images.clone(), registries, events, node, cluster));
-        self
-    }
-
-    /// Adds backups of the volumes.
-    #[must_use]
-    pub fn with_backups(self, backups: Backups) -> Self {
-        Self { backups: Some(backups), ..self }
-    }
-}
-
-impl std::fmt::Debug for Backend {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backend").finish_non_exhaustive()
-    }
-}
 
 // ---- node ---------------------------------------------------------------------------------------------------
 
@@ -107,10 +40,11 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// Warnings for `docker info`. Expensive, so only `/info` calls it.
     fn warnings(&self) -> BoxFuture<'_, Vec<String>>;
 
+    /// Counts the node's containers and images for `docker info`.
+    fn counts(&self) -> BoxFuture<'_, Result<Counts, ApiError>>;
+
     /// A warning that the advertised address must be forwarded to this node; `None` if the machine has that address.
-    fn address_warning(&self) -> Option<String> {
-        None
-    }
+    fn address_warning(&self) -> Option<String>;
 }
 
 /// Properties of the node at one moment.
@@ -142,6 +76,17 @@ pub struct NodeFacts {
     pub gateway: Option<GatewayFacts>,
     /// Swarm membership.
     pub swarm: SwarmFacts,
+}
+
+/// The numbers of containers and images on a node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    /// All containers.
+    pub containers: usize,
+    /// Containers that run and are not paused.
+    pub running: usize,
+    /// All images.
+    pub images: usize,
 }
 
 /// Versions of the software on a node.
@@ -209,26 +154,20 @@ pub trait Cluster: Send + Sync + 'static {
     fn control(&self) -> Option<Arc<Control>>;
 
     /// Marks a call of [`Cluster::control`] as local, for services that check who calls.
-    fn mark(&self, _extensions: &mut tonic::Extensions) {}
+    fn mark(&self, extensions: &mut tonic::Extensions);
 
     /// Creates a swarm with this node as its only manager. Returns the node's id.
     fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>>;
 
     /// Creates a swarm with the objects of another one. Returns those that were left out. Changes nothing if there are some and
     /// `request.skip_refused` is false.
-    fn import(&self, _request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>> {
-        Box::pin(async { Err(ApiError::unsupported("this node can't take over a swarm")) })
-    }
+    fn import(&self, request: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>>;
 
     /// The whole state of the swarm with its keys and secrets, encoded. `user`: who asks for it.
-    fn backup(&self, _user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
-        Box::pin(async { Err(ApiError::unsupported("this node makes no backups")) })
-    }
+    fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>>;
 
     /// Creates a swarm with the state of a backup and this node as its only manager. Returns the node's id.
-    fn restore(&self, _request: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
-        Box::pin(async { Err(ApiError::unsupported("this node can't restore a swarm")) })
-    }
+    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<String, ApiError>>;
 
     /// Joins a swarm. Returns when the node is a member, or when joining has failed.
     fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>>;
@@ -238,46 +177,31 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Finds a port that is already in use by a process or a user's container, among ports that a service wants to publish
     /// on all nodes. Returns the port, and its user with the node.
-    fn port_owner(&self, _ports: Vec<PortConfig>) -> BoxFuture<'_, Option<(u32, String)>> {
-        Box::pin(async { None })
-    }
-
-    /// Finds the newest image of this name that the other managers built or loaded. `None` on workers.
-    fn find_image<'a>(&'a self, _name: &'a str) -> BoxFuture<'a, Option<Distribution>> {
-        Box::pin(async { None })
-    }
-
-    /// Copies an image from another manager to this node.
-    fn fetch_image<'a>(&'a self, _name: &'a str, _digest: &'a Digest) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async { Err("this node is in no swarm".to_owned()) })
-    }
+    fn port_owner(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, Option<(u32, String)>>;
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
-    fn network(&self, id: &str) -> NetworkAssignment {
-        NetworkAssignment { id: id.to_owned(), name: id.to_owned(), ..NetworkAssignment::default() }
-    }
-
-    /// The nodes of the swarm; empty on workers.
-    fn nodes(&self) -> Vec<EngineNode> {
-        Vec::new()
-    }
-
-    /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
-    fn task_container(&self, _reference: &str) -> Option<TaskContainer> {
-        None
-    }
-
-    /// Opens a connection to the Engine API of another node.
-    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>> {
-        Box::pin(async {
-            Err(ApiError::unavailable(format!("node {} can't be reached: this node is no manager", node.name)))
-        })
-    }
+    fn network(&self, id: &str) -> NetworkAssignment;
 
     /// Unlocks a locked manager.
-    fn unlock(&self, _unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        Box::pin(async { Err(ApiError::conflict("swarm is not locked")) })
-    }
+    fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>>;
+}
+
+/// The containers and images of the swarm's other nodes.
+pub trait OtherNodes: Send + Sync + 'static {
+    /// The nodes of the swarm; empty on workers.
+    fn nodes(&self) -> Vec<EngineNode>;
+
+    /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
+    fn task_container(&self, reference: &str) -> Option<TaskContainer>;
+
+    /// Opens a connection to the Engine API of another node.
+    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>>;
+
+    /// Finds the newest image of this name that the other managers built or loaded. `None` on workers.
+    fn find_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<Distribution>>;
+
+    /// Copies an image from another manager to this node.
+    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), String>>;
 }
 
 /// A node of the swarm whose containers a manager can reach.
@@ -406,7 +330,7 @@ pub struct Join {
     pub availability: Availability,
 }
 
-// ---- logs and events ----------------------------------------------------------------------------------------
+// ---- services -----------------------------------------------------------------------------------------------
 
 /// Logs of tasks anywhere in the cluster.
 pub trait TaskLogs: Send + Sync + 'static {
@@ -421,29 +345,8 @@ pub trait TaskLogs: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>>;
 }
 
-/// The scope of an event.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Scope {
-    /// This node.
-    #[default]
-    Local,
-    /// The swarm.
-    Swarm,
-}
-
-/// An event.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Event {
-    /// Unix nanoseconds.
-    pub at_ns: i64,
-    /// `container`, `image`, `network`, `node`, `service`, `secret`, `config`, `daemon`.
-    pub kind: String,
-    /// `create`, `start`, `die`, `load`, …
-    pub action: String,
-    /// Id of the object.
-    pub id: String,
-    /// Attributes of the object; nearly always with `name`.
-    pub attributes: BTreeMap<String, String>,
-    /// Its scope.
-    pub scope: Scope,
+/// Resolves the image names of services.
+pub trait ImageResolver: Send + Sync + 'static {
+    /// The digest of an image name, `sha256:…`. `auth`: the client's header `X-Registry-Auth`; may be empty.
+    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>>;
 }

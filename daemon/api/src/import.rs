@@ -16,13 +16,13 @@ use skep_proto::v1;
 
 use super::facilities::{Addresses, Import, Init, Refused};
 use super::json::{self, UnknownFields};
-use super::{Api, ApiError, convert, swarm, unlock_key};
+use super::{ApiError, Images, Swarm, convert, swarm, unlock_key};
 
 /// Size limit of the body in bytes: secrets and configs of a large swarm.
 const MAX_BODY: usize = 256 << 20;
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/swarm/import", post(import))
+pub(super) fn routes(swarm: Swarm, images: Images) -> Router {
+    Router::new().route("/swarm/import", post(import)).with_state((swarm, images))
 }
 
 /// The body of the request.
@@ -36,7 +36,7 @@ struct Body {
     skip_refused: bool,
     #[serde(rename = "NodeID")]
     node_id: String,
-    swarm: Swarm,
+    swarm: Properties,
     nodes: Vec<Object>,
     networks: Vec<Object>,
     secrets: Vec<Object>,
@@ -47,7 +47,7 @@ struct Body {
 /// The properties of the swarm.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Swarm {
+struct Properties {
     #[serde(rename = "ID")]
     id: String,
     spec: Value,
@@ -88,8 +88,8 @@ struct Object {
     volume_nodes: std::collections::BTreeMap<String, String>,
 }
 
-async fn import(State(api): State<Api>, request: Request) -> Result<Json<Value>, ApiError> {
-    swarm::refuse_member(&api).await?;
+async fn import(State((swarm, images)): State<(Swarm, Images)>, request: Request) -> Result<Json<Value>, ApiError> {
+    swarm::refuse_member(&swarm).await?;
     let body = Limited::new(request.into_body(), MAX_BODY).collect().await;
     let body = body.map_err(|_| {
         let text = format!("the request's body is incomplete, or larger than {} MiB", MAX_BODY >> 20);
@@ -100,19 +100,19 @@ async fn import(State(api): State<Api>, request: Request) -> Result<Json<Value>,
     let body = serde_json::from_slice(&bytes).map_err(|_| ApiError::bad_request("the request's body is not JSON"))?;
     let mut import = read(body).map_err(ApiError::bad_request)?;
     for service in &mut import.services {
-        resolve_image(&api, service).await;
+        resolve_image(&images, service).await;
     }
-    let refused = api.backend.cluster.import(import).await?;
-    api.follower.catch_up().await;
+    let refused = swarm.cluster.import(import).await?;
+    swarm.follower.catch_up().await;
     Ok(Json(json!({ "Refused": refused })))
 }
 
 /// Notes the digest of an image that only this node has, so that other nodes can copy it from here.
-async fn resolve_image(api: &Api, service: &mut v1::Service) {
+async fn resolve_image(images: &Images, service: &mut v1::Service) {
     let container = service.spec.as_mut().and_then(|spec| spec.task.as_mut()?.container.as_mut());
-    let (Some(container), Some(local)) = (container, &api.backend.local) else { return };
+    let Some(container) = container else { return };
     if skep_proto::image::digest(container).is_none()
-        && let Some(digest) = local.registries.digest_here(&container.image).await
+        && let Some(digest) = images.digest_here(&container.image).await
     {
         container.image_digest = digest;
     }
@@ -127,7 +127,7 @@ pub fn read(body: Value) -> Result<Import, String> {
         serde_json::error::Category::Data => "the request's body has a field with a wrong type".to_owned(),
         _ => "the request's body is not JSON".to_owned(),
     })?;
-    let Swarm { id, spec, data_path_port, default_addr_pool, subnet_size, root_ca, join_tokens, .. } = body.swarm;
+    let Properties { id, spec, data_path_port, default_addr_pool, subnet_size, root_ca, join_tokens, .. } = body.swarm;
     let spec = model::<models::SwarmSpec>(spec).and_then(|spec| Ok(convert::cluster::spec_in(spec)?));
     let cluster = v1::Cluster {
         id,

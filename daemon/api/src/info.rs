@@ -6,29 +6,26 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::v1;
 
-use super::facilities::{NodeFacts, SwarmFacts, SwarmState};
-use super::local::ContainerState;
-use super::{Api, ApiError, clock, convert};
+use super::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
+use super::{ApiError, Swarm, clock, convert};
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/info", get(info))
+pub(super) fn routes(swarm: Swarm) -> Router {
+    Router::new().route("/info", get(info)).with_state(swarm)
 }
 
-async fn info(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let facts = api.backend.node.facts().await;
-    let containers = api.containers().await;
-    let running = containers.iter().filter(|c| c.status.state == ContainerState::Running).count();
-    let images = api.backend.images.list().await?.len();
-    let swarm = swarm(&api, &facts.swarm).await;
+async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let facts = swarm.node.facts().await;
+    let Counts { containers, running, images } = swarm.node.counts().await?;
+    let membership = membership(&swarm, &facts.swarm).await;
     let mut info = node(&facts);
     if let Some(members) = info.as_object_mut() {
-        members.insert("Containers".to_owned(), json!(containers.len()));
+        members.insert("Containers".to_owned(), json!(containers));
         members.insert("ContainersRunning".to_owned(), json!(running));
         members.insert("ContainersPaused".to_owned(), json!(0));
-        members.insert("ContainersStopped".to_owned(), json!(containers.len() - running));
+        members.insert("ContainersStopped".to_owned(), json!(containers - running));
         members.insert("Images".to_owned(), json!(images));
-        members.insert("Swarm".to_owned(), swarm);
-        members.insert("Warnings".to_owned(), json!(api.backend.node.warnings().await));
+        members.insert("Swarm".to_owned(), membership);
+        members.insert("Warnings".to_owned(), json!(swarm.node.warnings().await));
     }
     Ok(Json(info))
 }
@@ -81,16 +78,16 @@ fn engine(facts: &NodeFacts) -> Value {
 }
 
 /// The part about the swarm. If the managers do not respond, their information is missing and `Error` has the reason.
-async fn swarm(api: &Api, facts: &SwarmFacts) -> Value {
-    let mut swarm = json!({
+async fn membership(swarm: &Swarm, facts: &SwarmFacts) -> Value {
+    let mut info = json!({
         "NodeID": facts.node_id, "NodeAddr": facts.node_address, "LocalNodeState": state_name(facts.state),
         "ControlAvailable": false, "Error": facts.error,
         "RemoteManagers": managers(facts),
     });
-    let Some(control) = api.backend.cluster.control() else { return swarm };
-    let cluster = control.get_cluster(api.call(v1::GetClusterRequest {})).await;
-    let nodes = control.list_nodes(api.call(v1::ListNodesRequest {})).await;
-    let Some(members) = swarm.as_object_mut() else { return swarm };
+    let Some(control) = swarm.cluster.control() else { return info };
+    let cluster = control.get_cluster(swarm.call(v1::GetClusterRequest {})).await;
+    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await;
+    let Some(members) = info.as_object_mut() else { return info };
     members.insert("ControlAvailable".to_owned(), json!(true));
     match (cluster, nodes) {
         (Ok(cluster), Ok(nodes)) => {
@@ -106,7 +103,7 @@ async fn swarm(api: &Api, facts: &SwarmFacts) -> Value {
         }
         _ => {}
     }
-    swarm
+    info
 }
 
 fn managers(facts: &SwarmFacts) -> Value {

@@ -1,5 +1,6 @@
 //! `/containers`: creates, changes and waits for containers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,7 +11,7 @@ use axum::{Json, Router};
 use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
 use http::{StatusCode, header};
 use serde_json::{Value, json};
-use skep_engine::{Condition, Engine};
+use skep_engine::{Condition, ContainerInfo, Engine};
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::body::{self, JsonBody};
@@ -18,15 +19,15 @@ use super::convert::{container_update, inspect, local_container, refusals};
 use super::exec::terminal_size;
 use super::json::UnknownFields;
 use super::params::{Params, Path};
-use super::{Api, ApiError, events};
+use super::{ApiError, EventHub, Images, events};
 
 /// Default signal of `docker kill`.
 const SIGKILL: i32 = 9;
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(engine: Engine, images: Images, events: Arc<EventHub>) -> Router {
     Router::new()
-        .route("/containers/create", post(create))
-        .route("/containers/prune", post(prune))
+        .route("/containers/create", post(create).with_state((engine.clone(), images)))
+        .route("/containers/prune", post(prune).with_state((engine.clone(), events)))
         .route("/containers/{id}", delete(remove))
         .route("/containers/{id}/start", post(start))
         .route("/containers/{id}/stop", post(stop))
@@ -38,10 +39,11 @@ pub(super) fn routes() -> Router<Api> {
         .route("/containers/{id}/resize", post(resize))
         .route("/containers/{id}/update", post(update))
         .route("/containers/{id}/wait", post(wait))
+        .with_state(engine)
 }
 
 async fn create(
-    State(api): State<Api>,
+    State((engine, images)): State<(Engine, Images)>,
     Extension(ignored): Extension<UnknownFields>,
     params: Params,
     JsonBody(mut given): JsonBody<Value>,
@@ -52,7 +54,7 @@ async fn create(
     refusals::check(&body)?;
     let mut warnings = refusals::warnings(&body);
     if let Some(host) = &mut body.host_config {
-        warnings.extend(block_weights(&api, &mut host.blkio_weight, &mut host.blkio_weight_device).await?);
+        warnings.extend(block_weights(&engine, &mut host.blkio_weight, &mut host.blkio_weight_device).await?);
     }
     let mode = body.host_config.as_ref().and_then(|host| host.network_mode.as_deref()).unwrap_or_default();
     if mac.as_ref().is_some_and(|mac| *mac != json!("")) && mode.starts_with("container:") {
@@ -62,7 +64,7 @@ async fn create(
     let (image, platform) = (body.image.as_deref().unwrap_or_default(), params.text("platform"));
     let mut parts = platform.splitn(3, '/');
     if let Some(os) = parts.next().filter(|os| !os.is_empty())
-        && let Ok(found) = api.backend.images.inspect(image).await
+        && let Ok(found) = images.inspect(image).await
         && (found.os != os || parts.next().is_some_and(|architecture| found.architecture != architecture))
     {
         // On "not found", clients pull the image for the right platform.
@@ -71,7 +73,7 @@ async fn create(
         return Err(ApiError::not_found(text));
     }
     // If the image is missing, `create` below returns the error.
-    if let Ok(image) = api.backend.images.inspect(body.image.as_deref().unwrap_or_default()).await {
+    if let Ok(image) = images.inspect(body.image.as_deref().unwrap_or_default()).await {
         body.exposed_ports.get_or_insert_default().extend(image.config.exposed_ports);
         // An empty list removes the image's entry point, but not its command.
         if body.entrypoint.as_ref().is_some_and(Vec::is_empty) {
@@ -86,7 +88,7 @@ async fn create(
             return Err(ApiError::bad_request(format!("invalid mode: {mode}")));
         }
         // Not 404: clients would then pull the image.
-        let found = api.engine()?.inspect(name);
+        let found = engine.inspect(name);
         let found = found.map_err(|_| ApiError::bad_request(format!("No such container: {name} (--volumes-from)")))?;
         let mounts: Vec<skep_proto::v1::Mount> = found
             .record
@@ -111,19 +113,19 @@ async fn create(
         local_container::add_mounts(&mut container, mounts, read_only);
     }
     // Store the id of the other container, because it may be renamed.
-    if let Ok(other) = api.engine()?.inspect(&container.network_container) {
+    if let Ok(other) = engine.inspect(&container.network_container) {
         container.network_container.clone_from(&other.record.id);
     }
     for mode in container.spec.iter_mut().flat_map(|spec| [&mut spec.pid_mode, &mut spec.ipc_mode]) {
         if let Some(name) = mode.strip_prefix("container:")
-            && let Ok(other) = api.engine()?.inspect(name)
+            && let Ok(other) = engine.inspect(name)
         {
             *mode = format!("container:{}", other.record.id);
         }
     }
     for link in container.links.iter().chain(container.networks.iter().flat_map(|network| &network.links)) {
         let name = link.split(':').next().unwrap_or_default();
-        if api.engine()?.inspect(name).is_err() {
+        if engine.inspect(name).is_err() {
             let text = format!("could not get container for {name}: No such container: {name}");
             if container.links.contains(link) {
                 return Err(ApiError::bad_request(text));
@@ -135,24 +137,24 @@ async fn create(
     let local = container.networks.iter().filter(|network| !network.link_local_addresses.is_empty());
     let text = |network: &LocalAttachment| format!("link-local addresses on {} have no effect", network.network_id);
     warnings.extend(local.map(text));
-    let id = api.engine()?.create(container).await?;
+    let id = engine.create(container).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warnings": warnings }))))
 }
 
 /// Removes weights for the I/O of block devices that this node's kernel can't apply. Returns the warnings about them.
 async fn block_weights(
-    api: &Api,
+    engine: &Engine,
     weight: &mut Option<u16>,
     devices: &mut Option<Vec<ResourcesBlkioWeightDevice>>,
 ) -> Result<Vec<String>, ApiError> {
     if weight.unwrap_or(0) == 0 && devices.as_ref().is_none_or(Vec::is_empty) {
         return Ok(Vec::new());
     }
-    let supported = api.engine()?.runtime().weighs_block_devices().await;
+    let supported = engine.runtime().weighs_block_devices().await;
     Ok(refusals::block_weights(weight, devices, supported)?)
 }
 
-async fn start(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+async fn start(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.start(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -174,22 +176,22 @@ fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     params.get("signal").filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
-async fn stop(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn stop(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     engine.stop(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn restart(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn restart(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     engine.restart(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn kill(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn kill(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     engine.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn rename(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn rename(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     let wanted = params.text("name").trim_start_matches('/');
     if wanted.is_empty() {
         return Err(ApiError::bad_request("Neither old nor new names may be empty"));
@@ -201,7 +203,7 @@ async fn rename(engine: Engine, Path(name): Path, params: Params) -> Result<Stat
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     if params.flag("link") {
         return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
     }
@@ -209,62 +211,63 @@ async fn remove(engine: Engine, Path(name): Path, params: Params) -> Result<Stat
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn pause(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+async fn pause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.pause(&name, true).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn unpause(engine: Engine, Path(name): Path) -> Result<StatusCode, ApiError> {
+async fn unpause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.pause(&name, false).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn resize(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn resize(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
     engine.resize(&name, rows, columns).await?;
     Ok(StatusCode::OK)
 }
 
 async fn update(
-    State(api): State<Api>,
+    State(engine): State<Engine>,
     Path(name): Path,
     JsonBody(mut body): JsonBody<ContainerUpdateBody>,
 ) -> Result<Json<Value>, ApiError> {
-    let before = inspect::given_host_config(&api.engine()?.inspect(&name)?.record).to_string();
-    let warnings = block_weights(&api, &mut body.blkio_weight, &mut body.blkio_weight_device).await?;
+    let before = inspect::given_host_config(&engine.inspect(&name)?.record).to_string();
+    let warnings = block_weights(&engine, &mut body.blkio_weight, &mut body.blkio_weight_device).await?;
     let update = container_update::update_from_model(&before, body)?;
-    api.engine()?.update(&name, update).await?;
+    engine.update(&name, update).await?;
     Ok(Json(json!({ "Warnings": warnings })))
 }
 
 /// `POST /containers/prune`: removes all stopped containers.
-async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, ApiError> {
+async fn prune(
+    State((engine, events)): State<(Engine, Arc<EventHub>)>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
     let until = filters.get("until").first().map(|t| super::clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
     let (mut deleted, mut freed) = (Vec::new(), 0);
-    for container in api.containers().await {
-        let kept = filters.has("label!") && filters.labels("label!", &container.labels);
-        if kept || container.status.created_ns > until || !filters.labels("label", &container.labels) {
+    for ContainerInfo { record, life, .. } in engine.list() {
+        let labels = record.spec.clone().unwrap_or_default().labels;
+        let kept = filters.has("label!") && filters.labels("label!", &labels);
+        if kept || record.created_ns > until || !filters.labels("label", &labels) || life.phase.is_running() {
             continue;
         }
-        if container.status.state.runs() {
-            continue;
-        }
-        let size = api.engine()?.size(&container.id).await.unwrap_or(0);
+        let size = engine.size(&record.id).await.unwrap_or(0);
         // The engine refuses to remove a container that runs by now.
-        if api.engine()?.remove(&container.id, false, false).await.is_ok() {
-            deleted.push(container.id);
+        if engine.remove(&record.id, false, false).await.is_ok() {
+            deleted.push(record.id.clone());
             freed += size;
         }
     }
-    events::pruned(&api, "container", freed);
+    events::pruned(&events, "container", freed);
     let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": freed })))
 }
 
 /// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start
 /// the container.
-async fn wait(engine: Engine, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let condition = match params.text("condition") {
         "" | "not-running" => Condition::NotRunning,
         "next-exit" => Condition::NextExit,

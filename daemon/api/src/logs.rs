@@ -1,20 +1,24 @@
-//! Formats logs for clients: one frame for each line, optionally with a timestamp and the line's origin.
+//! `/containers/{id}/logs`, and the logs of tasks: one frame for each line, optionally with a timestamp and the line's origin.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::Router;
 use axum::body::Body;
+use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
 use skep_common::frames::{self, Output};
-use skep_proto::v1::{Driver, LogBatch, LogLine, LogOptions, TaskView};
+use skep_engine::{ContainerLog, Engine};
+use skep_proto::v1::{Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
+use tokio_util::sync::CancellationToken;
 
-use super::facilities::BoxStream;
-use super::local::Container;
-use super::params::Params;
-use super::{Api, ApiError, ApiVersion, clock};
+use super::facilities::{BoxStream, TaskLogs};
+use super::params::{Params, Path};
+use super::{ApiError, ApiVersion, clock};
 
 /// Since this version, multiplexed and raw logs have different media types.
 pub(super) const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
@@ -27,6 +31,10 @@ struct LineFormat {
     details: bool,
     /// Whether the response is one raw stream without frames, as for a terminal.
     raw: bool,
+}
+
+pub(super) fn routes(engine: Engine, ending: CancellationToken) -> Router {
+    Router::new().route("/containers/{id}/logs", get(of_container)).with_state((engine, ending))
 }
 
 /// Parses the query parameters.
@@ -55,7 +63,8 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
 
 /// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
 pub(super) async fn of_tasks(
-    api: &Api,
+    logs: &dyn TaskLogs,
+    ending: CancellationToken,
     version: ApiVersion,
     tasks: Vec<TaskView>,
     service_id: Option<String>,
@@ -72,7 +81,7 @@ pub(super) async fn of_tasks(
     let services: BTreeMap<String, String> =
         tasks.into_iter().filter_map(|view| view.task).map(|task| (task.id, task.service_id)).collect();
     let ids: Vec<String> = services.keys().cloned().collect();
-    let batches = api.backend.logs.task_logs(ids, service_id.clone(), options).await?;
+    let batches = logs.task_logs(ids, service_id.clone(), options).await?;
     let origin = move |line: &LogLine| {
         let service = services.get(&line.task_id).or(service_id.as_ref()).map(String::as_str).unwrap_or_default();
         let mut pairs = attributes.get(&line.task_id).unwrap_or(&of_later_tasks).clone();
@@ -80,7 +89,7 @@ pub(super) async fn of_tasks(
         pairs.extend(own.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.to_owned())));
         joined(&pairs)
     };
-    Ok(answer(api, version, format, batches, origin))
+    Ok(answer(ending, version, format, batches, origin))
 }
 
 /// The prefix of a line with `details`.
@@ -127,28 +136,38 @@ fn escape(text: &str) -> String {
     out
 }
 
-/// The log of a container on this node.
-pub(super) async fn of_container(
-    api: &Api,
-    version: ApiVersion,
-    container: &Container,
-    params: &Params,
+async fn of_container(
+    State((engine, ending)): State<(Engine, CancellationToken)>,
+    Extension(version): Extension<ApiVersion>,
+    Path(name): Path,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let options = options(params)?;
-    let format = LineFormat {
-        timestamps: params.flag("timestamps"),
-        details: params.flag("details"),
-        raw: container.process.tty,
-    };
-    let batches = api.local()?.containers.logs(&container.id, options).await?;
-    let record = &container.record;
-    let variables = record.spec.as_ref().map_or(&[][..], |spec| &spec.env);
-    let details = joined(&attributes(record.log_driver.as_ref(), variables, &container.labels));
-    Ok(answer(api, version, format, batches, move |_| details.clone()))
+    let container = engine.inspect(&name)?.record;
+    let spec = container.spec.clone().unwrap_or_default();
+    let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: spec.tty };
+    let batches = read(&engine, &container, &options(&params)?)?;
+    let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
+    Ok(answer(ending, version, format, batches, move |_| details.clone()))
+}
+
+/// The output of a container on this node. The lines have no `task_id` and `node_id`.
+pub(super) fn read(
+    engine: &Engine,
+    container: &LocalContainer,
+    options: &LogOptions,
+) -> Result<BoxStream<Result<LogBatch, ApiError>>, ApiError> {
+    if container.log_driver.as_ref().is_some_and(|driver| driver.name == "none") {
+        return Err(ApiError::bad_request("configured logging driver does not support reading"));
+    }
+    let log = ContainerLog::open(engine.runtime(), &container.id, options);
+    Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
+        let batch = log.next().await?.map(|line| LogBatch { lines: vec![line], ..LogBatch::default() });
+        Some((batch.map_err(ApiError::internal), log))
+    })))
 }
 
 fn answer(
-    api: &Api,
+    ending: CancellationToken,
     version: ApiVersion,
     format: LineFormat,
     batches: BoxStream<Result<LogBatch, ApiError>>,
@@ -169,7 +188,7 @@ fn answer(
     // Clients stop reading after an error frame, so it comes last: logs of other nodes must not be lost.
     let summary =
         futures::stream::once(async move { summary(&failures.lock().unwrap_or_else(PoisonError::into_inner), format) });
-    let frames = frames.take_until(api.ending.clone().cancelled_owned()).chain(summary);
+    let frames = frames.take_until(ending.cancelled_owned()).chain(summary);
     let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
     ([(header::CONTENT_TYPE, media)], body).into_response()
 }

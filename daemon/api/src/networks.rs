@@ -15,6 +15,7 @@ use skep_engine::{Engine, Error};
 use skep_proto::v1;
 
 use super::body::JsonBody;
+use super::containers::{Container, Containers};
 use super::convert::local_container;
 use super::convert::network::{
     LocalNetwork, Networks, bridge_in, bridge_out, ignored_options, network_out, request_in,
@@ -23,27 +24,28 @@ use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
 use super::facilities::Control;
 use super::filters::Filters;
-use super::local::{Container, ContainerState};
 use super::params::{Params, Path};
 use super::warning::with_warning;
-use super::{Api, ApiError, clock, events};
+use super::{ApiError, EventHub, Swarm, clock, events};
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(swarm: Swarm, containers: Containers, events: Arc<EventHub>) -> Router {
+    let engine = &containers.engine;
     Router::new()
         .route("/networks", get(list))
         .route("/networks/", get(list))
         .route("/networks/create", post(create))
-        .route("/networks/prune", post(prune))
+        .route("/networks/prune", post(prune).with_state((swarm.clone(), engine.clone(), events)))
         .route("/networks/{id}", get(inspect).delete(remove))
-        .route("/networks/{id}/connect", post(connect))
-        .route("/networks/{id}/disconnect", post(disconnect))
+        .route("/networks/{id}/connect", post(connect).with_state(engine.clone()))
+        .route("/networks/{id}/disconnect", post(disconnect).with_state(engine.clone()))
+        .with_state((swarm, containers))
 }
 
 /// The node's predefined networks.
-async fn local(api: &Api) -> Vec<LocalNetwork> {
-    let facts = api.backend.node.facts().await;
+async fn local(swarm: &Swarm) -> Vec<LocalNetwork> {
+    let facts = swarm.node.facts().await;
     let plain =
         |name: &str, driver| LocalNetwork { name: name.to_owned(), driver, subnet: None, created_ns: facts.started_ns };
     let mut networks = vec![plain("host", "host"), plain("none", "null")];
@@ -55,37 +57,40 @@ async fn local(api: &Api) -> Vec<LocalNetwork> {
 }
 
 /// The swarm's networks by id.
-pub(super) async fn by_id(api: &Api) -> Result<Networks, ApiError> {
-    let request = api.call(v1::ListNetworksRequest {});
-    let networks = api.control().await?.list_networks(request).await?.into_inner().networks;
+pub(super) async fn by_id(swarm: &Swarm) -> Result<Networks, ApiError> {
+    let request = swarm.call(v1::ListNetworksRequest {});
+    let networks = swarm.control().await?.list_networks(request).await?.into_inner().networks;
     Ok(networks.into_iter().map(|network| (network.id.clone(), network)).collect())
 }
 
 /// All networks that this node knows. Only a manager knows those of the swarm.
-async fn all(api: &Api) -> Result<Vec<Value>, ApiError> {
-    let mut networks: Vec<Value> = local(api).await.iter().map(LocalNetwork::out).collect();
-    networks.extend(bridges(api).iter().map(|network| bridge_out(network)));
-    if let Some(control) = api.backend.cluster.control() {
-        let listed = control.list_networks(api.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
+async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
+    let mut networks: Vec<Value> = local(swarm).await.iter().map(LocalNetwork::out).collect();
+    networks.extend(engine.networks().iter().map(|network| bridge_out(network)));
+    if let Some(control) = swarm.cluster.control() {
+        let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
         networks.extend(listed.iter().map(network_out));
     }
     Ok(networks)
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(
+    State((swarm, containers)): State<(Swarm, Containers)>,
+    params: Params,
+) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("type", &["builtin", "custom"])?;
     filters.known("scope", &["local", "swarm", "global"])?;
     let in_use = match filters.flag("dangling")? {
         Some(dangling) => {
-            let mut used = in_use(&api).await?;
-            let running = api.containers().await.into_iter().filter(|container| container.status.state.runs());
+            let mut used = in_use(&swarm).await?;
+            let running = containers.list().await.into_iter().filter(|container| container.status.state.runs());
             used.extend(running.flat_map(|container| container.networks).map(|network| network.id));
             Some((dangling, used))
         }
         None => None,
     };
-    let networks = all(&api).await?.into_iter().filter(|network| {
+    let networks = all(&swarm, &containers.engine).await?.into_iter().filter(|network| {
         let wanted = in_use
             .as_ref()
             .is_none_or(|(dangling, used)| (!is_builtin(network) && !used.contains(text(network, "Id"))) == *dangling);
@@ -114,46 +119,50 @@ fn text<'a>(network: &'a Value, field: &str) -> &'a str {
     network[field].as_str().unwrap_or_default()
 }
 
-async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
+async fn inspect(
+    State((swarm, containers)): State<(Swarm, Containers)>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     let scope = params.text("scope");
     if scope == "swarm"
-        && let Some(network) = bridge(&api, BRIDGE).filter(|_| reference == BRIDGE)
+        && let Some(network) = bridge(&containers.engine, BRIDGE).filter(|_| reference == BRIDGE)
     {
         // Services refer to the default bridge network by name, because its id differs on each node.
         let mut out = bridge_out(&network);
         (out["Id"], out["Scope"]) = (json!(BRIDGE), json!(scope));
         return Ok(Json(out));
     }
-    for network in local(&api).await {
+    for network in local(&swarm).await {
         // Clients look for a service's networks with the scope `swarm`, and expect `host` there too.
         let seen = matches!(scope, "" | "local") || network.name == "host";
         if seen && (network.name == reference || network.id() == reference) {
             let mut out = network.out();
-            out["Containers"] = on_network(&api.containers().await, &network.id());
+            out["Containers"] = on_network(&containers.list().await, &network.id());
             return Ok(Json(out));
         }
     }
-    if let Some(network) = bridge(&api, &reference).filter(|_| matches!(scope, "" | "local")) {
+    if let Some(network) = bridge(&containers.engine, &reference).filter(|_| matches!(scope, "" | "local")) {
         let mut out = bridge_out(&network);
         if let Some(members) = out.as_object_mut() {
-            members.insert("Containers".to_owned(), on_network(&api.containers().await, &network.id));
+            members.insert("Containers".to_owned(), on_network(&containers.list().await, &network.id));
         }
         return Ok(Json(out));
     }
-    let control = match api.backend.cluster.control() {
+    let control = match swarm.cluster.control() {
         Some(control) if scope != "local" => control,
         _ => return Err(ApiError::not_found(format!("network {reference} not found"))),
     };
-    let network = match control.get_network(api.call(v1::GetRequest { reference: reference.clone() })).await {
+    let network = match control.get_network(swarm.call(v1::GetRequest { reference: reference.clone() })).await {
         Ok(network) => network.into_inner(),
         Err(status) => return Err(status.into()),
     };
     let mut out = network_out(&network);
     if let Some(members) = out.as_object_mut() {
-        members.insert("Containers".to_owned(), on_network(&api.containers().await, &network.id));
-        members.insert("Peers".to_owned(), peers(&api, control.as_ref(), &network.id).await?);
+        members.insert("Containers".to_owned(), on_network(&containers.list().await, &network.id));
+        members.insert("Peers".to_owned(), peers(&swarm, control.as_ref(), &network.id).await?);
         if params.flag("verbose") {
-            members.insert("Services".to_owned(), services(&api, control.as_ref(), &network.id).await?);
+            members.insert("Services".to_owned(), services(&swarm, control.as_ref(), &network.id).await?);
         }
     }
     Ok(Json(out))
@@ -162,10 +171,7 @@ async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) 
 /// The running containers on a network. A stopped container has released its address.
 fn on_network(containers: &[Container], network_id: &str) -> Value {
     let mut found = Map::new();
-    for container in containers
-        .iter()
-        .filter(|container| matches!(container.status.state, ContainerState::Running | ContainerState::Paused))
-    {
+    for container in containers.iter().filter(|container| container.status.state.runs()) {
         for network in container.networks.iter().filter(|n| n.id == network_id) {
             let v4 = if network.address.is_empty() {
                 String::new()
@@ -173,18 +179,18 @@ fn on_network(containers: &[Container], network_id: &str) -> Value {
                 format!("{}/{}", network.address, network.prefix_len)
             };
             let entry = json!({
-                "Name": container.name, "EndpointID": container.id, "MacAddress": network.mac,
+                "Name": container.record.name, "EndpointID": container.record.id, "MacAddress": network.mac,
                 "IPv4Address": v4, "IPv6Address": network.ipv6_address,
             });
-            found.insert(container.id.clone(), entry);
+            found.insert(container.record.id.clone(), entry);
         }
     }
     Value::Object(found)
 }
 
 /// The nodes that are connected to a network.
-async fn peers(api: &Api, control: &Control, network_id: &str) -> Result<Value, ApiError> {
-    let nodes = control.list_nodes(api.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+async fn peers(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Value, ApiError> {
+    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     let peers = nodes.iter().filter(|node| node.attachments.iter().any(|a| a.network_id == network_id)).map(|node| {
         let description = node.description.clone().unwrap_or_default();
         let status = node.status.clone().unwrap_or_default();
@@ -196,10 +202,10 @@ async fn peers(api: &Api, control: &Control, network_id: &str) -> Result<Value, 
 }
 
 /// The services on a network with their tasks, for `network inspect --verbose`.
-async fn services(api: &Api, control: &Control, network_id: &str) -> Result<Value, ApiError> {
-    let views = control.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner().services;
+async fn services(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Value, ApiError> {
+    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
     let request = v1::ListTasksRequest::default();
-    let tasks = control.list_tasks(api.call(request)).await?.into_inner().tasks;
+    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
     let mut found = Map::new();
     for service in views.into_iter().filter_map(|v| v.service) {
         let endpoint = service.endpoint.clone().unwrap_or_default();
@@ -225,7 +231,7 @@ async fn services(api: &Api, control: &Control, network_id: &str) -> Result<Valu
         let vip = address.map(|v| v.address.clone()).unwrap_or_default();
         found.insert(name, json!({ "VIP": vip, "Ports": ports, "LocalLBIndex": 0, "Tasks": members }));
     }
-    let containers = attachments(api, control, network_id).await?;
+    let containers = attachments(swarm, control, network_id).await?;
     if !containers.is_empty() {
         // These endpoints belong to no service.
         found.insert(String::new(), json!({ "VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": containers }));
@@ -234,10 +240,10 @@ async fn services(api: &Api, control: &Control, network_id: &str) -> Result<Valu
 }
 
 /// Users' containers on the network, on all nodes. They keep it in use, also while their node is down.
-async fn attachments(api: &Api, control: &Control, network_id: &str) -> Result<Vec<Value>, ApiError> {
+async fn attachments(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Vec<Value>, ApiError> {
     let request = v1::ListTasksRequest { attachments: true, ..v1::ListTasksRequest::default() };
-    let tasks = control.list_tasks(api.call(request)).await?.into_inner().tasks;
-    let nodes = control.list_nodes(api.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
+    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     let shown = |view: &v1::TaskView| {
         let task = view.task.as_ref().filter(|task| !task.observed().is_terminal() && !task.node_id.is_empty())?;
         let place = task.networks.iter().find(|network| network.network_id == network_id)?;
@@ -260,14 +266,9 @@ async fn attachments(api: &Api, control: &Control, network_id: &str) -> Result<V
     Ok(tasks.iter().filter_map(shown).collect())
 }
 
-/// The node's bridge networks.
-fn bridges(api: &Api) -> Vec<Arc<v1::LocalNetwork>> {
-    api.engine().map(skep_engine::Engine::networks).unwrap_or_default()
-}
-
 /// Finds a bridge network by its name, id, or a unique prefix of its id.
-fn bridge(api: &Api, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
-    let networks = bridges(api);
+fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
+    let networks = engine.networks();
     let exact = networks.iter().find(|network| network.id == reference || network.name == reference);
     let mut begins = networks.iter().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
     let only = || begins.next().filter(|_| begins.next().is_none());
@@ -275,7 +276,7 @@ fn bridge(api: &Api, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
 }
 
 async fn create(
-    State(api): State<Api>,
+    State((swarm, Containers { engine, .. })): State<(Swarm, Containers)>,
     JsonBody(body): JsonBody<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     // The names of predefined networks are reserved, even if this node lacks these networks.
@@ -289,24 +290,25 @@ async fn create(
     }
     if let Some(network) = bridge_in(&body)? {
         // Only a manager knows the networks of the swarm.
-        if let Some(control) = api.backend.cluster.control() {
-            let listed = control.list_networks(api.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
+        if let Some(control) = swarm.cluster.control() {
+            let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
             check_name(&network.name, listed.iter().map(v1::Network::name))?;
         }
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
         let warning = if ignored.is_empty() { String::new() } else { format!("no effect: {}", ignored.join(", ")) };
-        let id = &api.engine()?.create_network(network).await?.id;
+        let id = &engine.create_network(network).await?.id;
         return Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": warning }))));
     }
     let spec = request_in(body)?;
     let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
-    let (predefined, bridges) = (local(&api).await, bridges(&api));
+    let (predefined, bridges) = (local(&swarm).await, engine.networks());
     check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
     let warning = skep_plan::validate::network_warnings(&spec);
     let request = v1::CreateNetworkRequest { spec: Some(spec), id: skep_proto::id::new() };
-    let control = api.control().await?;
+    let control = swarm.control().await?;
     // The subnet may still be used by tasks that are stopping on a network that was just removed.
-    let network = api.retry_while_draining(|| control.create_network(api.call(request.clone()))).await?.into_inner();
+    let network =
+        swarm.retry_while_draining(|| control.create_network(swarm.call(request.clone()))).await?.into_inner();
     Ok((StatusCode::CREATED, Json(json!({ "Id": network.id, "Warning": warning }))))
 }
 
@@ -320,53 +322,59 @@ fn check_name<'a>(name: &str, mut others: impl Iterator<Item = &'a str>) -> Resu
 }
 
 /// Fails if a network of this node and one of the swarm have this name. They were created on different nodes.
-async fn check_ambiguous(api: &Api, reference: &str) -> Result<(), ApiError> {
-    let Some(control) = api.backend.cluster.control() else { return Ok(()) };
-    let listed = control.list_networks(api.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
-    if bridges(api).iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
+async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Result<(), ApiError> {
+    let Some(control) = swarm.cluster.control() else { return Ok(()) };
+    let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
+    if engine.networks().iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
         let text = format!("network {reference} is ambiguous (2 matches found on name)");
         return Err(ApiError::bad_request(Hinted::new(text, "give the id of one: docker network ls")));
     }
     Ok(())
 }
 
-async fn remove(State(api): State<Api>, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    if local(&api).await.iter().any(|network| network.name == reference || network.id() == reference) {
+async fn remove(
+    State((swarm, Containers { engine, .. })): State<(Swarm, Containers)>,
+    Path(reference): Path,
+) -> Result<StatusCode, ApiError> {
+    if local(&swarm).await.iter().any(|network| network.name == reference || network.id() == reference) {
         let text = format!("{reference} is a pre-defined network and cannot be removed");
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
     }
-    check_ambiguous(&api, &reference).await?;
-    if let Some(network) = bridge(&api, &reference) {
-        return match api.engine()?.remove_network(&network.id) {
+    check_ambiguous(&swarm, &engine, &reference).await?;
+    if let Some(network) = bridge(&engine, &reference) {
+        return match engine.remove_network(&network.id) {
             // Docker returns 403 for a network that is in use.
             Err(Error::Conflict(text)) => Err(ApiError::new(StatusCode::FORBIDDEN, text)),
             removed => Ok(removed.map(|_| StatusCode::NO_CONTENT)?),
         };
     }
-    let Some(control) = api.backend.cluster.control() else {
+    let Some(control) = swarm.cluster.control() else {
         return Err(ApiError::not_found(format!("network {reference} not found")));
     };
     let request = v1::GetRequest { reference };
-    api.retry_while_draining(|| control.remove_network(api.call(request.clone()))).await?;
+    swarm.retry_while_draining(|| control.remove_network(swarm.call(request.clone()))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// The ids of networks that a service or task uses.
-async fn in_use(api: &Api) -> Result<BTreeSet<String>, ApiError> {
-    let Some(control) = api.backend.cluster.control() else { return Ok(BTreeSet::new()) };
-    let views = control.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner().services;
+async fn in_use(swarm: &Swarm) -> Result<BTreeSet<String>, ApiError> {
+    let Some(control) = swarm.cluster.control() else { return Ok(BTreeSet::new()) };
+    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
     let services = views.into_iter().filter_map(|v| v.service).flat_map(|service| {
         let specs = [service.spec, service.previous_spec];
         specs.into_iter().flatten().filter_map(|s| s.task).flat_map(|t| t.networks).map(|n| n.target)
     });
     let mut used: BTreeSet<String> = services.collect();
     let request = v1::ListTasksRequest::default();
-    let tasks = control.list_tasks(api.call(request)).await?.into_inner().tasks;
+    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
     used.extend(tasks.into_iter().filter_map(|v| v.task).flat_map(|t| t.networks).map(|n| n.network_id));
     Ok(used)
 }
 
-async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, ApiError> {
+async fn prune(
+    State((swarm, engine, events)): State<(Swarm, Engine, Arc<EventHub>)>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
     let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
     let kept = |labels: &BTreeMap<String, String>, created_ns: i64| {
@@ -375,19 +383,19 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
             || (filters.has("label!") && filters.labels("label!", labels))
     };
     let mut deleted = Vec::new();
-    for network in bridges(&api) {
+    for network in engine.networks() {
         // The engine refuses to remove a network with containers.
         if network.name != skep_engine::DEFAULT_NETWORK
             && !kept(&network.labels, network.created_ns)
-            && api.engine()?.remove_network(&network.id).is_ok()
+            && engine.remove_network(&network.id).is_ok()
         {
             deleted.push(network.name.clone());
         }
     }
     // Only a manager can remove networks of the swarm.
-    if let Some(control) = api.backend.cluster.control() {
-        let used = in_use(&api).await?;
-        let networks = control.list_networks(api.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
+    if let Some(control) = swarm.cluster.control() {
+        let used = in_use(&swarm).await?;
+        let networks = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
         for network in networks {
             let spec = network.spec.unwrap_or_default();
             let annotations = spec.annotations.unwrap_or_default();
@@ -396,18 +404,18 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
                 continue;
             }
             // If the network is in use by now, the manager refuses to remove it.
-            if control.remove_network(api.call(v1::GetRequest { reference: network.id })).await.is_ok() {
+            if control.remove_network(swarm.call(v1::GetRequest { reference: network.id })).await.is_ok() {
                 deleted.push(annotations.name);
             }
         }
     }
-    events::pruned(&api, "network", 0);
+    events::pruned(&events, "network", 0);
     let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
     Ok(Json(json!({ "NetworksDeleted": deleted })))
 }
 
 async fn connect(
-    engine: Engine,
+    State(engine): State<Engine>,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkConnectRequest>,
 ) -> Result<Response, ApiError> {
@@ -421,7 +429,7 @@ async fn connect(
 }
 
 async fn disconnect(
-    engine: Engine,
+    State(engine): State<Engine>,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkDisconnectRequest>,
 ) -> Result<StatusCode, ApiError> {
@@ -431,17 +439,17 @@ async fn disconnect(
 
 #[cfg(test)]
 mod tests {
-    use super::super::local::{ContainerNetwork, ContainerStatus};
     use super::*;
+    use crate::containers::{ContainerNetwork, ContainerState};
 
     #[test]
     fn only_running_containers_are_on_a_network() {
-        let container = |name: &str, state| Container {
-            id: name.to_owned(),
-            name: name.to_owned(),
-            status: ContainerStatus { state, ..ContainerStatus::default() },
-            networks: vec![ContainerNetwork { id: "n".to_owned(), ..ContainerNetwork::default() }],
-            ..Container::default()
+        let container = |name: &str, state| {
+            let record = Arc::new(v1::LocalContainer { id: name.into(), name: name.into(), ..Default::default() });
+            let networks = vec![ContainerNetwork { id: "n".to_owned(), ..ContainerNetwork::default() }];
+            let mut container = Container { record, networks, ..Container::default() };
+            container.status.state = state;
+            container
         };
         let all = [container("up", ContainerState::Running), container("over", ContainerState::Exited)];
         for (network, expected) in [("n", vec!["up"]), ("other", vec![])] {

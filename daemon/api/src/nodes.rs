@@ -11,22 +11,23 @@ use skep_proto::v1;
 use super::body::JsonBody;
 use super::filters::Filters;
 use super::params::{Params, Path};
-use super::{Api, ApiError, convert};
+use super::{ApiError, Swarm, convert};
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(swarm: Swarm) -> Router {
     Router::new()
         .route("/nodes", get(list))
         .route("/nodes/{id}", get(inspect).delete(remove))
         .route("/nodes/{id}/update", post(update))
+        .with_state(swarm)
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("role", &["manager", "worker"])?;
     filters.known("membership", &["accepted", "pending"])?;
-    let nodes = api.control().await?.list_nodes(api.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+    let nodes = swarm.control().await?.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     Ok(Json(nodes.iter().filter(|node| matches_filters(node, &filters)).map(convert::node::node_out).collect()))
 }
 
@@ -43,36 +44,36 @@ fn matches_filters(node: &v1::Node, filters: &Filters) -> bool {
         && filters.labels("node.label", &spec.annotations.unwrap_or_default().labels)
 }
 
-async fn inspect(State(api): State<Api>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-    let control = api.control().await?;
-    let reference = own(&api, reference).await;
-    let node = control.get_node(api.call(v1::GetRequest { reference })).await?.into_inner();
+async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+    let control = swarm.control().await?;
+    let reference = own(&swarm, reference).await;
+    let node = control.get_node(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(Json(convert::node::node_out(&node)))
 }
 
 async fn update(
-    State(api): State<Api>,
+    State(swarm): State<Swarm>,
     Path(reference): Path,
     params: Params,
     JsonBody(body): JsonBody<NodeSpec>,
 ) -> Result<StatusCode, ApiError> {
-    let control = api.control().await?;
+    let control = swarm.control().await?;
     let request = v1::UpdateNodeRequest {
-        reference: own(&api, reference).await,
+        reference: own(&swarm, reference).await,
         version: params.number("version")?,
         spec: Some(convert::node::spec_in(body)?),
     };
-    control.update_node(api.call(request)).await?;
+    control.update_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)
 }
 
-async fn remove(State(api): State<Api>, Path(reference): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn remove(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<StatusCode, ApiError> {
     let request = v1::RemoveNodeRequest { reference, force: params.flag("force") };
-    api.control().await?.remove_node(api.call(request)).await?;
+    swarm.control().await?.remove_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)
 }
 
 /// Replaces `self` with the id of this node.
-pub(super) async fn own(api: &Api, reference: String) -> String {
-    if reference == "self" { api.backend.node.facts().await.swarm.node_id } else { reference }
+pub(super) async fn own(swarm: &Swarm, reference: String) -> String {
+    if reference == "self" { swarm.node.facts().await.swarm.node_id } else { reference }
 }

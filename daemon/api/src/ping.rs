@@ -10,8 +10,8 @@ use http::header;
 
 use super::facilities::{NodeInfo, SwarmFacts, SwarmState};
 
-pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {
-    Router::new().route("/_ping", get(ping))
+pub(super) fn routes(node: Arc<dyn NodeInfo>) -> Router {
+    Router::new().route("/_ping", get(ping)).with_state(node)
 }
 
 async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {

@@ -10,17 +10,19 @@ use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
 
+use super::ApiError;
 use super::attach::copy_streams;
+use super::containers::Containers;
 use super::params::{Params, Path};
-use super::{Api, ApiError};
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/containers/{id}/port-forward", post(connect))
+pub(super) fn routes(containers: Containers, ending: CancellationToken) -> Router {
+    Router::new().route("/containers/{id}/port-forward", post(connect)).with_state((containers, ending))
 }
 
 async fn connect(
-    State(api): State<Api>,
+    State((containers, ending)): State<(Containers, CancellationToken)>,
     Path(name): Path,
     params: Params,
     mut request: Request,
@@ -29,13 +31,13 @@ async fn connect(
     let upgrade = upgrade.ok_or_else(|| ApiError::bad_request("this request needs the header \"Upgrade: tcp\""))?;
     let port = u16::try_from(params.number("port")?).ok().filter(|port| *port != 0);
     let port = port.ok_or_else(|| ApiError::bad_request("invalid port: use 1 to 65535"))?;
-    let container = api.local()?.containers.inspect(&name).await?;
+    let container = containers.inspect(&name).await?;
     let own = container.networks.iter().filter_map(|network| network.address.parse::<IpAddr>().ok());
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect();
-    let server = api.engine()?.connect_to_port(&container.id, addresses, port).await?;
+    let server = containers.engine.connect_to_port(&container.record.id, addresses, port).await?;
     let server = server.set_nonblocking(true).and_then(|()| TcpStream::from_std(server));
     let server = server.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    tokio::spawn(api.ending.clone().run_until_cancelled_owned(async move {
+    tokio::spawn(ending.run_until_cancelled_owned(async move {
         if let Ok(client) = upgrade.await {
             copy_streams(TokioIo::new(client), server, ()).await;
         }

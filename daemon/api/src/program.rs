@@ -12,10 +12,10 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use skep_image::Digest;
 
+use super::ApiError;
 use super::facilities::Upload;
 use super::images::SharedBody;
 use super::params::Params;
-use super::{Api, ApiError};
 
 /// A program's version and the versions of the formats that it knows. `skep --version` prints them after the program's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,22 +103,23 @@ pub trait Program: Send + Sync + 'static {
     fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/program", get(facts).post(replace))
+/// `/program`.
+pub fn routes(program: Arc<dyn Program>) -> Router {
+    Router::new().route("/program", get(facts).post(replace)).with_state(program)
 }
 
-fn program(api: &Api) -> Result<&Arc<dyn Program>, ApiError> {
-    api.backend.program.as_ref().ok_or_else(|| ApiError::unsupported("this node can't replace its program"))
+async fn facts(State(program): State<Arc<dyn Program>>) -> Result<Json<ProgramFacts>, ApiError> {
+    Ok(Json(program.facts().await?))
 }
 
-async fn facts(State(api): State<Api>) -> Result<Json<ProgramFacts>, ApiError> {
-    Ok(Json(program(&api)?.facts().await?))
-}
-
-async fn replace(State(api): State<Api>, params: Params, request: Request) -> Result<StatusCode, ApiError> {
+async fn replace(
+    State(program): State<Arc<dyn Program>>,
+    params: Params,
+    request: Request,
+) -> Result<StatusCode, ApiError> {
     let digest = Digest::parse(params.text("digest")).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let body = SharedBody::new(request);
-    let result = program(&api)?.replace(digest, body.upload()).await;
+    let result = program.replace(digest, body.upload()).await;
     body.drain_on_error(result).await.map(|()| StatusCode::NO_CONTENT)
 }
 

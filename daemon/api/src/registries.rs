@@ -12,37 +12,44 @@ use skep_registry::{Credentials, Update};
 
 use super::body::JsonBody;
 use super::facilities::BoxStream;
-use super::local::Pull;
 use super::params::{Params, Path};
-use super::{Api, ApiError};
+use super::{ApiError, Images};
 
-/// Header with the client's credentials, JSON in base64.
-pub(super) const AUTH: &str = "x-registry-auth";
 /// Default number of search results.
 const DEFAULT_SEARCH_LIMIT: u64 = 25;
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(images: Images) -> Router {
     Router::new()
         .route("/auth", post(login))
         .route("/images/search", get(search))
         .route("/distribution/{*name}", get(distribution))
+        .with_state(images)
+}
+
+/// The client's credentials for a registry, JSON in base64; empty: none.
+pub(super) fn auth(headers: &HeaderMap) -> &str {
+    headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 /// Parses the client's credentials for a registry.
 pub(super) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
-    let text = headers.get(AUTH).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    Credentials::from_header(text).map_err(|error| ApiError::bad_request(error.to_string()))
+    Credentials::from_header(auth(headers)).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 /// `docker pull`. Without a tag, all tags are pulled; clients add `latest` themselves.
-pub(super) async fn pull(api: &Api, name: &str, params: &Params, headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn pull(
+    images: &Images,
+    name: &str,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
     let name = match params.text("tag") {
         "" => name.to_owned(),
         digest if digest.starts_with("sha256:") => format!("{name}@{digest}"),
         tag => format!("{name}:{tag}"),
     };
-    let pull = Pull { name, platform: params.text("platform").to_owned(), credentials: credentials(headers)? };
-    let pulled = api.local()?.registries.pull(pull).await.map_err(|error| match error.status {
+    let pulled = images.pull(&name, params.text("platform"), credentials(headers)?).await;
+    let pulled = pulled.map_err(|error| match error.status {
         // Not 401: clients would then prompt for credentials, and scripts would hang.
         StatusCode::UNAUTHORIZED => ApiError::internal(error.message),
         _ => error,
@@ -51,22 +58,24 @@ pub(super) async fn pull(api: &Api, name: &str, params: &Params, headers: &Heade
 }
 
 /// `docker push`.
-pub(super) async fn push(api: &Api, name: &str, params: &Params, headers: &HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn push(
+    images: &Images,
+    name: &str,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
     let name = match params.text("tag") {
         "" => name.to_owned(),
         tag => format!("{name}:{tag}"),
     };
-    Ok(messages(api.local()?.registries.push(name, credentials(headers)?).await?))
+    Ok(messages(images.push(name, credentials(headers)?).await?))
 }
 
 /// Streams progress as JSON lines, in the form that clients show. An error is the last line.
 fn messages(updates: BoxStream<Result<Update, ApiError>>) -> Response {
     let lines = updates.map(|update| {
         let message = update.map_or_else(
-            |failure| {
-                let text = failure.to_string();
-                json!({ "errorDetail": { "message": text }, "error": text })
-            },
+            |error| json!({ "errorDetail": { "message": error.message }, "error": error.message }),
             |update| message(&update),
         );
         Ok::<_, std::convert::Infallible>(format!("{message}\r\n"))
@@ -91,9 +100,13 @@ fn message(update: &Update) -> Value {
 }
 
 /// `GET /distribution/{name}/json`: the digest of an image name. Clients use it to pin a service's image.
-async fn distribution(State(api): State<Api>, Path(name): Path, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+async fn distribution(
+    State(images): State<Images>,
+    Path(name): Path,
+    headers: HeaderMap,
+) -> Result<Json<Value>, ApiError> {
     let name = name.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
-    let found = api.local()?.registries.distribution(name, &credentials(&headers)?).await?;
+    let found = images.distribution(name, &credentials(&headers)?).await?;
     let descriptor = &found.descriptor;
     Ok(Json(json!({
         "Descriptor": {
@@ -103,12 +116,15 @@ async fn distribution(State(api): State<Api>, Path(name): Path, headers: HeaderM
     })))
 }
 
-async fn login(State(api): State<Api>, JsonBody(credentials): JsonBody<Credentials>) -> Result<Json<Value>, ApiError> {
-    api.local()?.registries.login(&credentials).await?;
+async fn login(
+    State(images): State<Images>,
+    JsonBody(credentials): JsonBody<Credentials>,
+) -> Result<Json<Value>, ApiError> {
+    images.registries.login(&credentials).await?;
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
 }
 
-async fn search(State(api): State<Api>, params: Params, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+async fn search(State(images): State<Images>, params: Params, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["is-automated", "is-official", "stars"])?;
     let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
     let stars: u64 = match filters.get("stars").first() {
@@ -120,7 +136,7 @@ async fn search(State(api): State<Api>, params: Params, headers: HeaderMap) -> R
         _ => params.number("limit")?,
     };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut hits = api.local()?.registries.search(params.text("term"), limit, &credentials(&headers)?).await?;
+    let mut hits = images.registries.search(params.text("term"), limit, &credentials(&headers)?).await?;
     hits.retain(|hit| {
         hit.star_count >= stars
             && official.is_none_or(|wanted| hit.is_official == wanted)

@@ -14,7 +14,7 @@ use super::convert::secret as convert;
 use super::filters::Filters;
 use super::params::{Params, Path};
 use super::serve::Caller;
-use super::{Api, ApiError};
+use super::{ApiError, Swarm};
 
 const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 
@@ -39,17 +39,17 @@ macro_rules! resource_routes {
         pub(super) mod $kind {
             use super::*;
 
-            pub(crate) fn routes() -> Router<Api> {
+            pub(crate) fn routes(swarm: Swarm) -> Router {
                 Router::new()
                     .route($path, get(list))
                     .route(concat!($path, "/create"), post(create))
                     .route(concat!($path, "/{id}"), get(inspect).delete(remove))
-                    .route(concat!($path, "/{id}/update"), post(update))
+                    .route(concat!($path, "/{id}/update"), post(update)).with_state(swarm)
             }
 
-            async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+            async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
                 let filters = params.filters(&FILTERS)?;
-                let answer = api.control().await?.$list(api.call(v1::$list_request {})).await?.into_inner();
+                let answer = swarm.control().await?.$list(swarm.call(v1::$list_request {})).await?.into_inner();
                 let chosen = answer
                     .$kind
                     .iter()
@@ -58,40 +58,40 @@ macro_rules! resource_routes {
             }
 
             async fn create(
-                State(api): State<Api>,
+                State(swarm): State<Swarm>,
                 JsonBody(body): JsonBody<$model>,
             ) -> Result<(StatusCode, Json<Value>), ApiError> {
-                let control = api.control().await?;
+                let control = swarm.control().await?;
                 let request = v1::$create_request { spec: Some($spec_in(body)?), id: skep_proto::id::new() };
-                let created = control.$create(api.call(request)).await?.into_inner();
+                let created = control.$create(swarm.call(request)).await?.into_inner();
                 Ok((StatusCode::CREATED, Json(json!({ "ID": created.id }))))
             }
 
-            async fn inspect(State(api): State<Api>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-                let found = api.control().await?.$get(api.call(v1::GetRequest { reference })).await?.into_inner();
+            async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+                let found = swarm.control().await?.$get(swarm.call(v1::GetRequest { reference })).await?.into_inner();
                 Ok(Json($out(&found)))
             }
 
             async fn update(
-                State(api): State<Api>,
+                State(swarm): State<Swarm>,
                 Extension(caller): Extension<Caller>,
                 Path(reference): Path,
                 params: Params,
                 JsonBody(body): JsonBody<$model>,
             ) -> Result<StatusCode, ApiError> {
-                let control = api.control().await?;
+                let control = swarm.control().await?;
                 let (version, spec) = (params.number("version")?, Some($spec_in(body)?));
                 // Services that use the object change as well. `exceptServices` is an extension.
                 let except_services = params.text("exceptServices").split_terminator(',').map(str::to_owned).collect();
                 let request = v1::$update_request { reference, version, spec, except_services };
-                let request = api.call_by(&caller, request).await;
+                let request = swarm.call_by(&caller, request).await;
                 control.$update(request).await?;
                 Ok(StatusCode::OK)
             }
 
-            async fn remove(State(api): State<Api>, Path(reference): Path) -> Result<StatusCode, ApiError> {
-                let (control, request) = (api.control().await?, v1::GetRequest { reference });
-                api.retry_while_draining(|| control.$remove(api.call(request.clone()))).await?;
+            async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
+                let (control, request) = (swarm.control().await?, v1::GetRequest { reference });
+                swarm.retry_while_draining(|| control.$remove(swarm.call(request.clone()))).await?;
                 Ok(StatusCode::NO_CONTENT)
             }
         }

@@ -1,6 +1,7 @@
 //! Serves the API on a listener. When the daemon stops, running requests get a limited time to finish.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -12,13 +13,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use skep_engine::Engine;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
+use super::facilities::OtherNodes;
 use super::json::UnknownFields;
-use super::{Api, forward, negotiate};
+use super::{forward, negotiate, unsupported};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,16 +32,42 @@ const MAX_BUFFERED: usize = 64 << 10;
 #[derive(Clone, Debug)]
 pub(super) struct Caller(pub(super) String);
 
+/// The routes that a listener serves. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct Api {
+    routes: Router,
+    ending: CancellationToken,
+}
+
+impl Api {
+    /// An API that answers all requests on this node. Cancelling `ending` stops [`serve`].
+    pub fn new(routes: Router, ending: CancellationToken) -> Self {
+        let routes = routes
+            .merge(unsupported::routes())
+            .method_not_allowed_fallback(unsupported::page_not_found)
+            .fallback(unsupported::page_not_found);
+        Self { routes, ending }
+    }
+
+    /// The same API, in which a manager passes requests about the containers and volumes of other nodes on to these nodes.
+    /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
+    #[must_use]
+    pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
+        let routes = forward::routes(self.routes.clone(), engine, nodes, list_all_containers, self.ending.clone());
+        Self { routes, ending: self.ending.clone() }
+    }
+}
+
 /// Serves the API on a listener (unix socket or TCP, with or without TLS) until `api`'s token is cancelled. Returns when the
 /// running requests have finished, after ten seconds at most. `user`: the name of the user at the other end of a connection.
-/// # Errors
-/// Currently none: errors of `accept` are retried.
-pub async fn serve<L>(api: Api, mut listener: L, user: impl Fn(&L::Io) -> String) -> std::io::Result<()>
+pub async fn serve<L>(api: Api, mut listener: L, user: impl Fn(&L::Io) -> String)
 where
     L: Listener,
     L::Addr: std::fmt::Debug,
 {
-    let (ending, service) = (api.ending.clone(), TowerToHyperService::new(app(&api)));
+    let Api { routes, ending } = api;
+    // Version negotiation changes the path, so it comes before routing.
+    let service = TowerToHyperService::new(Router::new().fallback(negotiated).with_state(routes));
     let connections = TaskTracker::new();
     loop {
         let (stream, _) = tokio::select! {
@@ -56,7 +85,6 @@ where
             "API requests did not finish in time; closing their connections"
         );
     }
-    Ok(())
 }
 
 /// Serves one connection. After cancellation, only the running request is finished.
@@ -85,12 +113,7 @@ async fn connection(
     }
 }
 
-/// The complete service. Version negotiation changes the path, so it comes before routing.
-pub(super) fn app(api: &Api) -> Router {
-    Router::new().fallback(negotiated).with_state((api.clone(), api.routes()))
-}
-
-async fn negotiated(State((api, routes)): State<(Api, Router)>, mut request: Request) -> Response {
+async fn negotiated(State(routes): State<Router>, mut request: Request) -> Response {
     let started = std::time::Instant::now();
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let ignored = UnknownFields::default();
@@ -99,11 +122,7 @@ async fn negotiated(State((api, routes)): State<(Api, Router)>, mut request: Req
             *request.uri_mut() = stripped;
             request.extensions_mut().insert(version);
             request.extensions_mut().insert(ignored.clone());
-            if api.for_managers {
-                routes.oneshot(request).await.into_response()
-            } else {
-                forward::route(&api, routes, version, request).await
-            }
+            routes.oneshot(request).await.into_response()
         }
         Err(error) => error.into_response(),
     };

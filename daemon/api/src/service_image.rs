@@ -5,26 +5,29 @@ use http::{HeaderMap, StatusCode};
 use skep_image::Reference;
 use skep_proto::v1;
 
-use super::{Api, ApiError, registries};
+use super::facilities::ImageResolver;
+use super::{ApiError, Swarm, registries};
 
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
 /// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found.
 pub(super) async fn resolve(
-    api: &Api,
+    swarm: &Swarm,
+    resolver: &dyn ImageResolver,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
     again: bool,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
-    let credentials = registries::credentials(headers)?;
+    let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
     let Some(task) = &mut spec.task else { return Ok(None) };
     let before = before.and_then(|spec| spec.task.as_ref());
     let forced = again || before.is_some_and(|before| before.force_update != task.force_update);
     let before = before.and_then(|task| task.container.as_ref());
     let Some(container) = &mut task.container else { return Ok(None) };
-    container.registry_auth = match headers.get(registries::AUTH).and_then(|value| value.to_str().ok()) {
-        Some(given) if !credentials.is_empty() => given.to_owned(),
-        _ => before.map(|before| before.registry_auth.clone()).unwrap_or_default(),
+    container.registry_auth = if credentials.is_empty() {
+        before.map(|before| before.registry_auth.clone()).unwrap_or_default()
+    } else {
+        auth.to_owned()
     };
     let same = before.filter(|before| before.image == container.image);
     let named = skep_proto::image::digest(container).is_some();
@@ -35,16 +38,13 @@ pub(super) async fn resolve(
     if named && before.is_none() {
         return Ok(None);
     }
-    let found = match &api.backend.local {
-        Some(local) => local.registries.distribution(&container.image, &credentials).await,
-        None => Err(ApiError::unavailable("this node reaches no registry")),
-    };
+    let found = resolver.digest(&container.image, auth).await;
     let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
     let mut warning = None;
     match found {
         Ok(_) if named => {}
-        Ok(found) => container.image_digest = found.descriptor.digest.to_string(),
-        Err(error) => match (own.or(in_services(api, container).await?), error) {
+        Ok(digest) => container.image_digest = digest,
+        Err(error) => match (own.or(in_services(swarm, container).await?), error) {
             (Some(digest), _) if !named => container.image_digest = digest,
             // Refuse the update before any task is stopped.
             (None, why) if named && why.status == StatusCode::NOT_FOUND => {
@@ -84,8 +84,8 @@ fn name(image: &str) -> Option<Reference> {
 
 /// Finds the digest that another service uses for the same image name, or confirms the digest in the name: nodes have that
 /// image. The most recently updated service has precedence.
-async fn in_services(api: &Api, wanted: &v1::ContainerSpec) -> Result<Option<String>, ApiError> {
-    let listed = api.control().await?.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner();
+async fn in_services(swarm: &Swarm, wanted: &v1::ContainerSpec) -> Result<Option<String>, ApiError> {
+    let listed = swarm.control().await?.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner();
     let mut services: Vec<_> = listed.services.into_iter().filter_map(|view| view.service).collect();
     services.sort_by_key(|service| std::cmp::Reverse(service.meta.map_or(0, |meta| meta.updated_ns)));
     let containers = services.iter().filter_map(|service| service.spec().task().container.as_ref());

@@ -1,5 +1,7 @@
 //! `/services`.
 
+use std::sync::Arc;
+
 use axum::extract::{Extension, State};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -11,34 +13,37 @@ use skep_common::Hinted;
 use skep_proto::v1;
 
 use super::body::{JsonBody, OptionalJson};
+use super::facilities::{ImageResolver, TaskLogs};
 use super::filters::Filters;
 use super::params::{Params, Path};
 use super::serve::Caller;
 use super::warning::with_warning;
-use super::{Api, ApiError, ApiVersion, convert, logs, names, networks, service_image};
+use super::{ApiError, ApiVersion, Swarm, convert, logs, names, networks, service_image};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(swarm: Swarm, logs: Arc<dyn TaskLogs>, resolver: Arc<dyn ImageResolver>) -> Router {
     Router::new()
         .route("/services", get(list))
-        .route("/services/create", post(create))
+        .route("/services/create", post(create).with_state((swarm.clone(), Arc::clone(&resolver))))
         .route("/services/{id}", get(inspect).delete(remove))
-        .route("/services/{id}/update", post(update))
-        .route("/services/{id}/logs", get(service_logs))
+        .route("/services/{id}/update", post(update).with_state((swarm.clone(), resolver)))
+        .route("/services/{id}/logs", get(service_logs).with_state((swarm.clone(), logs)))
         .route("/services/{id}/progress", get(progress))
         .route("/services/{id}/history", get(history))
         .route("/services/{id}/runs", get(runs))
         .route("/services/{id}/rebalance", post(rebalance))
         .route("/services/{id}/unreachable-volumes", post(unreachable_volumes))
+        .with_state(swarm)
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let counts = params.flag("status");
-    let views = api.control().await?.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner().services;
-    let networks = networks::by_id(&api).await?;
+    let views =
+        swarm.control().await?.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
+    let networks = networks::by_id(&swarm).await?;
     let chosen = views.iter().filter_map(|view| {
         let service = view.service.as_ref().filter(|s| matches_filters(s, &filters))?;
         Some(convert::service::service_out(service, &networks, false, counts.then_some(view)))
@@ -58,7 +63,7 @@ fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
 
 /// Refuses a spec that publishes a port which a process or container on some node already uses, because the service would
 /// receive its traffic. `before`: the current spec, whose ports are not checked again.
-async fn check_ports(api: &Api, spec: &v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Result<(), ApiError> {
+async fn check_ports(swarm: &Swarm, spec: &v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Result<(), ApiError> {
     let ports = |spec: &v1::ServiceSpec| spec.endpoint.as_ref().map(|e| e.ports.clone()).unwrap_or_default();
     let held = before.map(ports).unwrap_or_default();
     let is_new = |port: &v1::PortConfig| {
@@ -69,7 +74,7 @@ async fn check_ports(api: &Api, spec: &v1::ServiceSpec, before: Option<&v1::Serv
     if new.is_empty() {
         return Ok(());
     }
-    match api.backend.cluster.port_owner(new).await {
+    match swarm.cluster.port_owner(new).await {
         Some((port, owner)) => {
             let text = format!("port '{port}' is already in use by {owner}");
             Err(ApiError::bad_request(Hinted::new(text, "publish another port")))
@@ -79,54 +84,54 @@ async fn check_ports(api: &Api, spec: &v1::ServiceSpec, before: Option<&v1::Serv
 }
 
 async fn create(
-    State(api): State<Api>,
+    State((swarm, resolver)): State<(Swarm, Arc<dyn ImageResolver>)>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     JsonBody(body): JsonBody<ServiceSpec>,
 ) -> Result<Response, ApiError> {
-    let control = api.control().await?;
+    let control = swarm.control().await?;
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
-    check_ports(&api, &spec, None).await?;
+    check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
-    let warning = service_image::resolve(&api, &mut spec, None, false, &headers).await?;
+    let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, false, &headers).await?;
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
-    let response = control.create_service(api.call_by(&caller, request).await).await?.into_inner();
+    let response = control.create_service(swarm.call_by(&caller, request).await).await?.into_inner();
     Ok(with_warning((StatusCode::CREATED, Json(convert::service::created_out(&response))), warning.as_deref()))
 }
 
-async fn inspect(State(api): State<Api>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
-    let service = api.control().await?.get_service(api.call(v1::GetRequest { reference })).await?.into_inner();
-    let networks = networks::by_id(&api).await?;
+async fn inspect(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
+    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let networks = networks::by_id(&swarm).await?;
     Ok(Json(convert::service::service_out(&service, &networks, params.flag("insertDefaults"), None)))
 }
 
 /// Progress of a service. Not part of Docker's API: `skep` polls it while it waits for a service.
-async fn progress(State(api): State<Api>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-    let control = api.control().await?;
-    let progress = control.get_service_progress(api.call(v1::GetRequest { reference })).await?.into_inner();
+async fn progress(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+    let control = swarm.control().await?;
+    let progress = control.get_service_progress(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(Json(convert::service::progress_out(&progress)))
 }
 
 /// The specifications that a service has and had, the newest first. Not part of Docker's API.
-async fn history(State(api): State<Api>, Path(reference): Path) -> Result<Json<Vec<Value>>, ApiError> {
-    let service = api.control().await?.get_service(api.call(v1::GetRequest { reference })).await?.into_inner();
+async fn history(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Vec<Value>>, ApiError> {
+    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(Json(convert::service::history_out(&service)))
 }
 
 /// The runs of a job with a schedule, the newest first. Not part of Docker's API.
-async fn runs(State(api): State<Api>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-    let service = api.control().await?.get_service(api.call(v1::GetRequest { reference })).await?.into_inner();
+async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(Json(convert::job_runs::out(&service)))
 }
 
 /// Spreads the tasks of a service over the nodes again; with `dryRun`, only lists the moves. Not part of Docker's API.
-async fn rebalance(State(api): State<Api>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
+async fn rebalance(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
     let request = v1::RebalanceServiceRequest { reference, dry_run: params.flag("dryRun") };
-    let answer = api.control().await?.rebalance_service(api.call(request)).await?.into_inner();
+    let answer = swarm.control().await?.rebalance_service(swarm.call(request)).await?.into_inner();
     let moves = answer.moves.iter().map(
         |task| json!({ "TaskID": task.task_id, "Slot": task.slot, "From": task.from_node_id, "To": task.to_node_id }),
     );
@@ -135,26 +140,26 @@ async fn rebalance(State(api): State<Api>, Path(reference): Path, params: Params
 
 /// The volumes of a service on nodes on which its tasks could not run with another spec. Not part of Docker's API.
 async fn unreachable_volumes(
-    State(api): State<Api>,
+    State(swarm): State<Swarm>,
     Path(reference): Path,
     JsonBody(body): JsonBody<ServiceSpec>,
 ) -> Result<Json<Vec<Value>>, ApiError> {
-    let (control, spec) = (api.control().await?, convert::service::spec_in(body)?);
-    let service = control.get_service(api.call(v1::GetRequest { reference })).await?.into_inner();
-    let nodes = control.list_nodes(api.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+    let (control, spec) = (swarm.control().await?, convert::service::spec_in(body)?);
+    let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     let found = skep_plan::unreachable_volumes(&service, &spec, &nodes);
     Ok(Json(found.into_iter().map(|(volume, node)| json!({ "Volume": volume, "Node": node })).collect()))
 }
 
 async fn update(
-    State(api): State<Api>,
+    State((swarm, resolver)): State<(Swarm, Arc<dyn ImageResolver>)>,
     Extension(caller): Extension<Caller>,
     Path(reference): Path,
     params: Params,
     headers: HeaderMap,
     OptionalJson(body): OptionalJson<ServiceSpec>,
 ) -> Result<Response, ApiError> {
-    let control = api.control().await?;
+    let control = swarm.control().await?;
     // A number is an extension: the revision to which the service returns.
     let (rollback, revision) = match params.text("rollback") {
         "" | "none" => (false, 0),
@@ -172,37 +177,38 @@ async fn update(
     let mut warning = None;
     if let Some(spec) = &mut spec {
         let request = v1::GetRequest { reference: reference.clone() };
-        let current = control.get_service(api.call(request)).await?.into_inner();
-        check_ports(&api, spec, current.spec.as_ref()).await?;
+        let current = control.get_service(swarm.call(request)).await?.into_inner();
+        check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
             _ => current.spec.as_ref(),
         };
         // `resolveImage` is an extension.
-        warning = service_image::resolve(&api, spec, before, params.flag("resolveImage"), &headers).await?;
+        warning =
+            service_image::resolve(&swarm, &*resolver, spec, before, params.flag("resolveImage"), &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
-    let response = control.update_service(api.call_by(&caller, request).await).await?.into_inner();
+    let response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();
     let warnings = if response.warnings.is_empty() { Value::Null } else { json!(response.warnings) };
     // The revision is an extension. Revisions are shown starting at 1.
     Ok(with_warning(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })), warning.as_deref()))
 }
 
-async fn remove(State(api): State<Api>, Path(reference): Path) -> Result<StatusCode, ApiError> {
-    api.control().await?.remove_service(api.call(v1::GetRequest { reference })).await?;
+async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
+    swarm.control().await?.remove_service(swarm.call(v1::GetRequest { reference })).await?;
     Ok(StatusCode::OK)
 }
 
 async fn service_logs(
-    State(api): State<Api>,
+    State((swarm, logs)): State<(Swarm, Arc<dyn TaskLogs>)>,
     Extension(version): Extension<ApiVersion>,
     Path(reference): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let control = api.control().await?;
-    let service = control.get_service(api.call(v1::GetRequest { reference })).await?.into_inner();
+    let control = swarm.control().await?;
+    let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let request = v1::ListTasksRequest { service_id: service.id.clone(), ..v1::ListTasksRequest::default() };
-    let tasks = control.list_tasks(api.call(request)).await?.into_inner().tasks;
+    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
     let tty = service.spec().task().container().tty;
-    logs::of_tasks(&api, version, tasks, Some(service.id), tty, &params).await
+    logs::of_tasks(&*logs, swarm.ending, version, tasks, Some(service.id), tty, &params).await
 }

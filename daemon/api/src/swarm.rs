@@ -14,9 +14,9 @@ use super::body::JsonBody;
 use super::facilities::{Addresses, Init, Join, SwarmState};
 use super::params::Params;
 use super::warning::with_warning;
-use super::{Api, ApiError, convert};
+use super::{ApiError, Swarm, convert};
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(swarm: Swarm) -> Router {
     Router::new()
         .route("/swarm", get(inspect))
         .route("/swarm/init", post(init))
@@ -25,6 +25,7 @@ pub(super) fn routes() -> Router<Api> {
         .route("/swarm/update", post(update))
         .route("/swarm/unlockkey", get(unlock_key))
         .route("/swarm/unlock", post(unlock))
+        .with_state(swarm)
 }
 
 /// The body of `POST /swarm/init`. Defined here because the model lacks `Availability`.
@@ -55,15 +56,15 @@ struct JoinBody {
     availability: Option<String>,
 }
 
-async fn inspect(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let cluster = api.control().await?.get_cluster(api.call(v1::GetClusterRequest {})).await?.into_inner();
+async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
     Ok(Json(convert::cluster::cluster_out(&cluster, true)))
 }
 
-async fn init(State(api): State<Api>, JsonBody(body): JsonBody<InitBody>) -> Result<Response, ApiError> {
+async fn init(State(swarm): State<Swarm>, JsonBody(body): JsonBody<InitBody>) -> Result<Response, ApiError> {
     let force_new_cluster = body.force_new_cluster.unwrap_or(false);
     if !force_new_cluster {
-        refuse_member(&api).await?;
+        refuse_member(&swarm).await?;
     }
     let mut spec = body.spec.map(new_ca).map(convert::cluster::spec_in).transpose()?.unwrap_or_default();
     spec.auto_lock |= body.auto_lock_managers == Some(true);
@@ -80,9 +81,9 @@ async fn init(State(api): State<Api>, JsonBody(body): JsonBody<InitBody>) -> Res
         let text = format!("invalid DataPathPort {}: must be between 1024 and 49151", request.data_path_port);
         return Err(ApiError::bad_request(text));
     }
-    let node_id = api.backend.cluster.init(request).await?;
-    api.follower.catch_up().await;
-    Ok(with_warning(Json(node_id), api.backend.node.address_warning().as_deref()))
+    let node_id = swarm.cluster.init(request).await?;
+    swarm.follower.catch_up().await;
+    Ok(with_warning(Json(node_id), swarm.node.address_warning().as_deref()))
 }
 
 /// Removes `ForceRotate`: a new swarm has a new CA, so there is nothing to rotate.
@@ -93,8 +94,8 @@ fn new_ca(mut spec: SwarmSpec) -> SwarmSpec {
     spec
 }
 
-async fn join(State(api): State<Api>, JsonBody(body): JsonBody<JoinBody>) -> Result<Response, ApiError> {
-    refuse_member(&api).await?;
+async fn join(State(swarm): State<Swarm>, JsonBody(body): JsonBody<JoinBody>) -> Result<Response, ApiError> {
+    refuse_member(&swarm).await?;
     let request = Join {
         addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
         remotes: body.remote_addrs.unwrap_or_default().into_iter().filter(|r| !r.is_empty()).collect(),
@@ -107,27 +108,27 @@ async fn join(State(api): State<Api>, JsonBody(body): JsonBody<JoinBody>) -> Res
     if request.token.is_empty() {
         return Err(ApiError::bad_request("a join token is required; \"swarm join-token\" on a manager shows it"));
     }
-    api.backend.cluster.join(request).await?;
-    if api.backend.cluster.control().is_some() {
-        api.follower.catch_up().await;
+    swarm.cluster.join(request).await?;
+    if swarm.cluster.control().is_some() {
+        swarm.follower.catch_up().await;
     }
-    Ok(with_warning(StatusCode::OK, api.backend.node.address_warning().as_deref()))
+    Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
 }
 
-async fn leave(State(api): State<Api>, params: Params) -> Result<StatusCode, ApiError> {
-    if api.backend.node.facts().await.swarm.state == SwarmState::Inactive {
+async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode, ApiError> {
+    if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
     }
-    api.backend.cluster.leave(params.flag("force")).await?;
+    swarm.cluster.leave(params.flag("force")).await?;
     Ok(StatusCode::OK)
 }
 
 async fn update(
-    State(api): State<Api>,
+    State(swarm): State<Swarm>,
     params: Params,
     JsonBody(mut body): JsonBody<SwarmSpec>,
 ) -> Result<StatusCode, ApiError> {
-    let control = api.control().await?;
+    let control = swarm.control().await?;
     let root_ca = convert::cluster::new_root_in(&mut body)?;
     let request = v1::UpdateClusterRequest {
         version: params.number("version")?,
@@ -137,12 +138,12 @@ async fn update(
         rotate_unlock_key: params.flag("rotateManagerUnlockKey"),
         root_ca,
     };
-    control.update_cluster(api.call(request)).await?;
+    control.update_cluster(swarm.call(request)).await?;
     Ok(StatusCode::OK)
 }
 
-async fn unlock_key(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let cluster = api.control().await?.get_cluster(api.call(v1::GetClusterRequest {})).await?.into_inner();
+async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
     Ok(Json(convert::cluster::unlock_key_out(&cluster)))
 }
 
@@ -153,14 +154,14 @@ struct UnlockBody {
     unlock_key: String,
 }
 
-async fn unlock(State(api): State<Api>, JsonBody(body): JsonBody<UnlockBody>) -> Result<StatusCode, ApiError> {
-    api.backend.cluster.unlock(body.unlock_key).await?;
-    api.follower.catch_up().await;
+async fn unlock(State(swarm): State<Swarm>, JsonBody(body): JsonBody<UnlockBody>) -> Result<StatusCode, ApiError> {
+    swarm.cluster.unlock(body.unlock_key).await?;
+    swarm.follower.catch_up().await;
     Ok(StatusCode::OK)
 }
 
-pub(super) async fn refuse_member(api: &Api) -> Result<(), ApiError> {
-    if api.backend.node.facts().await.swarm.state == SwarmState::Inactive {
+pub(super) async fn refuse_member(swarm: &Swarm) -> Result<(), ApiError> {
+    if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
         return Ok(());
     }
     Err(ApiError::unavailable(

@@ -14,31 +14,30 @@ use serde_json::{Value, json};
 use super::facilities::{Addresses, Restore};
 use super::params::Params;
 use super::serve::Caller;
-use super::{Api, ApiError, body, convert, no_manager, swarm};
+use super::{ApiError, Swarm, body, convert, swarm};
 
 /// Size limit of a backup in bytes. The client accepts as much.
 const MAX_BACKUP: usize = 256 << 20;
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/swarm/backup", post(backup)).route("/swarm/restore", post(restore))
+pub(super) fn routes(swarm: Swarm) -> Router {
+    Router::new().route("/swarm/backup", post(backup)).route("/swarm/restore", post(restore)).with_state(swarm)
 }
 
 async fn backup(
-    State(api): State<Api>,
+    State(swarm): State<Swarm>,
     Extension(Caller(user)): Extension<Caller>,
 ) -> Result<([(header::HeaderName, &'static str); 1], Vec<u8>), ApiError> {
-    if api.backend.cluster.control().is_none() {
-        return Err(no_manager(&api.backend.node.facts().await.swarm));
-    }
-    let backup = api.backend.cluster.backup(user).await?;
+    // Only a manager has the state.
+    swarm.control().await?;
+    let backup = swarm.cluster.backup(user).await?;
     if backup.len() > MAX_BACKUP {
         return Err(ApiError::unsupported(format!("the swarm's state is larger than {} MiB", MAX_BACKUP >> 20)));
     }
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], backup))
 }
 
-async fn restore(State(api): State<Api>, params: Params, request: Request) -> Result<Json<Value>, ApiError> {
-    if let Err(refused) = swarm::refuse_member(&api).await {
+async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -> Result<Json<Value>, ApiError> {
+    if let Err(refused) = swarm::refuse_member(&swarm).await {
         body::discard(request.into_body()).await;
         return Err(refused);
     }
@@ -56,7 +55,7 @@ async fn restore(State(api): State<Api>, params: Params, request: Request) -> Re
         availability: convert::cluster::availability_in(params.text("availability"))?,
         backup: backup.to_bytes(),
     };
-    let node_id = api.backend.cluster.restore(restore).await?;
-    api.follower.catch_up().await;
+    let node_id = swarm.cluster.restore(restore).await?;
+    swarm.follower.catch_up().await;
     Ok(Json(json!({ "NodeID": node_id })))
 }

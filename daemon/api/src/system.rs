@@ -4,22 +4,27 @@ use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
+use skep_backup::Backups;
+use skep_image::Store;
 
-use super::{Api, ApiError, build, containers, disk_usage, images, volumes};
+use super::containers::Containers;
+use super::{ApiError, Images, build, containers, disk_usage, images, volumes};
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/system/df", get(usage)).route("/plugins", get(|| async { Json(json!([])) }))
+pub(super) fn routes(containers: Containers, images: Images, backups: Backups) -> Router {
+    Router::new().route("/system/df", get(usage)).with_state((containers, images, backups))
 }
 
 /// Since version 1.52, clients read totals such as `ImageUsage`. Older ones compute them from the lists.
-async fn usage(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
-    let images = api.backend.images.list().await?;
-    let containers = api.containers().await;
-    let is_used = |image: &str| containers.iter().any(|container| container.image_id == image);
-    let usage = disk_usage::images(&api.backend.images.layers().await?, is_used);
-    let images: Vec<_> = images.iter().map(|image| images::summary(image, &containers, Some(&usage.shared))).collect();
+async fn usage(
+    State((containers, store, backups)): State<(Containers, Images, Backups)>,
+) -> Result<Json<Value>, ApiError> {
+    let images = store.list().await?;
+    let (records, containers) = (store.engine.list(), containers.list().await);
+    let is_used = |image: &str| containers.iter().any(|container| container.record.image_id == image);
+    let usage = disk_usage::images(&store.layers().await?, is_used);
+    let images: Vec<_> = images.iter().map(|image| images::summary(image, &records, Some(&usage.shared))).collect();
     let running = containers.iter().filter(|container| container.status.state.runs()).count();
-    let volumes = volumes::load(&api, true).await;
+    let volumes = volumes::load(&store.engine, &backups, true).await;
     let held = |used: bool| -> u64 {
         volumes.iter().filter(|volume| volume.users.is_empty() != used).filter_map(|volume| volume.size).sum()
     };
@@ -29,16 +34,13 @@ async fn usage(State(api): State<Api>) -> Result<Json<Value>, ApiError> {
     let (mut shown, mut written, mut unused_containers) = (Vec::new(), 0, 0);
     for container in &containers {
         // The container may have been removed in the meantime.
-        let size = containers::size(&api, container).await.unwrap_or_default();
+        let size = containers::size(&store, container).await.unwrap_or_default();
         written += size.0;
         unused_containers += if container.status.state.runs() { 0 } else { size.0 };
         shown.push(containers::summary(container, Some(size)));
     }
     let containers = shown;
-    let cache = match &api.backend.local {
-        Some(local) => local.builder.cache().await?,
-        None => Vec::new(),
-    };
+    let cache = store.blocking(Store::cache).await?;
     let total: u64 = cache.iter().map(|item| item.size).sum();
     let reclaimable: u64 = cache.iter().filter(|item| !item.shared).map(|item| item.size).sum();
     let cache = build::cache(&cache);

@@ -1,6 +1,7 @@
 //! `/tasks`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
@@ -11,34 +12,35 @@ use skep_plan::update;
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
 
-use super::facilities::Control;
+use super::facilities::{Control, TaskLogs};
 use super::filters::Filters;
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion, convert, logs, networks, nodes};
+use super::{ApiError, ApiVersion, Swarm, convert, logs, networks, nodes};
 
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(swarm: Swarm, logs: Arc<dyn TaskLogs>) -> Router {
     Router::new()
         .route("/tasks", get(list))
         .route("/tasks/{id}", get(inspect))
-        .route("/tasks/{id}/logs", get(task_logs))
+        .route("/tasks/{id}/logs", get(task_logs).with_state((swarm.clone(), logs)))
+        .with_state(swarm)
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
-    let control = api.control().await?;
-    let services = services(&api, control.as_ref(), &filters).await?;
-    let nodes = chosen_nodes(&api, control.as_ref(), &filters).await?;
-    let watched = watched(&api, control.as_ref(), &filters).await?;
+    let control = swarm.control().await?;
+    let services = services(&swarm, control.as_ref(), &filters).await?;
+    let nodes = chosen_nodes(&swarm, control.as_ref(), &filters).await?;
+    let watched = watched(&swarm, control.as_ref(), &filters).await?;
     // Most requests are for one service or node; then the manager sends only its tasks.
     let single = |chosen: &Option<BTreeSet<String>>| {
         chosen.as_ref().filter(|c| c.len() == 1).and_then(|c| c.first().cloned()).unwrap_or_default()
     };
     let request = v1::ListTasksRequest { service_id: single(&services), node_id: single(&nodes), attachments: false };
-    let views = control.list_tasks(api.call(request)).await?.into_inner().tasks;
-    let networks = networks::by_id(&api).await?;
+    let views = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
+    let networks = networks::by_id(&swarm).await?;
     let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id.as_str());
     let current = |services: &BTreeMap<String, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
         services.get(&task.service_id).is_some_and(|service| update::is_current(service, task, spec, ingress))
@@ -61,7 +63,7 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
         let global: BTreeSet<&str> = services.values().filter(global).map(|service| service.id.as_str()).collect();
         let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id.as_str()));
         if views.iter().any(|view| awaited(&view)) {
-            let nodes = control.list_nodes(api.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+            let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
             let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
             let ready = nodes.into_iter().filter(ready).map(|node| node.id).collect();
             let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
@@ -124,13 +126,13 @@ fn matches_filters(task: &v1::Task, view: &v1::TaskView, filters: &Filters) -> b
 }
 
 /// The ids of the services in the filter `service`. An unknown name is an error, as clients expect.
-async fn services(api: &Api, control: &Control, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
+async fn services(swarm: &Swarm, control: &Control, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
     if !filters.has("service") {
         return Ok(None);
     }
     let mut ids = BTreeSet::new();
     for reference in filters.get("service") {
-        let found = control.get_service(api.call(v1::GetRequest { reference: reference.clone() })).await;
+        let found = control.get_service(swarm.call(v1::GetRequest { reference: reference.clone() })).await;
         match found {
             Ok(service) => ids.insert(service.into_inner().id),
             // A removed service whose tasks are still stopping can be selected by its id.
@@ -143,47 +145,51 @@ async fn services(api: &Api, control: &Control, filters: &Filters) -> Result<Opt
     Ok(Some(ids))
 }
 
-async fn chosen_nodes(api: &Api, control: &Control, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
+async fn chosen_nodes(
+    swarm: &Swarm,
+    control: &Control,
+    filters: &Filters,
+) -> Result<Option<BTreeSet<String>>, ApiError> {
     if !filters.has("node") {
         return Ok(None);
     }
     let mut ids = BTreeSet::new();
     for reference in filters.get("node") {
-        let reference = nodes::own(api, reference.clone()).await;
-        ids.insert(control.get_node(api.call(v1::GetRequest { reference })).await?.into_inner().id);
+        let reference = nodes::own(swarm, reference.clone()).await;
+        ids.insert(control.get_node(swarm.call(v1::GetRequest { reference })).await?.into_inner().id);
     }
     Ok(Some(ids))
 }
 
 /// The services by id, if the client asks for up-to-date tasks only; `docker service update` does so to watch progress.
 async fn watched(
-    api: &Api,
+    swarm: &Swarm,
     control: &Control,
     filters: &Filters,
 ) -> Result<Option<BTreeMap<String, v1::Service>>, ApiError> {
     if filters.flag("_up-to-date")? != Some(true) {
         return Ok(None);
     }
-    let views = control.list_services(api.call(v1::ListServicesRequest {})).await?.into_inner().services;
+    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
     Ok(Some(views.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect()))
 }
 
-async fn inspect(State(api): State<Api>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-    let control = api.control().await?;
-    let view = control.get_task(api.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::task::task_out(&view, &networks::by_id(&api).await?)))
+async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+    let control = swarm.control().await?;
+    let view = control.get_task(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    Ok(Json(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
 }
 
 async fn task_logs(
-    State(api): State<Api>,
+    State((swarm, logs)): State<(Swarm, Arc<dyn TaskLogs>)>,
     Extension(version): Extension<ApiVersion>,
     Path(reference): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let control = api.control().await?;
-    let view = control.get_task(api.call(v1::GetRequest { reference })).await?.into_inner();
+    let control = swarm.control().await?;
+    let view = control.get_task(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let tty = view.spec.as_ref().and_then(|t| t.container.as_ref()).is_some_and(|c| c.tty);
-    logs::of_tasks(&api, version, vec![view], None, tty, &params).await
+    logs::of_tasks(&*logs, swarm.ending, version, vec![view], None, tty, &params).await
 }
 
 #[cfg(test)]

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_engine::{Engine, Process};
 
+use super::ApiError;
 use super::params::{Params, Path};
-use super::{Api, ApiError};
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/containers/{id}/top", get(top))
+pub(super) fn routes(engine: Engine) -> Router {
+    Router::new().route("/containers/{id}/top", get(top)).with_state(engine)
 }
 
 /// Properties of the host that the columns need.
@@ -204,7 +205,7 @@ fn machine() -> Machine {
     }
 }
 
-async fn top(engine: Engine, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
+async fn top(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
     let columns = columns(params.text("ps_args")).map_err(ApiError::bad_request)?;
     let processes = engine.processes(&name).await?;
     let machine = machine();

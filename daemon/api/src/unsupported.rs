@@ -1,19 +1,18 @@
 //! Engine API endpoints that Skep does not implement; each returns a clear error. Unknown paths return 404.
 
-use axum::Router;
 use axum::extract::Request;
-use axum::routing::any;
+use axum::routing::{any, get};
+use axum::{Json, Router};
+use serde_json::json;
 
-use super::{Api, ApiError, body};
+use super::{ApiError, body};
 
-pub(super) fn routes() -> Router<Api> {
-    let mut router = Router::new();
-    router =
-        router.route("/build/cancel", any(|request: Request| refuse(request, "this; end the client of the build")));
-    for path in ["/plugins", "/plugins/{*rest}"] {
-        router = router.route(path, any(plugins));
-    }
-    router
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/build/cancel", any(|request: Request| refuse(request, "this; end the client of the build")))
+        .route("/plugins", get(|| async { Json(json!([])) }))
+        .route("/plugins", any(plugins))
+        .route("/plugins/{*rest}", any(plugins))
 }
 
 async fn refuse(request: Request, what: &'static str) -> Result<(), ApiError> {

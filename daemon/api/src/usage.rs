@@ -10,10 +10,13 @@ use axum::{Json, Router};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use skep_common::timer;
+use skep_engine::{Engine, Phase};
+use skep_proto::v1::LocalContainer;
 
-use super::local::{Container, NetworkUse, Stats};
+use super::facilities::NodeInfo;
 use super::params::Params;
-use super::{Api, ApiError, clock};
+use super::stats::{NetworkUse, Stats, network_use};
+use super::{ApiError, clock};
 
 /// Time between two readings.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -46,11 +49,29 @@ impl Reading {
     }
 }
 
-/// The readings of the last hour by container id.
+/// The resource usage of this node's containers during the last hour, by container id. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History(Arc<Mutex<BTreeMap<String, VecDeque<Reading>>>>);
+pub struct UsageHistory(Arc<Mutex<BTreeMap<String, VecDeque<Reading>>>>);
 
-impl History {
+impl UsageHistory {
+    /// Records the usage of the running containers, and never returns. Run it as one task per node.
+    pub async fn record(self, engine: Engine) {
+        loop {
+            let mut newest = Vec::new();
+            for container in engine.list() {
+                // A container may end meanwhile.
+                if let Phase::Running { pid, .. } = container.life.phase
+                    && let Ok(used) = engine.runtime().stats(&container.record.id).await
+                {
+                    let reading = Reading::new(clock::now_ns(), used.cpu_ns, used.memory_bytes, &network_use(pid));
+                    newest.push((container.record.id.clone(), reading));
+                }
+            }
+            self.add(newest);
+            tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;
+        }
+    }
+
     fn readings(&self) -> MutexGuard<'_, BTreeMap<String, VecDeque<Reading>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,47 +89,30 @@ impl History {
     }
 }
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/usage", get(usage))
-}
-
-/// Records the resource usage of this node's containers until the daemon stops. Run it as one task per node.
-pub async fn record_usage(api: Api) {
-    let record = async {
-        loop {
-            let newest = match api.local() {
-                Ok(local) => local.containers.usage().await,
-                Err(_) => Vec::new(),
-            };
-            let newest = newest.into_iter().map(|(id, usage, networks)| {
-                (id, Reading::new(clock::now_ns(), usage.cpu_ns, usage.memory_bytes, &networks))
-            });
-            api.usage.add(newest.collect());
-            tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;
-        }
-    };
-    tokio::select! { () = record => {}, () = api.ending.cancelled() => {} }
+pub(super) fn routes(engine: Engine, node: Arc<dyn NodeInfo>, history: UsageHistory) -> Router {
+    Router::new().route("/usage", get(usage)).with_state((engine, node, history))
 }
 
 /// The running containers with their counters.
-async fn running(api: &Api) -> Vec<(Container, Stats)> {
-    let Ok(local) = api.local() else { return Vec::new() };
-    let containers = api.containers().await.into_iter().filter(|container| container.status.state.runs());
-    let read = containers.map(async |container| {
+async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContainer>, Stats)> {
+    let read = engine.list().into_iter().map(async |container| {
         // A container may end meanwhile.
-        let stats = local.containers.stats_of(&container).await.ok()??;
-        Some((container, stats))
+        let stats = Stats::read(engine, node, &container).await.ok()??;
+        Some((container.record, stats))
     });
     join_all(read).await.into_iter().flatten().collect()
 }
 
-async fn usage(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn usage(
+    State((engine, node, history)): State<(Engine, Arc<dyn NodeInfo>, UsageHistory)>,
+    params: Params,
+) -> Result<Json<Vec<Value>>, ApiError> {
     let with_history = params.flag("history");
-    let (running, now) = (running(&api).await, clock::now_ns());
-    let history = api.usage.readings();
+    let (running, now) = (running(&engine, &*node).await, clock::now_ns());
+    let history = history.readings();
     let entries = running.iter().map(|(container, stats)| {
         let readings = history.get(&container.id);
-        let newest = Reading::new(now, stats.cpu_ns, stats.memory_bytes, &stats.networks);
+        let newest = Reading::new(now, stats.used.cpu_ns, stats.used.memory_bytes, &stats.networks);
         let mut entry = entry(container, stats, rates(newest, readings.into_iter().flatten()));
         if with_history {
             let readings = readings.into_iter().flatten().rev();
@@ -137,11 +141,12 @@ fn rates<'a>(newest: Reading, mut earlier: impl Iterator<Item = &'a Reading>) ->
     (cpu, [0, 1].map(|direction| per_second(newest.network[direction], before.network[direction])))
 }
 
-fn entry(container: &Container, stats: &Stats, (cpu, [received, sent]): (f64, [u64; 2])) -> Value {
+fn entry(container: &LocalContainer, stats: &Stats, (cpu, [received, sent]): (f64, [u64; 2])) -> Value {
+    let spec = container.spec.clone().unwrap_or_default();
     json!({
-        "Id": container.id, "Name": container.name, "Image": container.image,
-        "Service": container.labels.get(SERVICE_LABEL), "CPUPercent": cpu, "Memory": stats.memory_bytes,
-        "MemoryLimit": stats.memory_limit_bytes, "PIDs": stats.pids, "Received": received, "Sent": sent,
+        "Id": container.id, "Name": container.name, "Image": spec.image,
+        "Service": spec.labels.get(SERVICE_LABEL), "CPUPercent": cpu, "Memory": stats.used.memory_bytes,
+        "MemoryLimit": stats.memory_limit_bytes, "PIDs": stats.used.pids, "Received": received, "Sent": sent,
     })
 }
 
@@ -170,7 +175,7 @@ mod tests {
 
     #[test]
     fn the_history_has_a_limit_and_forgets_ended_containers() {
-        let history = History::default();
+        let history = UsageHistory::default();
         for at_ns in 0..1000 {
             let both = ["a", "b"].iter().take(if at_ns < 999 { 2 } else { 1 });
             history.add(both.map(|id| ((*id).to_owned(), Reading { at_ns, ..Reading::default() })).collect());

@@ -11,8 +11,8 @@ use skep_proto::formats;
 use super::facilities::NodeInfo;
 use super::{MAX_VERSION, MIN_VERSION};
 
-pub(super) fn routes() -> Router<Arc<dyn NodeInfo>> {
-    Router::new().route("/version", get(version))
+pub(super) fn routes(node: Arc<dyn NodeInfo>) -> Router {
+    Router::new().route("/version", get(version)).with_state(node)
 }
 
 async fn version(State(node): State<Arc<dyn NodeInfo>>) -> Json<Value> {

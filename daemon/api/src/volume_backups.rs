@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
+use axum::routing::{delete, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use futures::stream;
@@ -16,21 +16,22 @@ use http::{StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_backup::{Backups, Choice, Plan, Run, Secrets, Snapshot, Summary, Work};
-use skep_engine::Error;
+use skep_engine::{Engine, Error};
 use skep_proto::v1::LocalVolume;
 
 use super::body::JsonBody;
 use super::params::{Params, Path};
-use super::{Api, ApiError, clock};
+use super::{ApiError, clock};
 
 /// Time between two messages about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(engine: Engine, backups: Backups) -> Router {
     Router::new()
-        .route("/volumes/{name}/backup", post(back_up).delete(remove_plan))
+        .route("/volumes/{name}/backup", post(back_up).merge(delete(remove_plan).with_state(engine.clone())))
         .route("/volumes/{name}/backups", post(list))
         .route("/volumes/{name}/restore", post(restore))
+        .with_state((engine, backups))
 }
 
 /// The body of all requests. Without a target, the volume's labels say how it is backed up.
@@ -56,9 +57,9 @@ struct Request {
 }
 
 impl Request {
-    fn plan(&self, api: &Api, volume: &str) -> Result<Plan, ApiError> {
+    fn plan(&self, engine: &Engine, volume: &str) -> Result<Plan, ApiError> {
         if self.target.is_empty() {
-            let plan = Plan::of(&api.engine()?.volume(volume)?.labels).map_err(ApiError::bad_request)?;
+            let plan = Plan::of(&engine.volume(volume)?.labels).map_err(ApiError::bad_request)?;
             let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
             return plan.ok_or_else(|| ApiError::bad_request(missing));
         }
@@ -74,12 +75,6 @@ impl Request {
         };
         plan.check().map_err(ApiError::bad_request)?;
         Ok(plan)
-    }
-}
-
-impl Api {
-    fn backups(&self) -> Result<&Backups, ApiError> {
-        self.backend.backups.as_ref().ok_or_else(|| ApiError::unavailable("this node backs up no volumes"))
     }
 }
 
@@ -104,54 +99,54 @@ fn explain(error: Error) -> ApiError {
 }
 
 async fn back_up(
-    State(api): State<Api>,
+    State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
     check_node(&params)?;
-    api.engine()?.volume(&name).map_err(explain)?;
-    let plan = request.plan(&api, &name)?;
+    engine.volume(&name).map_err(explain)?;
+    let plan = request.plan(&engine, &name)?;
     let save = !request.schedule.is_empty();
     if save && request.secrets.is_some() {
         return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
     }
-    let work = api.backups()?.back_up(&name, plan, request.secrets.map(Secrets), save)?;
+    let work = backups.back_up(&name, plan, request.secrets.map(Secrets), save)?;
     Ok(respond(work, |run| run_out(&run)))
 }
 
 /// Ends the schedule of a volume.
-async fn remove_plan(State(api): State<Api>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn remove_plan(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     check_node(&params)?;
-    let mut labels = api.engine()?.volume(&name).map_err(explain)?.labels.clone();
+    let mut labels = engine.volume(&name).map_err(explain)?.labels.clone();
     Plan::default().write(&mut labels);
-    api.engine()?.set_volume_labels(&name, labels).await?;
+    engine.set_volume_labels(&name, labels).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn list(
-    State(api): State<Api>,
+    State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Json<Value>, ApiError> {
     check_node(&params)?;
-    let plan = request.plan(&api, &name)?;
-    let found = api.backups()?.snapshots(&name, &plan, request.secrets.map(Secrets)).await?;
+    let plan = request.plan(&engine, &name)?;
+    let found = backups.snapshots(&name, &plan, request.secrets.map(Secrets)).await?;
     Ok(Json(found.iter().map(|(id, snapshot)| snapshot_out(&id.to_string(), snapshot)).collect()))
 }
 
 async fn restore(
-    State(api): State<Api>,
+    State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
     check_node(&params)?;
-    let plan = request.plan(&api, &name)?;
+    let plan = request.plan(&engine, &name)?;
     let Request { secrets, snapshot, from, force, .. } = request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { name.clone() } else { from } };
-    let work = api.backups()?.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
+    let work = backups.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
     Ok(respond(work, |restored| {
         let mut value = snapshot_out(&restored.id.to_string(), &restored.snapshot);
         value["Files"] = json!(restored.summary.files);
@@ -192,8 +187,8 @@ fn run_out(run: &Run) -> Value {
 }
 
 /// The `Status` of a volume that is backed up; `None`: it never was, and has no schedule.
-pub(super) fn status(api: &Api, volume: &LocalVolume) -> Option<Value> {
-    let history = api.backend.backups.as_ref()?.history(&volume.name);
+pub(super) fn status(backups: &Backups, volume: &LocalVolume) -> Option<Value> {
+    let history = backups.history(&volume.name);
     let plan = Plan::of(&volume.labels);
     if history.is_none() && plan == Ok(None) {
         return None;

@@ -4,26 +4,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::extract::{Extension, State};
-use axum::routing::{get, post};
+use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use bollard_stubs::models::VolumeCreateRequest;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skep_backup::Plan;
+use skep_backup::{Backups, Plan};
 use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
 use skep_proto::v1::LocalVolume;
 
 use super::body::JsonBody;
 use super::convert::map_in;
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion, clock, events, volume_backups};
+use super::{ApiError, ApiVersion, EventHub, clock, events, volume_backups};
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(engine: Engine, backups: Backups, events: Arc<EventHub>) -> Router {
     Router::new()
         .route("/volumes", get(list))
         .route("/volumes/create", post(create))
-        .route("/volumes/prune", post(prune))
-        .route("/volumes/{name}", get(inspect).delete(remove))
+        .route("/volumes/prune", post(prune).with_state((engine.clone(), backups.clone(), events)))
+        .route("/volumes/{name}", get(inspect).merge(delete(remove).with_state(engine.clone())))
+        .with_state((engine, backups))
 }
 
 /// A volume as the API shows it.
@@ -41,20 +42,19 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    fn new(api: &Api, engine: &Engine, record: Arc<LocalVolume>) -> Self {
+    fn new(engine: &Engine, backups: &Backups, record: Arc<LocalVolume>) -> Self {
         let (path, users) = engine.use_of_volume(&record.name);
-        let status = volume_backups::status(api, &record);
+        let status = volume_backups::status(backups, &record);
         Self { record, path, users, size: None, status }
     }
 }
 
 /// The volumes of this node; with `sizes`, also the bytes that they use.
-pub(super) async fn load(api: &Api, sizes: bool) -> Vec<Volume> {
-    let Ok(engine) = api.engine() else { return Vec::new() };
+pub(super) async fn load(engine: &Engine, backups: &Backups, sizes: bool) -> Vec<Volume> {
     let mut volumes = Vec::new();
     for record in engine.volumes() {
         let size = if sizes { engine.size_of_volume(&record.name).await.ok() } else { None };
-        volumes.push(Volume { size, ..Volume::new(api, engine, record) });
+        volumes.push(Volume { size, ..Volume::new(engine, backups, record) });
     }
     volumes
 }
@@ -77,10 +77,10 @@ pub(super) fn describe(volume: &Volume) -> Value {
     described
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Value>, ApiError> {
+async fn list(State((engine, backups)): State<(Engine, Backups)>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["name", "label", "dangling", "driver"])?;
     let unused = filters.flag("dangling")?;
-    let volumes = load(&api, false).await;
+    let volumes = load(&engine, &backups, false).await;
     let fits = |volume: &&Volume| {
         filters.pattern("name", &volume.record.name)
             && filters.labels("label", &volume.record.labels)
@@ -92,7 +92,7 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Value>, Api
 }
 
 async fn create(
-    State(api): State<Api>,
+    State((engine, backups)): State<(Engine, Backups)>,
     JsonBody(body): JsonBody<VolumeCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     if body.cluster_volume_spec.is_some() {
@@ -105,18 +105,20 @@ async fn create(
         labels: map_in(body.labels),
     };
     Plan::of(&volume.labels).map_err(ApiError::bad_request)?;
-    let engine = api.engine()?;
-    let volume = Volume::new(&api, engine, engine.create_volume(volume).await?);
+    let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
     Ok((StatusCode::CREATED, Json(describe(&volume))))
 }
 
-async fn inspect(State(api): State<Api>, Path(name): Path) -> Result<Json<Value>, ApiError> {
-    let volumes = load(&api, false).await;
+async fn inspect(
+    State((engine, backups)): State<(Engine, Backups)>,
+    Path(name): Path,
+) -> Result<Json<Value>, ApiError> {
+    let volumes = load(&engine, &backups, false).await;
     let found = volumes.iter().find(|volume| volume.record.name == name);
     found.map(|volume| Json(describe(volume))).ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
 }
 
-async fn remove(engine: Engine, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     match engine.remove_volume(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         removed => removed?,
@@ -129,7 +131,7 @@ const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
 
 /// Removes volumes that no container uses.
 async fn prune(
-    State(api): State<Api>,
+    State((engine, backups, events)): State<(Engine, Backups, Arc<EventHub>)>,
     Extension(version): Extension<ApiVersion>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -137,16 +139,16 @@ async fn prune(
     let all = version < ANONYMOUS_ONLY_SINCE
         || (filters.has("all") && filters.any("all", |value| ["1", "true"].contains(&value)));
     let (mut deleted, mut freed) = (Vec::new(), 0);
-    for volume in load(&api, true).await {
+    for volume in load(&engine, &backups, true).await {
         let labels = &volume.record.labels;
         let kept = filters.has("label!") && filters.labels("label!", labels);
         let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.labels("label", labels);
         if volume.users.is_empty() && wanted && !kept {
-            api.engine()?.remove_volume(&volume.record.name).await?;
+            engine.remove_volume(&volume.record.name).await?;
             deleted.push(volume.record.name.clone());
             freed += volume.size.unwrap_or(0);
         }
     }
-    events::pruned(&api, "volume", freed);
+    events::pruned(&events, "volume", freed);
     Ok(Json(json!({ "VolumesDeleted": deleted, "SpaceReclaimed": freed })))
 }

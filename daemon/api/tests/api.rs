@@ -1,18 +1,20 @@
-//! Tests of the Engine API over a unix socket, with an in-memory node.
+//! Tests of the Engine API over a unix socket, with an in-memory node. The routes that need a container engine are tested
+//! with a daemon, in `tests/tests/clusters/api.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod api_fake;
 mod server;
 
+use api_fake::Mount;
 use serde_json::{Value, json};
 use server::{DEADLINE, Server, service};
-use skep_api::facilities::Event;
+use skep_api::Event;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 #[tokio::test]
 async fn ping_returns_the_version_and_the_swarm_state() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Node, Mount::Swarm]);
     for method in ["GET", "HEAD"] {
         let answer = server.call(method, "/_ping", None).await;
         assert_eq!(answer.status, 200);
@@ -28,7 +30,7 @@ async fn ping_returns_the_version_and_the_swarm_state() {
 
 #[tokio::test]
 async fn versions_are_negotiated() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Node]);
     for path in ["/version", "/v1.24/version", "/v1.53/version"] {
         assert_eq!(server.get(path).await.json()["ApiVersion"], json!("1.53"), "{path}");
     }
@@ -41,7 +43,7 @@ async fn versions_are_negotiated() {
 
 #[tokio::test]
 async fn cluster_requests_fail_outside_a_swarm() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     for path in ["/nodes", "/services", "/tasks", "/swarm", "/secrets", "/configs", "/services/x", "/swarm/unlockkey"] {
         let answer = server.get(path).await;
         assert_eq!(answer.status, 503, "{path}");
@@ -49,10 +51,6 @@ async fn cluster_requests_fail_outside_a_swarm() {
     }
     let answer = server.call("POST", "/swarm/leave", None).await;
     assert_eq!((answer.status, answer.message().as_str()), (503, "This node is not part of a swarm"));
-    // The node's own networks are available without a swarm.
-    let networks = server.get("/networks").await.json();
-    let names: Vec<_> = networks.as_array().unwrap().iter().map(|n| n["Name"].as_str().unwrap()).collect();
-    assert_eq!(names, ["host", "none", "skep_gwbridge"]);
     let refused = server.call("POST", "/swarm/init", Some(json!({ "ListenAddr": "" }))).await;
     assert_eq!((refused.status, refused.message().contains("invalid ListenAddr")), (400, true));
     assert_eq!(server.get("/info").await.json()["Swarm"]["LocalNodeState"], json!("inactive"));
@@ -60,7 +58,7 @@ async fn cluster_requests_fail_outside_a_swarm() {
 
 #[tokio::test]
 async fn bad_requests_are_refused_with_a_message() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     server.init().await;
     let raw = |head: &str, rest: &str| {
         let length = rest.split_once("\r\n\r\n").map_or(0, |(_, body)| body.len());
@@ -91,10 +89,8 @@ async fn bad_requests_are_refused_with_a_message() {
             400,
             "invalid filter 'role=king'",
         ),
-        ("blank image", raw("DELETE /images/", "\r\n"), 400, "image name cannot be blank"),
         ("path", raw("GET /nowhere", "\r\n"), 404, "page not found"),
         ("path of bytes", raw("GET /services/%FF", "\r\n"), 400, "Invalid URL: Invalid UTF-8 in"),
-        ("rest of a path", raw("GET /images/a/%FF/json", "\r\n"), 400, "Invalid URL: Invalid UTF-8 in"),
         ("method", raw("PUT /services/create", "\r\n"), 404, "page not found"),
         ("filter", raw("GET /services?filters=%5B", "\r\n"), 400, "invalid filter"),
         ("filter name", raw("GET /services?filters=%7B%22colour%22%3A%5B%22red%22%5D%7D", "\r\n"), 400, "'colour'"),
@@ -109,7 +105,7 @@ async fn bad_requests_are_refused_with_a_message() {
 
 #[tokio::test]
 async fn bodies_that_are_too_large_are_refused() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     server.init().await;
     let body = json!({ "Name": "x".repeat(5 << 20) });
     let answer = server.call("POST", "/services/create", Some(body)).await;
@@ -119,23 +115,16 @@ async fn bodies_that_are_too_large_are_refused() {
 
 #[tokio::test]
 async fn an_unsupported_endpoint_answers_501_after_reading_the_body() {
-    let server = Server::start();
+    let server = Server::start(&[]);
     let answer = server.call("POST", "/plugins/pull", Some(json!({ "Image": "x".repeat(1 << 20) }))).await;
     assert_eq!(answer.status, 501);
     assert!(answer.message().contains("Skep"));
-    assert_eq!(server.get("/volumes").await.json()["Volumes"], json!([]));
-    assert_eq!(server.get("/volumes/x").await.status, 404);
     assert_eq!(server.get("/plugins/x/json").await.status, 404);
-    for kind in ["containers", "volumes"] {
-        let pruned = server.call("POST", &format!("/{kind}/prune"), None).await.json();
-        assert_eq!(pruned["SpaceReclaimed"], json!(0), "{kind}");
-    }
-    assert_eq!(server.get("/distribution/docker.io/library/busybox:1/json").await.status, 503);
 }
 
 #[tokio::test]
 async fn a_service_is_created_updated_and_removed() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     server.init().await;
     let id = server.service("web", 3).await;
     let again = server.call("POST", "/services/create", Some(service("web", 1))).await;
@@ -186,7 +175,7 @@ async fn a_service_is_created_updated_and_removed() {
 
 #[tokio::test]
 async fn unsupported_service_fields_are_refused_and_unknown_ones_ignored() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     server.init().await;
     let mut spec = service("web", 1);
     spec["TaskTemplate"]["Resources"] = json!({ "MemorySwappiness": 5 });
@@ -203,8 +192,8 @@ async fn unsupported_service_fields_are_refused_and_unknown_ones_ignored() {
 }
 
 #[tokio::test]
-async fn nodes_networks_secrets_and_configs() {
-    let server = Server::start();
+async fn nodes_secrets_and_configs() {
+    let server = Server::start(&[Mount::Swarm]);
     let node = server.init().await;
     let shown = server.get("/nodes/self").await.json();
     assert_eq!(shown["ID"], json!(node));
@@ -217,22 +206,6 @@ async fn nodes_networks_secrets_and_configs() {
     assert_eq!(server.call("DELETE", "/nodes/fake", None).await.status, 400);
     assert_eq!(server.get("/nodes?filters=%7B%22role%22%3A%5B%22worker%22%5D%7D").await.json(), json!([]));
 
-    let created = server.call("POST", "/networks/create", Some(json!({ "Name": "back", "Driver": "overlay" }))).await;
-    assert_eq!(created.status, 201);
-    let again = server.call("POST", "/networks/create", Some(json!({ "Name": "back", "Driver": "bridge" }))).await;
-    assert_eq!((again.status, again.message().contains("network with name back already exists")), (409, true));
-    assert_eq!(server.get("/networks/back?scope=swarm").await.json()["Scope"], json!("swarm"));
-    assert_eq!(server.get("/networks/host").await.json()["Driver"], json!("host"));
-    assert_eq!(server.get("/networks/host?scope=swarm").await.json()["Id"], json!(skep_proto::HOST_NETWORK));
-    assert_eq!(server.get("/networks/none?scope=swarm").await.status, 404);
-    assert_eq!(server.call("DELETE", "/networks/host", None).await.status, 403);
-    assert_eq!(server.call("POST", "/networks/prune", None).await.json()["NetworksDeleted"], json!(["back"]));
-    assert_eq!(server.call("DELETE", "/networks/back", None).await.status, 404);
-    let body = json!({ "Name": "slow", "Driver": "overlay" });
-    assert_eq!(server.call("POST", "/networks/create", Some(body)).await.status, 201);
-    server.fake.refuse_network_removals(2);
-    assert_eq!(server.call("DELETE", "/networks/slow", None).await.status, 204, "it waits for tasks that are stopping");
-
     for kind in ["secrets", "configs"] {
         let body = json!({ "Name": "s", "Data": "aGk=" });
         let created = server.call("POST", &format!("/{kind}/create"), Some(body)).await;
@@ -240,13 +213,15 @@ async fn nodes_networks_secrets_and_configs() {
         let shown = server.get(&format!("/{kind}/s")).await.json();
         assert_eq!(shown["Spec"].get("Data").is_some(), kind == "configs");
         assert_eq!(server.get(&format!("/{kind}")).await.json().as_array().unwrap().len(), 1);
-        assert_eq!(server.call("DELETE", &format!("/{kind}/s"), None).await.status, 204);
+        server.fake.refuse_removals(2);
+        let removed = server.call("DELETE", &format!("/{kind}/s"), None).await;
+        assert_eq!(removed.status, 204, "it waits for tasks that are stopping");
     }
 }
 
 #[tokio::test]
 async fn join_tokens_rotate_and_leaving_needs_force() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Swarm]);
     server.init().await;
     let before = server.get("/swarm").await.json();
     let path = format!("/swarm/update?version={}&rotateWorkerToken=true", before["Version"]["Index"]);
@@ -266,75 +241,11 @@ async fn join_tokens_rotate_and_leaving_needs_force() {
 }
 
 #[tokio::test]
-async fn image_names_may_contain_slashes() {
-    let server = Server::start();
-    server.fake.add_image("registry:5000/a/b:1");
-    assert_eq!(server.get("/images/registry:5000/a/b:1/json").await.json()["Os"], json!("linux"));
-    assert_eq!(server.get("/images/registry:5000/a/b:1/history").await.status, 200);
-    assert_eq!(server.get("/images/registry:5000/a/b:1/get").await.head.matches("application/x-tar").count(), 1);
-    let tag = server.call("POST", "/images/registry:5000/a/b:1/tag?repo=c/d&tag=2", None).await;
-    assert_eq!(tag.status, 201);
-    assert_eq!(server.get("/images/json").await.json()[0]["RepoTags"], json!(["c/d:2", "registry:5000/a/b:1"]));
-    assert_eq!(
-        server.get("/images/json?filters=%7B%22reference%22%3A%5B%22c%2Fd%22%5D%7D").await.json()[0]["Containers"],
-        json!(0)
-    );
-    let one = server.get("/images/json?filters=%7B%22reference%22%3A%5B%22c%2Fd%22%5D%7D").await.json();
-    assert_eq!(one[0]["RepoTags"], json!(["c/d:2"]), "the name that was asked for");
-    let removed = server.call("DELETE", "/images/c/d:2", None).await.json();
-    assert!(removed.to_string().contains("Untagged"));
-    assert_eq!(server.get("/images/c/d:2/json").await.status, 404);
-}
-
-#[tokio::test]
-async fn a_shared_layer_counts_once_in_disk_usage_and_prune() {
-    let server = Server::start();
-    ["a:1", "b:1"].iter().for_each(|name| server.fake.add_image(name));
-    server.fake.add_image_with("c:1", b"another layer");
-    let listed = server.get("/images/json").await.json();
-    let size = |name: &str| {
-        let images = listed.as_array().unwrap();
-        images.iter().find(|image| image["RepoTags"] == json!([name])).unwrap()["Size"].as_u64().unwrap()
-    };
-    let (shared, total) = (size("a:1"), size("a:1") + size("c:1"));
-    let usage = server.get("/system/df").await.json();
-    assert_eq!(usage["LayersSize"], json!(total));
-    assert_eq!(usage["ImageUsage"]["Reclaimable"], json!(total));
-    assert_eq!(listed[0]["SharedSize"], json!(-1));
-    let a = "/images/json?shared-size=1&filters=%7B%22reference%22%3A%5B%22a%22%5D%7D";
-    assert_eq!(server.get(a).await.json()[0]["SharedSize"], json!(shared));
-    let pruned = server.call("POST", "/images/prune?filters=%7B%22dangling%22%3A%5B%22false%22%5D%7D", None).await;
-    assert_eq!(pruned.json()["SpaceReclaimed"], json!(total), "{}", pruned.json());
-    assert_eq!(server.get("/system/df").await.json()["ImageUsage"]["Reclaimable"], json!(0));
-}
-
-#[tokio::test]
-async fn images_load_from_a_stream_and_errors_arrive_during_the_upload() {
-    let server = Server::start();
-    let head = |length: usize| {
-        format!("POST /images/load HTTP/1.0\r\nContent-Type: application/x-tar\r\nContent-Length: {length}\r\n\r\n")
-            .into_bytes()
-    };
-    server.fake.add_image("a:1");
-    let archive = server.get("/images/get?names=a:1").await.body;
-    assert_eq!(server.call("DELETE", "/images/a:1", None).await.status, 200);
-    let answer = server.send([head(archive.len()), archive].concat()).await;
-    assert_eq!((answer.status, &answer.json()["stream"]), (200, &json!("Loaded image: a:1\n")));
-    // The client still sends when the store gives up.
-    let answer = server.send([head(9 << 20), vec![7; 9 << 20]].concat()).await;
-    let error = answer.json()["error"].clone();
-    assert!(answer.status == 200 && error.as_str().is_some_and(|text| !text.is_empty()), "{}", answer.json());
-    assert_eq!(answer.json()["errorDetail"]["message"], error);
-    let answer = server.call("POST", "/images/create?fromImage=alpine&tag=latest", None).await;
-    assert_eq!(answer.status, 503);
-}
-
-#[tokio::test]
 async fn events_are_stored_and_streamed_until_the_server_stops() {
-    let server = Server::start();
+    let server = Server::start(&[Mount::Events]);
     let event =
         |id: &str| Event { at_ns: 5_000_000_000, id: id.to_owned(), kind: "image".to_owned(), ..Event::default() };
-    let events = server.api.backend().events.as_ref();
+    let events = &server.fake.hub;
     events.publish(event("one"));
     let past = server.get("/events?since=1&until=10").await;
     assert_eq!(past.json()["Actor"]["ID"], json!("one"));
@@ -356,35 +267,9 @@ async fn events_are_stored_and_streamed_until_the_server_stops() {
     };
     tokio::time::timeout(DEADLINE, hear).await.expect("events don't come");
     assert!(heard.contains("\"one\""));
-    server.ending.cancel();
+    server.fake.ending.cancel();
     let mut rest = Vec::new();
     tokio::time::timeout(DEADLINE, open.read_to_end(&mut rest)).await.expect("the stream does not end").unwrap();
     let served = tokio::time::timeout(DEADLINE, server.serving).await.expect("the server does not end");
-    served.unwrap().unwrap();
-}
-
-/// Compares `docs/compatibility.md` with the server: endpoints that are `not yet` supported return 501, all others exist.
-#[tokio::test]
-async fn the_compatibility_table_matches_the_server() {
-    let server = Server::start();
-    server.init().await;
-    let table = include_str!("../../../docs/compatibility.md");
-    let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    let mut endpoints = 0;
-    for (endpoint, rest) in rows {
-        let (method, path) = endpoint.split_once(' ').unwrap();
-        let path = path.replace("{id}", "x").replace("{name}", "x");
-        // Without these changes, the request would stream for ever or break the following rows.
-        let path = if path == "/events" { "/events?until=1".to_owned() } else { path };
-        if path == "/swarm/leave" {
-            continue;
-        }
-        let answer = server.call(method, &path, None).await;
-        let missing = rest.starts_with("not yet |");
-        assert!(missing || rest.starts_with("works |") || rest.starts_with("partly |"), "{endpoint}: {rest}");
-        assert_eq!(answer.status == 501, missing, "{endpoint}: {}", String::from_utf8_lossy(&answer.body));
-        assert!(!String::from_utf8_lossy(&answer.body).contains("page not found"), "{endpoint}");
-        endpoints += 1;
-    }
-    assert!(endpoints > 80, "{endpoints}");
+    served.unwrap();
 }

@@ -40,7 +40,7 @@ impl api_fake::Validator for Leader {
 }
 
 async fn server() -> Server {
-    let server = Server::start();
+    let server = Server::start(&[api_fake::Mount::Swarm]);
     server.init().await;
     server.fake.validate_with(Leader);
     for kind in ["secrets", "configs"] {

@@ -10,7 +10,9 @@ use tokio::io::DuplexStream;
 
 use crate::node::Node;
 use skep_api::ApiError;
-use skep_api::facilities::{Cluster, Control, EngineNode, Import, Init, Join, Refused, Restore, TaskContainer};
+use skep_api::facilities::{
+    Cluster, Control, EngineNode, Import, Init, Join, OtherNodes, Refused, Restore, TaskContainer,
+};
 
 /// Provides the swarm membership to the API.
 pub(crate) struct ClusterFacility(pub(crate) Arc<Node>);
@@ -53,18 +55,17 @@ impl Cluster for ClusterFacility {
         Box::pin(super::ports::owner(&self.0, ports))
     }
 
-    fn find_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<Distribution>> {
-        Box::pin(super::swarm_images::find(&self.0, name))
-    }
-
-    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(super::swarm_images::fetch(&self.0, name, digest))
-    }
-
     fn network(&self, id: &str) -> NetworkAssignment {
         self.0.swarm_network(id)
     }
 
+    fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        let node = Arc::clone(&self.0);
+        Box::pin(self.0.run_to_completion(async move { node.unlock(&unlock_key).await }))
+    }
+}
+
+impl OtherNodes for ClusterFacility {
     fn nodes(&self) -> Vec<EngineNode> {
         super::engines::nodes(&self.0)
     }
@@ -77,8 +78,11 @@ impl Cluster for ClusterFacility {
         Box::pin(super::engines::connect(&self.0, node))
     }
 
-    fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        let node = Arc::clone(&self.0);
-        Box::pin(self.0.run_to_completion(async move { node.unlock(&unlock_key).await }))
+    fn find_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<Distribution>> {
+        Box::pin(super::swarm_images::find(&self.0, name))
+    }
+
+    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(super::swarm_images::fetch(&self.0, name, digest))
     }
 }

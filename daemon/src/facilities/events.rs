@@ -7,9 +7,8 @@ use skep_engine::{Action, NetworkAction, Observer, VOLUME_DRIVER, VolumeAction};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::LocalNetwork;
 
-use skep_api::EventHub;
 use skep_api::convert::network::predefined_network_id;
-use skep_api::facilities::{Event, Scope};
+use skep_api::{Event, EventHub, Scope};
 
 /// Publishes the engine's events.
 pub(crate) struct EventsFacility(pub(crate) Arc<EventHub>);

@@ -7,7 +7,8 @@ use futures::future::BoxFuture;
 
 use crate::node::Node;
 use crate::{addresses, docker_paths};
-use skep_api::facilities::{GatewayFacts, NodeFacts, NodeInfo, Software};
+use skep_api::ApiError;
+use skep_api::facilities::{Counts, GatewayFacts, NodeFacts, NodeInfo, Software};
 
 /// Provides the node's information in the API's form.
 pub(crate) struct InfoFacility(pub(crate) Arc<Node>);
@@ -43,6 +44,18 @@ impl NodeInfo for InfoFacility {
             }
         })
     }
+
+    fn counts(&self) -> BoxFuture<'_, Result<Counts, ApiError>> {
+        Box::pin(async move {
+            let containers = self.0.engine().list();
+            let started = containers.iter().filter(|container| container.life.phase.is_running());
+            let running = started.filter(|container| !self.0.runtime().is_paused(&container.record.id)).count();
+            let store = Arc::clone(self.0.images());
+            let images = tokio::task::spawn_blocking(move || store.list()).await??.len();
+            Ok(Counts { containers: containers.len(), running, images })
+        })
+    }
+
     fn warnings(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let of_worker = match self.0.member() {

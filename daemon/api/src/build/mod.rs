@@ -1,6 +1,9 @@
-//! `/build`, `/build/prune` and `/commit`: builds for clients without BuildKit, and images from containers.
+//! `/build` and `/build/prune`: builds for clients without BuildKit, and the build cache.
 
+mod builder;
 pub(crate) mod client;
+mod download;
+mod git;
 pub(super) mod options;
 mod transcript;
 
@@ -14,9 +17,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, header};
 use serde_json::{Value, json};
 use skep_build::{Dockerfile, Event, Plan, Progress};
+use skep_image::{CacheItem, Store};
 use skep_registry::Credentials;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -24,22 +28,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::buildkit::query;
 use super::images::SharedBody;
-use super::local::Commit;
 use super::params::Params;
-use super::{Api, ApiError, clock, events};
+use super::{ApiError, clock, events};
+pub(crate) use builder::{BuildContext, Builder, fetch_files};
 use client::{Client, StoredCredentials};
 use transcript::Transcript;
 
-/// Maximum size in bytes of the configuration in a commit request. It becomes part of the image's configuration, which
-/// nodes read into memory.
-const MAX_CONFIG: usize = 1 << 20;
-
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(builder: Builder) -> Router {
     Router::new()
         .route("/build", post(build))
         .route("/build/cancel", post(query::cancel))
         .route("/build/prune", post(prune))
-        .route("/commit", post(commit))
+        .with_state(builder)
 }
 
 /// Maximum bytes of output that are buffered for a slow client. Further output is dropped.
@@ -86,17 +86,16 @@ impl Progress for OutputSender {
     }
 }
 
-async fn build(State(api): State<Api>, params: Params, request: Request) -> Result<Response, ApiError> {
+async fn build(State(builder): State<Builder>, params: Params, request: Request) -> Result<Response, ApiError> {
     // A request without a session has its build context in the body, as for the classic builder.
     let has_session = !params.text("session").is_empty() || params.text("buildid").starts_with(query::UPLOAD_PREFIX);
     if params.text("version") == "2" && has_session {
-        return query::build(api, &params, request).await;
+        return query::build(builder, &params, request).await;
     }
     let options = options::read(&params)?;
     let dockerfile = params.get("dockerfile").filter(|name| !name.is_empty()).unwrap_or("Dockerfile").to_owned();
-    let client = client(&api, &params, request.headers()).await?;
+    let client = client(&builder, &params, request.headers()).await?;
     let body = SharedBody::new(request);
-    let builder = api.local()?.builder.clone();
     let received = match params.text("remote") {
         "" => builder.receive(body.upload(), dockerfile).await,
         address => builder.fetch(address, dockerfile, &*client).await,
@@ -144,10 +143,10 @@ async fn build(State(api): State<Api>, params: Params, request: Request) -> Resu
 }
 
 /// The build's client: over its BuildKit session if it has one, else the credentials in the request.
-async fn client(api: &Api, params: &Params, headers: &HeaderMap) -> Result<Arc<dyn Client>, ApiError> {
+async fn client(builder: &Builder, params: &Params, headers: &HeaderMap) -> Result<Arc<dyn Client>, ApiError> {
     let session = params.text("session");
     if !session.is_empty() {
-        return api.buildkit.client(session).await;
+        return builder.active.client(session).await;
     }
     let header = headers.get("x-registry-config").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let logins = Credentials::all_from_header(header).map_err(|error| ApiError::bad_request(error.to_string()))?;
@@ -169,7 +168,7 @@ fn error_message(error: &skep_build::Error) -> Value {
 }
 
 /// Removes entries of the build cache: by default those that no image uses.
-async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, ApiError> {
+async fn prune(State(builder): State<Builder>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&[
         "until",
         "id",
@@ -188,7 +187,7 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
         ["reserved-space", "keep-storage"].iter().find_map(|name| params.get(name)).filter(|text| !text.is_empty());
     let keep = keep.map(|text| text.parse::<u64>()).transpose();
     let keep = keep.map_err(|_| ApiError::bad_request("keep-storage is a number of bytes"))?.unwrap_or(0);
-    let items = api.local()?.builder.cache().await?;
+    let items = builder.images.blocking(Store::cache).await?;
     let ids = filters.get("id");
     let unwanted = items.iter().filter(|item| {
         let used = i64::try_from(item.last_used.as_nanosecond()).unwrap_or(i64::MAX);
@@ -197,41 +196,17 @@ async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, Ap
             && (all || !item.shared)
             && (ids.is_empty() || ids.iter().any(|id| item.key.hex().starts_with(id.as_str())))
     });
-    let keys = unwanted.map(|item| item.key.to_string()).collect();
+    let keys = unwanted.map(|item| item.key.clone()).collect();
     let limit = if keep == 0 { u64::MAX } else { keep };
-    let pruned = api.local()?.builder.prune(keys, limit, until.is_none() && ids.is_empty() && keep == 0).await?;
-    events::pruned(&api, "builder", pruned.bytes);
+    let pruned = builder.prune(keys, limit, until.is_none() && ids.is_empty() && keep == 0).await?;
+    events::pruned(&builder.images.events, "builder", pruned.bytes);
     let keys: Vec<&str> = pruned.keys.iter().map(|key| &key.hex()[..25]).collect();
     Ok(Json(json!({ "CachesDeleted": (!keys.is_empty()).then_some(keys), "SpaceReclaimed": pruned.bytes })))
 }
 
-async fn commit(
-    State(api): State<Api>,
-    params: Params,
-    request: Request,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let invalid =
-        |error: &dyn std::fmt::Display| ApiError::bad_request(format!("invalid configuration of the image: {error}"));
-    let body = axum::body::to_bytes(request.into_body(), MAX_CONFIG).await.map_err(|error| invalid(&error))?;
-    let config =
-        if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).map_err(|error| invalid(&error))? };
-    let (repository, tag) = (params.text("repo"), params.text("tag"));
-    let commit = Commit {
-        config,
-        container: params.text("container").to_owned(),
-        reference: if tag.is_empty() { repository.to_owned() } else { format!("{repository}:{tag}") },
-        author: params.text("author").to_owned(),
-        comment: params.text("comment").to_owned(),
-        changes: params.all("changes").flat_map(str::lines).map(str::to_owned).collect(),
-        pause: params.text("pause").is_empty() || params.flag("pause"),
-    };
-    let id = api.local()?.builder.commit(commit).await?;
-    Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
-}
-
 /// The build cache as `docker system df` and `docker builder prune` show it.
-pub(super) fn cache(items: &[skep_image::CacheItem]) -> Vec<Value> {
-    let item = |item: &skep_image::CacheItem| {
+pub(super) fn cache(items: &[CacheItem]) -> Vec<Value> {
+    let item = |item: &CacheItem| {
         json!({
             "ID": &item.key.hex()[..25], "Parents": [], "Type": "regular", "Description": item.description, "InUse": false,
             "Shared": item.shared, "Size": item.size, "CreatedAt": item.created.to_string(),

@@ -19,9 +19,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::history::HistoryEntry;
 use super::session::Session;
-use super::solve::{Build, status};
+use super::solve::Build;
 use super::{ActiveBuilds, MAX_ACTIVE, SESSION_HEADER, SESSION_WAIT, export};
-use crate::Api;
+use crate::build::Builder;
 use crate::build::options::allows_host_network;
 use crate::facilities::BoxStream;
 
@@ -31,7 +31,7 @@ const SESSION_BUFFER: usize = 64 << 10;
 /// Implements BuildKit's gRPC services for one connection.
 #[derive(Clone)]
 pub(super) struct Service {
-    pub(super) api: Api,
+    pub(super) builder: Builder,
 }
 
 /// The registration of a running build in [`ActiveBuilds`]. Dropping it ends the build's progress stream.
@@ -120,23 +120,23 @@ impl Control for Service {
         let exports = request.cache.into_iter().flat_map(|cache| cache.exports);
         let allow_host_network = allows_host_network(request.entitlements.iter().map(String::as_str));
         let mut build = Build::new(&request.r#ref, request.session, exporters);
-        build.allow_host_network = allow_host_network.map_err(|error| status(&error))?;
+        build.allow_host_network = allow_host_network?;
         build.inline_cache = exports.into_iter().any(|export| export.r#type == "inline");
         let build = Arc::new(build);
-        let registration = BuildRegistration::new(&self.api.buildkit, &request.r#ref, &build)?;
+        let registration = BuildRegistration::new(&self.builder.active, &request.r#ref, &build)?;
         let (frontend, attributes) = (&request.frontend, &request.frontend_attrs);
         // Clients mark requests that are not builds of their users.
         let record = (!request.internal)
-            .then(|| HistoryEntry::new(&self.api.buildkit, &request.r#ref, frontend, attributes, &build.progress));
+            .then(|| HistoryEntry::new(&self.builder.active, &request.r#ref, frontend, attributes, &build.progress));
         let built = async {
             let id = match request.frontend.as_str() {
                 // The client sends the build request to the gateway, and later tells it which result to use.
                 "" => build.result().await?,
-                "dockerfile.v0" | "gateway.v0" => build.run(&self.api, &request.frontend_attrs).await?.id,
+                "dockerfile.v0" | "gateway.v0" => build.run(&self.builder, &request.frontend_attrs).await?.id,
                 other => return unsupported(&format!("the frontend {other}")),
             };
             // A subrequest, such as `--check`, produces no image.
-            if id.is_empty() { Ok(HashMap::new()) } else { export::image(&self.api, &build, &id).await }
+            if id.is_empty() { Ok(HashMap::new()) } else { export::image(&self.builder, &build, &id).await }
         };
         let built = built.await;
         if let Some(record) = record {
@@ -149,14 +149,14 @@ impl Control for Service {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<Self::StatusStream>, Status> {
         let id = request.into_inner().r#ref;
         let ended = {
-            let maps = self.api.buildkit.maps();
+            let maps = self.builder.active.maps();
             maps.history.messages(&id).filter(|_| !maps.builds.contains_key(&id))
         };
         if let Some(messages) = ended {
             let messages = (0..messages.len()).map(move |at| Ok(messages[at].clone()));
             return Ok(Response::new(Box::pin(futures::stream::iter(messages))));
         }
-        let build = self.api.buildkit.build(&id).await?;
+        let build = self.builder.active.build(&id).await?;
         let messages = build.progress.read();
         let messages =
             messages.ok_or_else(|| Status::already_exists("the progress of this build is being read already"))?;
@@ -168,24 +168,22 @@ impl Control for Service {
     }
 
     async fn disk_usage(&self, _: Request<DiskUsageRequest>) -> Result<Response<DiskUsageResponse>, Status> {
-        let cache =
-            self.api.local().map_err(|error| status(&error))?.builder.cache().await.map_err(|error| status(&error))?;
+        let cache = self.builder.images.blocking(skep_image::Store::cache).await?;
         Ok(Response::new(DiskUsageResponse { record: cache.iter().map(record).collect() }))
     }
 
     async fn prune(&self, request: Request<PruneRequest>) -> Result<Response<Self::PruneStream>, Status> {
         let request = request.into_inner();
-        let builder = &self.api.local().map_err(|error| status(&error))?.builder;
-        let cache = builder.cache().await.map_err(|error| status(&error))?;
+        let cache = self.builder.images.blocking(skep_image::Store::cache).await?;
         let keep = u64::try_from(request.reserved_space).unwrap_or(0);
         let oldest = i128::from(request.keep_duration);
         let now = jiff::Timestamp::now().as_nanosecond();
         let unwanted = cache.iter().filter(|item| {
             keep == 0 && (request.all || !item.shared) && now - item.last_used.as_nanosecond() >= oldest
         });
-        let keys = unwanted.map(|item| item.key.to_string()).collect();
+        let keys = unwanted.map(|item| item.key.clone()).collect();
         let limit = if keep == 0 { u64::MAX } else { keep };
-        let pruned = builder.prune(keys, limit, keep == 0 && oldest == 0).await.map_err(|error| status(&error))?;
+        let pruned = self.builder.prune(keys, limit, keep == 0 && oldest == 0).await?;
         let removed: Vec<_> =
             cache.iter().filter(|item| pruned.keys.contains(&item.key)).map(|item| Ok(record(item))).collect();
         Ok(Response::new(Box::pin(futures::stream::iter(removed))))
@@ -197,7 +195,7 @@ impl Control for Service {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let id = request.metadata().get(SESSION_HEADER).and_then(|id| id.to_str().ok()).map(str::to_owned);
         let id = id.ok_or_else(|| Status::invalid_argument(format!("the header {SESSION_HEADER} is missing")))?;
-        let active = &self.api.buildkit;
+        let active = &self.builder.active;
         if active.maps().sessions.len() >= MAX_ACTIVE {
             let text = format!("{MAX_ACTIVE} build sessions are open; wait until one has ended");
             return Err(Status::resource_exhausted(text));
@@ -223,7 +221,7 @@ impl Control for Service {
         &self,
         request: Request<BuildHistoryRequest>,
     ) -> Result<Response<Self::ListenBuildHistoryStream>, Status> {
-        Ok(Response::new(self.api.buildkit.maps().history.read(request.get_ref())))
+        Ok(Response::new(self.builder.active.maps().history.read(request.get_ref())))
     }
 
     async fn update_build_history(
@@ -232,7 +230,7 @@ impl Control for Service {
     ) -> Result<Response<UpdateBuildHistoryResponse>, Status> {
         let request = request.into_inner();
         match (request.delete, request.pinned) {
-            (true, _) => self.api.buildkit.maps().history.remove(&request.r#ref)?,
+            (true, _) => self.builder.active.maps().history.remove(&request.r#ref)?,
             (false, true) => return unsupported("builds that stay in the history"),
             // The client asks to finalize the record. Records are always complete, so there is nothing to do.
             (false, false) => {}

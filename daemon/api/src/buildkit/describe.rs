@@ -10,8 +10,8 @@ use skep_build::{Dockerfile, Input, Options, Outline, Plan};
 use tonic::Status;
 
 use super::options;
-use super::solve::{Build, status};
-use crate::Api;
+use super::solve::Build;
+use crate::build::Builder;
 
 /// The version of all answers.
 const VERSION: &str = "1.0.0";
@@ -25,15 +25,15 @@ const QUESTIONS: [(&str, &str); 4] = [
 
 /// The answer as metadata of a result.
 pub(super) async fn answer(
-    api: &Api,
+    builder: &Builder,
     build: &Build,
     attributes: &HashMap<String, String>,
     question: &str,
 ) -> Result<HashMap<String, Vec<u8>>, Status> {
-    let request = options::read(attributes, "").map_err(|error| status(&error))?;
+    let request = options::read(attributes, "")?;
     let (options, file) = (request.options.clone(), request.file.clone());
     let invalid = |error: &dyn std::error::Error| Status::invalid_argument(error.to_string());
-    let text = if question == QUESTIONS[0].0 { String::new() } else { build.dockerfile(api, request).await? };
+    let text = if question == QUESTIONS[0].0 { String::new() } else { build.dockerfile(builder, request).await? };
     let parse = || Dockerfile::parse(&text).map_err(|error| invalid(&error));
     let mut more = HashMap::new();
     let (shown, value) = match question {

@@ -17,8 +17,8 @@ use tonic::{Request, Status};
 
 use super::MAX_MESSAGE;
 use super::control::answer;
-use super::solve::{Build, status};
-use crate::Api;
+use super::solve::Build;
+use crate::build::Builder;
 use crate::facilities::Upload;
 
 /// Maximum bytes of an archive in one message; clients accept less than 4 MiB.
@@ -50,7 +50,7 @@ pub(super) fn check(exporters: &[Exporter]) -> Result<(), Status> {
 }
 
 /// Exports an image, which already has its references. Returns the response attributes for the client.
-pub(super) async fn image(api: &Api, build: &Build, id: &str) -> Result<HashMap<String, String>, Status> {
+pub(super) async fn image(builder: &Builder, build: &Build, id: &str) -> Result<HashMap<String, String>, Status> {
     let Some(exporter) = build.exporters.first() else {
         // Without an exporter the client only fills the build cache.
         return Ok(HashMap::new());
@@ -61,43 +61,37 @@ pub(super) async fn image(api: &Api, build: &Build, id: &str) -> Result<HashMap<
             let references: Vec<String> = names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
             let references = if references.is_empty() { vec![id.to_owned()] } else { references };
             let task = build.progress.start_task("exporting to an image archive");
-            let archive = api.backend.images.save(references).await.map_err(|error| status(&error));
-            (task, send(api, build, archive).await)
+            let archive = builder.images.save(references).await.map_err(Status::from);
+            (task, send(builder, build, archive).await)
         }
         "tar" => {
             let task = build.progress.start_task("exporting to client tarball");
-            let archive = api
-                .local()
-                .map_err(|error| status(&error))?
-                .builder
-                .archive(id.to_owned())
-                .await
-                .map_err(|error| status(&error));
-            (task, send(api, build, archive).await)
+            let archive = builder.archive(id.to_owned()).await.map_err(Status::from);
+            (task, send(builder, build, archive).await)
         }
-        "local" => (build.progress.start_task("exporting to client directory"), send_files(api, build, id).await),
+        "local" => (build.progress.start_task("exporting to client directory"), send_files(builder, build, id).await),
         _ => (build.progress.start_task("exporting to image"), Ok(())),
     };
     task.end(&sent);
     sent?;
     if matches!(exporter.r#type.as_str(), "tar" | "local") {
-        discard(api, id).await;
+        discard(builder, id).await;
     }
     Ok(answer(id, &names))
 }
 
 /// Removes an unnamed image after its files were sent. The store keeps it if another build uses it.
-async fn discard(api: &Api, id: &str) {
-    let images = &api.backend.images;
+async fn discard(builder: &Builder, id: &str) {
+    let images = &builder.images;
     if images.inspect(id).await.is_ok_and(|image| image.references.is_empty()) {
         drop(images.remove(id, false).await);
     }
 }
 
 /// Sends an archive to the client, which saves or loads it.
-async fn send(api: &Api, build: &Build, archive: Result<Upload, Status>) -> Result<(), Status> {
+async fn send(builder: &Builder, build: &Build, archive: Result<Upload, Status>) -> Result<(), Status> {
     let archive = archive?;
-    let session = api.buildkit.session(&build.session).await?;
+    let session = builder.active.session(&build.session).await?;
     let (pieces, sent) = mpsc::channel(CHANNEL_CAPACITY);
     let mut client = FileSendClient::new(session.channel()).max_decoding_message_size(MAX_MESSAGE);
     let receive = async {
@@ -120,15 +114,9 @@ async fn split_archive(mut archive: Upload, pieces: mpsc::Sender<BytesMessage>) 
 }
 
 /// Sends the files of an image to a directory of the client: first the list, then each file that the client requests.
-async fn send_files(api: &Api, build: &Build, id: &str) -> Result<(), Status> {
-    let session = api.buildkit.session(&build.session).await?;
-    let root = api
-        .local()
-        .map_err(|error| status(&error))?
-        .builder
-        .files(id.to_owned())
-        .await
-        .map_err(|error| status(&error))?;
+async fn send_files(builder: &Builder, build: &Build, id: &str) -> Result<(), Status> {
+    let session = builder.active.session(&build.session).await?;
+    let root = builder.files(id.to_owned()).await?;
     let (packets, outgoing) = mpsc::channel(CHANNEL_CAPACITY);
     let (requests, requested) = mpsc::channel(CHANNEL_CAPACITY);
     let mut client = FileClient::new(session.channel()).max_decoding_message_size(MAX_MESSAGE);

@@ -32,7 +32,7 @@ const CAPABILITIES: [&str; 7] = [
 
 impl Service {
     async fn build_of<T>(&self, request: &Request<T>) -> Result<Arc<Build>, Status> {
-        self.api.buildkit.build(id_of(request)?).await
+        self.builder.active.build(id_of(request)?).await
     }
 }
 
@@ -70,16 +70,16 @@ impl LlbBridge for Service {
             return unsupported("anything but a Dockerfile");
         }
         if let Some(kind) = request.frontend_opt.get("requestid") {
-            let metadata = describe::answer(&self.api, &build, &request.frontend_opt, kind).await?;
+            let metadata = describe::answer(&self.builder, &build, &request.frontend_opt, kind).await?;
             let reference = pb::result::Result::Ref(pb::Ref::default());
             let result = pb::Result { metadata, result: Some(reference), ..pb::Result::default() };
             return Ok(Response::new(SolveResponse { r#ref: String::new(), result: Some(result) }));
         }
-        self.api.buildkit.maps().history.describe(&id, &request.frontend, &request.frontend_opt);
+        self.builder.active.maps().history.describe(&id, &request.frontend, &request.frontend_opt);
         let mut attributes = request.frontend_opt;
         definition::resolve(&mut attributes, &request.frontend_inputs)
             .map_err(|name| Status::invalid_argument(format!("{name}: it is no result of a build of this node")))?;
-        let built = build.run(&self.api, &attributes).await?;
+        let built = build.run(&self.builder, &attributes).await?;
         let reference = pb::Ref { def: Some(definition::of_image(&built.id)), id: built.id };
         let result = pb::Result { result: Some(pb::result::Result::Ref(reference)), ..pb::Result::default() };
         Ok(Response::new(SolveResponse { r#ref: String::new(), result: Some(result) }))

@@ -36,9 +36,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::build::Builder;
 use super::build::client::Client;
 use super::facilities::Upload;
-use super::{Api, ApiError, body};
+use super::{ApiError, body};
 use history::History;
 use session::Session;
 use solve::Build;
@@ -55,13 +56,13 @@ const MAX_ACTIVE: usize = 256;
 /// Maximum size of one gRPC message in bytes. File chunks have up to 32 KiB, lists of options more.
 const MAX_MESSAGE: usize = 16 << 20;
 
-pub(super) fn routes() -> Router<Api> {
-    Router::new().route("/grpc", post(grpc)).route("/session", post(open_session))
+pub(super) fn routes(builder: Builder) -> Router {
+    Router::new().route("/grpc", post(grpc)).route("/session", post(open_session)).with_state(builder)
 }
 
 /// Running builds and open sessions, by the ids that the clients chose.
 #[derive(Clone, Default)]
-pub(super) struct ActiveBuilds(Arc<Mutex<Maps>>);
+pub(crate) struct ActiveBuilds(Arc<Mutex<Maps>>);
 
 #[derive(Default)]
 struct Maps {
@@ -70,12 +71,6 @@ struct Maps {
     /// Builds that wait for a build context from another request.
     uploads: HashMap<String, oneshot::Sender<Upload>>,
     history: History,
-}
-
-impl std::fmt::Debug for ActiveBuilds {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ActiveBuilds").finish_non_exhaustive()
-    }
 }
 
 impl ActiveBuilds {
@@ -124,10 +119,10 @@ async fn upgrade(mut request: Request) -> Result<(OnUpgrade, Response), ApiError
     Ok((upgrade, (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()))
 }
 
-async fn grpc(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+async fn grpc(State(builder): State<Builder>, request: Request) -> Result<Response, ApiError> {
     let (upgrade, answer) = upgrade(request).await?;
-    let ending = api.ending.clone();
-    let service = control::Service { api };
+    let ending = builder.ending.clone();
+    let service = control::Service { builder };
     let control = ControlServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE);
     let gateway = LlbBridgeServer::new(service).max_decoding_message_size(MAX_MESSAGE);
     let routes = tonic::service::Routes::new(control).add_service(gateway).into_axum_router();
@@ -153,19 +148,19 @@ async fn log(request: Request, next: Next) -> Response {
     response
 }
 
-async fn open_session(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+async fn open_session(State(builder): State<Builder>, request: Request) -> Result<Response, ApiError> {
     let id = request.headers().get(SESSION_HEADER).and_then(|id| id.to_str().ok());
     let id = id.filter(|id| !id.is_empty()).map(str::to_owned);
     let id = id.ok_or_else(|| ApiError::bad_request("the header X-Docker-Expose-Session-Uuid is missing"))?;
-    if api.buildkit.maps().sessions.len() >= MAX_ACTIVE {
+    if builder.active.maps().sessions.len() >= MAX_ACTIVE {
         return Err(ApiError::unavailable(format!("{MAX_ACTIVE} build sessions are open; wait until one has ended")));
     }
     let (upgrade, answer) = upgrade(request).await?;
-    let ending = api.ending.clone();
+    let ending = builder.ending.clone();
     tokio::spawn(ending.run_until_cancelled_owned(async move {
         let Ok(connection) = upgrade.await else { return };
-        match Session::open(TokioIo::new(connection), api.buildkit.clone(), id.clone()).await {
-            Ok(session) => drop(api.buildkit.maps().sessions.insert(id, session)),
+        match Session::open(TokioIo::new(connection), builder.active.clone(), id.clone()).await {
+            Ok(session) => drop(builder.active.maps().sessions.insert(id, session)),
             Err(error) => tracing::warn!(%error, "a build session could not be opened"),
         }
     }));

@@ -23,20 +23,20 @@ use super::control::BuildRegistration;
 use super::solve::Build;
 use super::{ActiveBuilds, SESSION_WAIT, export};
 use crate::build::options::allows_host_network;
-use crate::build::{list, object};
+use crate::build::{Builder, list, object};
 use crate::facilities::Upload;
 use crate::images::SharedBody;
 use crate::params::Params;
-use crate::{Api, ApiError, body};
+use crate::{ApiError, body};
 
 /// Prefix of `buildid` in a second request that uploads the build context.
 pub(crate) const UPLOAD_PREFIX: &str = "upload-request";
 
 /// Builds an image, or receives the build context for a build that another request has started.
-pub(crate) async fn build(api: Api, params: &Params, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -> Result<Response, ApiError> {
     let id = params.text("buildid");
     if let Some(id) = id.strip_prefix(UPLOAD_PREFIX).and_then(|rest| rest.strip_prefix(':')) {
-        return deliver_context(&api.buildkit, id, request).await;
+        return deliver_context(&builder.active, id, request).await;
     }
     let attributes = attributes(params)?;
     let exporters = exporters(params)?;
@@ -45,13 +45,13 @@ pub(crate) async fn build(api: Api, params: &Params, request: Request) -> Result
     let mut build = Build::new(id, params.text("session").to_owned(), exporters);
     build.allow_host_network = allows_host_network(params.all("allow"))?;
     let build = Arc::new(build);
-    let registration = BuildRegistration::new(&api.buildkit, id, &build)
+    let registration = BuildRegistration::new(&builder.active, id, &build)
         .map_err(|status| ApiError::unavailable(status.message().to_owned()))?;
     let messages = build.progress.read().ok_or_else(|| ApiError::bad_request("the build has been started already"))?;
     let building = AbortOnDropHandle::new(tokio::spawn(async move {
         let built = async {
-            let id = build.run(&api, &attributes).await?.id;
-            export::image(&api, &build, &id).await?;
+            let id = build.run(&builder, &attributes).await?.id;
+            export::image(&builder, &build, &id).await?;
             Ok(id)
         };
         let built = build.cancelled.run_until_cancelled(built).await;
@@ -67,8 +67,8 @@ pub(crate) async fn build(api: Api, params: &Params, request: Request) -> Result
 }
 
 /// `POST /build/cancel`. Succeeds also when the build has already ended.
-pub(crate) async fn cancel(State(api): State<Api>, params: Params) -> StatusCode {
-    if let Some(build) = api.buildkit.maps().builds.get(params.text("id")) {
+pub(crate) async fn cancel(State(builder): State<Builder>, params: Params) -> StatusCode {
+    if let Some(build) = builder.active.maps().builds.get(params.text("id")) {
         build.cancelled.cancel();
     }
     StatusCode::OK

@@ -16,8 +16,7 @@ use super::options::{self, BuildRequest};
 use super::progress::{ProgressSender, StepProgress};
 use super::query;
 use super::session::Session;
-use crate::local::BuildContext;
-use crate::{Api, ApiError};
+use crate::build::{BuildContext, Builder, fetch_files};
 
 /// A registered build.
 pub(super) struct Build {
@@ -34,16 +33,6 @@ pub(super) struct Build {
     pub(super) returned: watch::Sender<Option<Result<String, Status>>>,
     /// Cancelled when the client does not need the result any more.
     pub(super) cancelled: CancellationToken,
-}
-
-/// Converts an API error to a gRPC status.
-pub(super) fn status(error: &ApiError) -> Status {
-    match error.status.as_u16() {
-        404 => Status::not_found(error.message.clone()),
-        400 => Status::invalid_argument(error.message.clone()),
-        501 => Status::unimplemented(error.message.clone()),
-        _ => Status::unknown(error.message.clone()),
-    }
 }
 
 impl Build {
@@ -76,14 +65,13 @@ impl Build {
     }
 
     /// Builds the image.
-    pub(super) async fn run(&self, api: &Api, attributes: &HashMap<String, String>) -> Result<Built, Status> {
-        let mut build_request = options::read(attributes, &self.names()).map_err(|error| status(&error))?;
+    pub(super) async fn run(&self, builder: &Builder, attributes: &HashMap<String, String>) -> Result<Built, Status> {
+        let mut build_request = options::read(attributes, &self.names())?;
         build_request.options.cache.inline |= self.inline_cache;
         build_request.options.allow_host_network = self.allow_host_network;
-        let session = api.buildkit.session(&self.session).await?;
-        let workspace =
-            api.local().map_err(|error| status(&error))?.builder.workspace().await.map_err(|error| status(&error))?;
-        let (build_request, received) = self.receive(api, build_request, &session, workspace).await?;
+        let session = builder.active.session(&self.session).await?;
+        let workspace = builder.workspace().await?;
+        let (build_request, received) = self.receive(builder, build_request, &session, workspace).await?;
         let file =
             Dockerfile::parse(&received.dockerfile).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let plan =
@@ -92,30 +80,24 @@ impl Build {
         let progress =
             Arc::new(StepProgress { progress: Arc::clone(&self.progress), steps, started: Mutex::default() });
         let client = Arc::new(session);
-        let built = api
-            .local()
-            .map_err(|error| status(&error))?
-            .builder
-            .build(received, plan, build_request.options, progress, client)
-            .await;
+        let built = builder.build(received, plan, build_request.options, progress, client).await;
         built.map_err(|error| Status::unknown(error.to_string()))
     }
 
     /// The Dockerfile of a build that is not carried out.
-    pub(super) async fn dockerfile(&self, api: &Api, request: BuildRequest) -> Result<String, Status> {
-        let session = api.buildkit.session(&self.session).await?;
-        let builder = &api.local().map_err(|error| status(&error))?.builder;
-        let workspace = builder.workspace().await.map_err(|error| status(&error))?;
+    pub(super) async fn dockerfile(&self, builder: &Builder, request: BuildRequest) -> Result<String, Status> {
+        let session = builder.active.session(&self.session).await?;
+        let workspace = builder.workspace().await?;
         if request.context_url.is_empty() {
             return Ok(read_file(&session, &workspace, &request).await?.0);
         }
-        Ok(self.receive(api, request, &session, workspace).await?.1.dockerfile)
+        Ok(self.receive(builder, request, &session, workspace).await?.1.dockerfile)
     }
 
     /// Receives the Dockerfile and the build context.
     async fn receive(
         &self,
-        api: &Api,
+        builder: &Builder,
         mut build_request: BuildRequest,
         session: &Session,
         workspace: Arc<Workspace>,
@@ -123,21 +105,19 @@ impl Build {
         if !build_request.context_url.is_empty() {
             let task = self.progress.start_task("[internal] load remote build context");
             let upload = match build_request.context_url.split_once(':') {
-                Some(("upload-request", id)) => query::upload(&api.buildkit, id).await?,
+                Some(("upload-request", id)) => query::upload(&builder.active, id).await?,
                 _ if build_request.context_url.starts_with("http://buildkit-session/") => {
                     files::upload(session, &build_request.context_url).await?
                 }
                 _ => {
-                    let builder = &api.local().map_err(|error| status(&error))?.builder;
                     let received = builder.fetch(&build_request.context_url, build_request.file.clone(), session).await;
                     task.end(&received);
-                    return Ok((build_request, received.map_err(|error| status(&error))?));
+                    return Ok((build_request, received?));
                 }
             };
-            let received =
-                api.local().map_err(|error| status(&error))?.builder.receive(upload, build_request.file.clone()).await;
+            let received = builder.receive(upload, build_request.file.clone()).await;
             task.end(&received);
-            return Ok((build_request, received.map_err(|error| status(&error))?));
+            return Ok((build_request, received?));
         }
         let task = self.progress.start_task("[internal] load build definition from Dockerfile");
         let read = read_file(session, &workspace, &build_request).await;
@@ -159,9 +139,7 @@ impl Build {
                     NamedContext::Directory(copy(session, &workspace, directory_request).await?)
                 }
                 Some(("http" | "https" | "git" | "ssh", _)) => {
-                    let builder = &api.local().map_err(|error| status(&error))?.builder;
-                    let fetched = builder.fetch_files(&workspace, &value, session).await;
-                    NamedContext::Directory(fetched.map_err(|error| status(&error))?)
+                    NamedContext::Directory(fetch_files(&workspace, &value, session).await?.0)
                 }
                 Some(("docker-image", image)) => NamedContext::Image(image.trim_start_matches('/').to_owned()),
                 _ => {

@@ -14,9 +14,10 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
+use super::Forwarder;
 use crate::attach::copy_streams;
 use crate::facilities::EngineNode;
-use crate::{Api, ApiError, ApiVersion};
+use crate::{ApiError, ApiVersion};
 
 /// How long a node may take to answer one of the requests that find or list containers. It may be starved of CPU time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,7 +32,7 @@ const SILENCE: Duration = Duration::from_millis(250);
 /// The time and the error of recent failed connections, by node id. Commands such as `docker cp` ignore the error of
 /// their first request, and would wait twice.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
+pub(super) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
 
 impl SilentNodes {
     fn check(&self, node_id: &str, now: Instant) -> Result<(), ApiError> {
@@ -49,7 +50,7 @@ impl SilentNodes {
 
 /// Sends a request to a node. The response is passed on as it arrives, in both directions after an upgrade.
 pub(super) async fn forward(
-    api: &Api,
+    forwarder: &Forwarder,
     node: &EngineNode,
     version: ApiVersion,
     uri: &Uri,
@@ -58,9 +59,9 @@ pub(super) async fn forward(
     let client = request.extensions_mut().remove::<OnUpgrade>();
     let connecting = async {
         let began = Instant::now();
-        api.silent_nodes.check(&node.id, began)?;
-        let connection = api.backend.cluster.connect(node).await;
-        connection.inspect_err(|error| api.silent_nodes.record(&node.id, &error.message, began, Instant::now()))
+        forwarder.silent_nodes.check(&node.id, began)?;
+        let connection = forwarder.others.connect(node).await;
+        connection.inspect_err(|error| forwarder.silent_nodes.record(&node.id, &error.message, began, Instant::now()))
     };
     let connection = connecting.await;
     if connection.is_err() {
@@ -71,7 +72,7 @@ pub(super) async fn forward(
     let connection = connection?;
     let failed = |error: hyper::Error| ApiError::unavailable(format!("node {} did not answer: {error}", node.name));
     let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.map_err(failed)?;
-    tokio::spawn(api.ending.clone().run_until_cancelled_owned(connection.with_upgrades()));
+    tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(connection.with_upgrades()));
     let path = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
     *request.uri_mut() = format!("/v{version}{path}").parse().map_err(|_| ApiError::bad_request("invalid path"))?;
     let mut response = sender.send_request(request).await.map_err(failed)?;
@@ -79,7 +80,7 @@ pub(super) async fn forward(
         && let Some(client) = client
     {
         let program = hyper::upgrade::on(&mut response);
-        tokio::spawn(api.ending.clone().run_until_cancelled_owned(async move {
+        tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(async move {
             if let (Ok(client), Ok(program)) = tokio::join!(client, program) {
                 copy_streams(TokioIo::new(client), TokioIo::new(program), ()).await;
             }
@@ -89,9 +90,14 @@ pub(super) async fn forward(
 }
 
 /// The JSON document at this path of a node.
-pub(super) async fn get(api: &Api, node: &EngineNode, version: ApiVersion, uri: &Uri) -> Result<Value, ApiError> {
+pub(super) async fn get(
+    forwarder: &Forwarder,
+    node: &EngineNode,
+    version: ApiVersion,
+    uri: &Uri,
+) -> Result<Value, ApiError> {
     let answer = async {
-        let response = forward(api, node, version, uri, Request::new(Body::empty())).await?;
+        let response = forward(forwarder, node, version, uri, Request::new(Body::empty())).await?;
         document(response).await
     };
     let late = |_| ApiError::unavailable(format!("node {} did not answer within {ANSWER_TIMEOUT:?}", node.name));

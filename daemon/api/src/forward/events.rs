@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -16,14 +15,14 @@ use serde_json::{Value, json};
 use tokio::time::Interval;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
-use tower::ServiceExt;
 
+use super::Forwarder;
 use super::connection::forward;
 use super::lists::NODE_LABEL;
 use super::target::{change_filters, has_parameter, set_parameter, take_filter};
 use crate::facilities::{BoxStream, EngineNode};
 use crate::warning::with_warning;
-use crate::{Api, ApiError, ApiVersion, clock};
+use crate::{ApiError, ApiVersion, clock};
 
 /// The longest event, in bytes.
 const MAX_EVENT: usize = 1 << 20;
@@ -34,13 +33,12 @@ const NODES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Answers a request with the filter `scope=swarm`. `uri` is that of the request.
 pub(super) async fn events(
-    api: &Api,
-    routes: Router,
+    forwarder: &Forwarder,
     version: ApiVersion,
     uri: &Uri,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let swarm = routes.clone().oneshot(request).await.into_response();
+    let swarm = forwarder.here(request).await;
     if !swarm.status().is_success() {
         return Ok(swarm);
     }
@@ -55,15 +53,15 @@ pub(super) async fn events(
         return Ok(stream_of(Body::from_stream(swarm.map(Ok::<_, io::Error>))));
     };
     let since_ns = clock::now_ns();
-    let nodes = api.backend.cluster.nodes();
+    let nodes = forwarder.others.nodes();
     let answers = join_all(nodes.iter().map(async |node| {
         let mut request = Request::new(Body::empty());
         if node.is_self {
             *request.uri_mut() = uri.clone();
             request.extensions_mut().insert(version);
-            return (node, Ok(routes.clone().oneshot(request).await.into_response()));
+            return (node, Ok(forwarder.here(request).await));
         }
-        (node, forward(api, node, version, &uri, request).await)
+        (node, forward(forwarder, node, version, &uri, request).await)
     }));
     let mut sources = SelectAll::new();
     sources.push(Box::pin(swarm) as BoxStream<Bytes>);
@@ -78,11 +76,11 @@ pub(super) async fn events(
             missing.push(error.message);
         });
         let node = NodeEvents { node: node.clone(), lines: lines.ok(), latest_ns: since_ns };
-        sources.push(node.stream(api.clone(), version, uri.clone()));
+        sources.push(node.stream(forwarder.clone(), version, uri.clone()));
     }
     let known = nodes.into_iter().map(|node| node.id).collect();
     let look_for_nodes = tokio::time::interval(NODES_INTERVAL);
-    let all = AllEvents { api: api.clone(), version, uri, since_ns, known, look_for_nodes, sources };
+    let all = AllEvents { forwarder: forwarder.clone(), version, uri, since_ns, known, look_for_nodes, sources };
     let all = stream::unfold(all, |mut all| async move { Some((Ok::<_, io::Error>(all.next().await?), all)) });
     let warning = format!("events are missing: {}", missing.join("; "));
     Ok(with_warning(stream_of(Body::from_stream(all)), (!missing.is_empty()).then_some(&warning)))
@@ -101,7 +99,7 @@ fn lines(response: Response) -> BoxStream<String> {
 
 /// The swarm's events, and those of the containers of all nodes.
 struct AllEvents {
-    api: Api,
+    forwarder: Forwarder,
     version: ApiVersion,
     /// The request for the events of a node's containers.
     uri: Uri,
@@ -126,12 +124,12 @@ impl AllEvents {
 
     /// Adds the events of nodes that have joined, from the start of the client's request.
     fn add_nodes(&mut self) {
-        let nodes = self.api.backend.cluster.nodes();
+        let nodes = self.forwarder.others.nodes();
         self.known.retain(|id| nodes.iter().any(|node| node.id == *id));
         for node in nodes {
             if self.known.insert(node.id.clone()) {
                 let node = NodeEvents { node, lines: None, latest_ns: self.since_ns };
-                self.sources.push(node.stream(self.api.clone(), self.version, self.uri.clone()));
+                self.sources.push(node.stream(self.forwarder.clone(), self.version, self.uri.clone()));
             }
         }
     }
@@ -147,15 +145,15 @@ struct NodeEvents {
 }
 
 impl NodeEvents {
-    fn stream(self, api: Api, version: ApiVersion, uri: Uri) -> BoxStream<Bytes> {
-        Box::pin(stream::unfold((self, api, uri), move |(mut events, api, uri)| async move {
-            let event = events.next(&api, version, &uri).await?;
-            Some((event, (events, api, uri)))
+    fn stream(self, forwarder: Forwarder, version: ApiVersion, uri: Uri) -> BoxStream<Bytes> {
+        Box::pin(stream::unfold((self, forwarder, uri), move |(mut events, forwarder, uri)| async move {
+            let event = events.next(&forwarder, version, &uri).await?;
+            Some((event, (events, forwarder, uri)))
         }))
     }
 
     /// The next event with the label of its node. `None`: there are no more, because the client gave an end or the node has left.
-    async fn next(&mut self, api: &Api, version: ApiVersion, uri: &Uri) -> Option<Bytes> {
+    async fn next(&mut self, forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Option<Bytes> {
         loop {
             while let Some(lines) = &mut self.lines {
                 let Some(line) = lines.next().await else {
@@ -172,9 +170,9 @@ impl NodeEvents {
                 return Some(Bytes::from(event.to_string() + "\n"));
             }
             // The node may have another address now.
-            self.node = api.backend.cluster.nodes().into_iter().find(|node| node.id == self.node.id)?;
+            self.node = forwarder.others.nodes().into_iter().find(|node| node.id == self.node.id)?;
             let since = set_parameter(uri, "since", &clock::rfc3339(self.latest_ns + 1))?;
-            match forward(api, &self.node, version, &since, Request::new(Body::empty())).await {
+            match forward(forwarder, &self.node, version, &since, Request::new(Body::empty())).await {
                 Ok(answer) if answer.status().is_success() => self.lines = Some(lines(answer)),
                 _ if has_parameter(uri, "until") => return None,
                 _ => tokio::time::sleep(RETRY_INTERVAL).await,

@@ -1,32 +1,31 @@
 //! Lists the containers and volumes of several nodes.
 
+use axum::Json;
 use axum::extract::{FromRequestParts, Request};
-use axum::response::{IntoResponse, Response};
-use axum::{Json, Router};
+use axum::response::Response;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use tower::ServiceExt;
 
+use super::Forwarder;
 use super::connection::{document, get};
 use crate::facilities::EngineNode;
 use crate::params::Params;
 use crate::warning::with_warning;
-use crate::{Api, ApiError, ApiVersion};
+use crate::{ApiError, ApiVersion};
 
 /// Label in lists: the host name of the container's node.
 pub(super) const NODE_LABEL: &str = "skep.node";
 
 /// The containers of these nodes, the newest first.
 pub(super) async fn containers(
-    api: &Api,
-    routes: Router,
+    forwarder: &Forwarder,
     version: ApiVersion,
     nodes: Vec<EngineNode>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let limit = Params::from_request_parts(&mut parts, &()).await?.text("limit").parse();
-    let gathered = gather(api, routes, version, nodes, Request::from_parts(parts, body), |answer| answer);
+    let gathered = gather(forwarder, version, nodes, Request::from_parts(parts, body), |answer| answer);
     let (mut all, missing) = gathered.await?;
     for (node, container) in &mut all {
         let names = container["Names"].as_array_mut().into_iter().flatten();
@@ -43,14 +42,13 @@ pub(super) async fn containers(
 
 /// The volumes of these nodes.
 pub(super) async fn volumes(
-    api: &Api,
-    routes: Router,
+    forwarder: &Forwarder,
     version: ApiVersion,
     nodes: Vec<EngineNode>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let volumes = |mut answer: Value| answer["Volumes"].take();
-    let (all, missing) = gather(api, routes, version, nodes, request, volumes).await?;
+    let (all, missing) = gather(forwarder, version, nodes, request, volumes).await?;
     let named = all.into_iter().map(|(node, mut volume)| {
         volume["Name"] = json!(full_name(&node, &volume["Name"]));
         volume["Labels"][NODE_LABEL] = json!(node.name);
@@ -61,14 +59,9 @@ pub(super) async fn volumes(
 }
 
 /// The resource usage of the containers of all nodes.
-pub(super) async fn usage(
-    api: &Api,
-    routes: Router,
-    version: ApiVersion,
-    request: Request,
-) -> Result<Response, ApiError> {
-    let nodes = api.backend.cluster.nodes();
-    let (all, missing) = gather(api, routes, version, nodes, request, |answer| answer).await?;
+pub(super) async fn usage(forwarder: &Forwarder, version: ApiVersion, request: Request) -> Result<Response, ApiError> {
+    let nodes = forwarder.others.nodes();
+    let (all, missing) = gather(forwarder, version, nodes, request, |answer| answer).await?;
     let with_node = all.into_iter().map(|(node, mut entry)| {
         entry["Node"] = json!(node.name);
         entry
@@ -84,8 +77,7 @@ fn full_name(node: &EngineNode, name: &Value) -> String {
 
 /// Collects the elements of a list from these nodes. Also returns why nodes are missing. Fails if the only node can't answer.
 async fn gather(
-    api: &Api,
-    routes: Router,
+    forwarder: &Forwarder,
     version: ApiVersion,
     nodes: Vec<EngineNode>,
     request: Request,
@@ -96,11 +88,11 @@ async fn gather(
     let mut answers = Vec::new();
     // An invalid request fails here, with an error.
     if let Some(node) = own.into_iter().next() {
-        answers.push((node, Ok(document(routes.oneshot(request).await.into_response()).await?)));
+        answers.push((node, Ok(document(forwarder.here(request).await).await?)));
     }
     answers.extend(
         join_all(others.into_iter().map(async |node| {
-            let answer = get(api, &node, version, &uri).await;
+            let answer = get(forwarder, &node, version, &uri).await;
             (node, answer)
         }))
         .await,

@@ -11,18 +11,19 @@ mod target;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::extract::Request;
+use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode, Uri};
+use skep_engine::Engine;
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use crate::facilities::EngineNode;
-use crate::{Api, ApiError, ApiVersion};
-pub(crate) use connection::SilentNodes;
-use connection::{document, forward, get};
+use crate::facilities::{EngineNode, OtherNodes};
+use crate::{ApiError, ApiVersion};
+use connection::{SilentNodes, document, forward, get};
 use target::{ContainerPath, exec_id, is_id, take_filter, volume_path, with_path};
 
 /// Lists, removals of unused objects, and requests about the daemon's program: with the filter `node`, another node answers them, as
@@ -42,7 +43,7 @@ const MAX_EXECS: usize = 1000;
 
 /// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
+struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
 
 impl ExecNodes {
     fn insert(&self, exec_id: String, node_id: String) {
@@ -64,19 +65,54 @@ enum Destination {
     Node(EngineNode, Uri),
 }
 
-/// Answers a request on this node, or passes it on to the node that it is about.
-pub(crate) async fn route(api: &Api, routes: Router, version: ApiVersion, request: Request) -> Response {
-    answer(api, routes, version, request).await.unwrap_or_else(IntoResponse::into_response)
+/// The state of the router that passes requests on. Clones share it.
+#[derive(Clone)]
+struct Forwarder {
+    /// The routes that answer on this node.
+    local: Router,
+    engine: Engine,
+    others: Arc<dyn OtherNodes>,
+    /// Lists of containers have those of all nodes unless the client asks for another scope.
+    list_all_containers: bool,
+    execs: ExecNodes,
+    silent_nodes: SilentNodes,
+    /// Cancelled when the daemon stops; closes the connections to other nodes.
+    ending: CancellationToken,
 }
 
-async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Request) -> Result<Response, ApiError> {
-    let nodes = api.backend.cluster.nodes();
+impl Forwarder {
+    /// Answers a request on this node.
+    async fn here(&self, request: Request) -> Response {
+        self.local.clone().oneshot(request).await.into_response()
+    }
+}
+
+pub(crate) fn routes(
+    local: Router,
+    engine: Engine,
+    others: Arc<dyn OtherNodes>,
+    list_all_containers: bool,
+    ending: CancellationToken,
+) -> Router {
+    let (execs, silent_nodes) = (ExecNodes::default(), SilentNodes::default());
+    let forwarder = Forwarder { local, engine, others, list_all_containers, execs, silent_nodes, ending };
+    Router::new().fallback(answer).with_state(forwarder)
+}
+
+/// Answers a request on this node, or passes it on to the node that it is about.
+async fn answer(
+    State(forwarder): State<Forwarder>,
+    Extension(version): Extension<ApiVersion>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let forwarder = &forwarder;
+    let nodes = forwarder.others.nodes();
     let uri = request.uri().clone();
     let is_list = request.method() == Method::GET && ["/containers/json", "/volumes"].contains(&uri.path());
     let scope = take_filter(&uri, "scope");
     let all_nodes = match &scope {
         Some((scopes, _)) => scopes.iter().any(|scope| scope == "swarm"),
-        None => uri.path() == "/containers/json" && !nodes.is_empty() && api.list_all_containers,
+        None => uri.path() == "/containers/json" && !nodes.is_empty() && forwarder.list_all_containers,
     };
     if is_list && let Some((_, without_scope)) = scope {
         *request.uri_mut() = without_scope;
@@ -92,41 +128,41 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
             let text = format!("No such {object}. Only managers answer for the objects of other nodes.");
             return Err(ApiError::not_found(text));
         }
-        return Ok(routes.oneshot(request).await.into_response());
+        return Ok(forwarder.here(request).await);
     }
     let of_node = take_filter(request.uri(), "node").filter(|_| is_list);
     let listed = match of_node {
         Some((names, uri)) => {
             *request.uri_mut() = uri;
-            names.iter().map(|name| node(api, name)).collect::<Result<_, _>>()?
+            names.iter().map(|name| node(forwarder, name)).collect::<Result<_, _>>()?
         }
         None if is_list && all_nodes => nodes,
         None => Vec::new(),
     };
     match (request.method(), uri.path()) {
-        (&Method::GET, "/events") if all_nodes => return events::events(api, routes, version, &uri, request).await,
-        (&Method::GET, "/usage") => return lists::usage(api, routes, version, request).await,
-        (_, "/volumes") if !listed.is_empty() => return lists::volumes(api, routes, version, listed, request).await,
-        _ if !listed.is_empty() => return lists::containers(api, routes, version, listed, request).await,
+        (&Method::GET, "/events") if all_nodes => return events::events(forwarder, version, &uri, request).await,
+        (&Method::GET, "/usage") => return lists::usage(forwarder, version, request).await,
+        (_, "/volumes") if !listed.is_empty() => return lists::volumes(forwarder, version, listed, request).await,
+        _ if !listed.is_empty() => return lists::containers(forwarder, version, listed, request).await,
         _ => {}
     }
     let uri = request.uri().clone();
-    match place(api, version, request.method(), &uri).await? {
+    match place(forwarder, version, request.method(), &uri).await? {
         Destination::Here(renamed) => {
             if let Some(renamed) = renamed {
                 *request.uri_mut() = renamed;
             }
-            Ok(routes.oneshot(request).await.into_response())
+            Ok(forwarder.here(request).await)
         }
         Destination::Node(node, uri) => {
             let creates_exec = request.method() == Method::POST && uri.path().ends_with("/exec");
-            let response = forward(api, &node, version, &uri, request).await?;
+            let response = forward(forwarder, &node, version, &uri, request).await?;
             if !creates_exec || response.status() != StatusCode::CREATED {
                 return Ok(response);
             }
             let created = document(response).await?;
             if let Some(id) = created["Id"].as_str() {
-                api.execs.insert(id.to_owned(), node.id);
+                forwarder.execs.insert(id.to_owned(), node.id);
             }
             Ok((StatusCode::CREATED, Json(created)).into_response())
         }
@@ -134,61 +170,66 @@ async fn answer(api: &Api, routes: Router, version: ApiVersion, mut request: Req
 }
 
 /// Finds the node that answers a request.
-async fn place(api: &Api, version: ApiVersion, method: &Method, uri: &Uri) -> Result<Destination, ApiError> {
+async fn place(
+    forwarder: &Forwarder,
+    version: ApiVersion,
+    method: &Method,
+    uri: &Uri,
+) -> Result<Destination, ApiError> {
     if (NODE_PATHS.contains(&uri.path()) || uri.path().starts_with("/volumes/"))
         && let Some((names, uri)) = take_filter(uri, "node")
     {
         let [name] = names.as_slice() else {
             return Err(ApiError::bad_request("invalid filter 'node': name one node"));
         };
-        let node = node(api, name)?;
+        let node = node(forwarder, name)?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some((name, path)) = volume_path(method, uri.path()) {
-        let node = node(api, &name)?;
+        let node = node(forwarder, &name)?;
         let uri = with_path(uri, &path).ok_or_else(|| ApiError::bad_request("invalid volume name"))?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some(id) = exec_id(uri.path()) {
-        return exec_place(api, version, id, uri).await;
+        return exec_place(forwarder, version, id, uri).await;
     }
     let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Destination::Here(None)) };
     let renamed = |container: &str| {
         let uri = with_path(uri, &path.with_container(container));
         uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))
     };
-    let task = api.backend.cluster.task_container(&path.container);
+    let task = forwarder.others.task_container(&path.container);
     if let Some(name) = &path.node {
-        let node = node(api, name)?;
+        let node = node(forwarder, name)?;
         let task = task.filter(|task| task.node_id == node.id);
         let uri = renamed(task.as_ref().map_or(&path.container, |task| &task.container_id))?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
-    if !matches!(api.engine()?.inspect(&path.container), Err(skep_engine::Error::NotFound { .. })) {
+    if !matches!(forwarder.engine.inspect(&path.container), Err(skep_engine::Error::NotFound { .. })) {
         return Ok(Destination::Here(None));
     }
     if let Some(task) = task {
-        let (node, uri) = (node(api, &task.node_id)?, renamed(&task.container_id)?);
+        let (node, uri) = (node(forwarder, &task.node_id)?, renamed(&task.container_id)?);
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if !is_id(&path.container) {
         return Ok(Destination::Here(None));
     }
     // A container that a user created on another node.
-    let known = search(api, version, &format!("/containers/{}/json", path.container)).await;
+    let known = search(forwarder, version, &format!("/containers/{}/json", path.container)).await;
     // 404, because clients try the ids of images as containers, too.
     let known =
         known.map_err(|why| ApiError::not_found(format!("No such container: {}; but {why}", path.container)))?;
     Ok(known.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
 
-async fn exec_place(api: &Api, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {
-    if api.engine()?.inspect_exec(id).await.is_ok() {
+async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {
+    if forwarder.engine.inspect_exec(id).await.is_ok() {
         return Ok(Destination::Here(None));
     }
-    let node = match api.execs.get(id) {
-        Some(node_id) => Some(node(api, &node_id)?),
-        None => search(api, version, &format!("/exec/{id}/json"))
+    let node = match forwarder.execs.get(id) {
+        Some(node_id) => Some(node(forwarder, &node_id)?),
+        None => search(forwarder, version, &format!("/exec/{id}/json"))
             .await
             .map_err(|why| ApiError::not_found(format!("No such exec instance: {id}; but {why}")))?,
     };
@@ -205,8 +246,8 @@ fn named_with_node(method: &Method, uri: &Uri) -> Option<String> {
 }
 
 /// The node with this id or host name.
-fn node(api: &Api, name: &str) -> Result<EngineNode, ApiError> {
-    let mut nodes = api.backend.cluster.nodes();
+fn node(forwarder: &Forwarder, name: &str) -> Result<EngineNode, ApiError> {
+    let mut nodes = forwarder.others.nodes();
     let found =
         nodes.iter().position(|node| node.id == name).or_else(|| nodes.iter().position(|node| node.name == name));
     found.map(|found| nodes.swap_remove(found)).ok_or_else(|| ApiError::not_found(format!("No such node: {name}")))
@@ -216,11 +257,11 @@ fn node(api: &Api, name: &str) -> Result<EngineNode, ApiError> {
 ///
 /// # Errors
 /// No node that answered has it: why the others did not answer.
-async fn search(api: &Api, version: ApiVersion, path: &str) -> Result<Option<EngineNode>, String> {
+async fn search(forwarder: &Forwarder, version: ApiVersion, path: &str) -> Result<Option<EngineNode>, String> {
     let Ok(uri) = path.parse::<Uri>() else { return Ok(None) };
-    let others = api.backend.cluster.nodes().into_iter().filter(|node| !node.is_self);
+    let others = forwarder.others.nodes().into_iter().filter(|node| !node.is_self);
     let mut answers: FuturesUnordered<_> =
-        others.map(async |node| get(api, &node, version, &uri).await.map(|_| node)).collect();
+        others.map(async |node| get(forwarder, &node, version, &uri).await.map(|_| node)).collect();
     let mut missing = Vec::new();
     while let Some(answer) = answers.next().await {
         match answer {

@@ -110,4 +110,34 @@ impl Cluster for Membership {
             Ok(())
         })
     }
+
+    fn mark(&self, _: &mut tonic::Extensions) {}
+
+    fn import(&self, _: Import) -> BoxFuture<'_, Result<Vec<Refused>, ApiError>> {
+        unsupported()
+    }
+
+    fn backup(&self, _: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>> {
+        unsupported()
+    }
+
+    fn restore(&self, _: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
+        unsupported()
+    }
+
+    fn unlock(&self, _: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        unsupported()
+    }
+
+    fn port_owner(&self, _: Vec<v1::PortConfig>) -> BoxFuture<'_, Option<(u32, String)>> {
+        Box::pin(async { None })
+    }
+
+    fn network(&self, _: &str) -> v1::NetworkAssignment {
+        v1::NetworkAssignment::default()
+    }
+}
+
+fn unsupported<T>() -> BoxFuture<'static, Result<T, ApiError>> {
+    Box::pin(async { Err(ApiError::unsupported("the in-memory node does not support this request")) })
 }

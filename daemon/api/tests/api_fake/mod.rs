@@ -1,9 +1,8 @@
-//! A node without containers for tests of the API: an in-memory swarm with one node, and some images. Each request for tasks
+//! A node without a container engine for tests of the API: an in-memory swarm with one node. Each request for tasks
 //! advances their state by one step, so that waiting clients see a service start. Each module implements one resource.
 #![allow(dead_code, reason = "each user of this module needs another part of it")]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod images;
 mod membership;
 mod networks;
 mod node_info;
@@ -17,8 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use async_trait::async_trait;
 use futures::StreamExt;
 use skep_api::facilities::*;
-use skep_api::{Api, Backend, EventHub};
-use skep_image::Store;
+use skep_api::{Api, EventHub, Swarm, follow_cluster, routes};
 use skep_proto::v1::{self, control_server};
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
@@ -45,8 +43,10 @@ pub(crate) struct Fake {
     state: Mutex<State>,
     validator: Mutex<Option<Arc<dyn Validator>>>,
     events: broadcast::Sender<v1::ClusterEvent>,
-    images: Arc<Store>,
-    _images_dir: tempfile::TempDir,
+    /// The events that the API streams.
+    pub(crate) hub: Arc<EventHub>,
+    /// Stops the API.
+    pub(crate) ending: CancellationToken,
 }
 
 #[derive(Default)]
@@ -61,23 +61,35 @@ struct State {
     tasks: BTreeMap<String, v1::Task>,
     specs: BTreeMap<(String, u64), v1::TaskSpec>,
     networks: BTreeMap<String, v1::Network>,
-    /// How often the removal of a network is refused because tasks are still stopping.
+    /// How often the removal of a secret or config is refused because tasks are still stopping.
     draining: u32,
     secrets: BTreeMap<String, v1::Secret>,
     configs: BTreeMap<String, v1::Config>,
 }
 
-/// Creates an API with a new node.
-pub(crate) fn api() -> (Api, Arc<Fake>) {
-    let events = broadcast::channel(64).0;
-    let dir = tempfile::tempdir().unwrap();
-    let images = Arc::new(Store::open(dir.path()).unwrap());
-    let (state, validator) = (Mutex::default(), Mutex::default());
-    let fake = Arc::new(Fake { state, validator, events, images: Arc::clone(&images), _images_dir: dir });
-    let hub = EventHub::new();
-    let cluster = Arc::new(Membership(fake.clone()));
-    let backend = Backend::new(fake.clone(), cluster, fake.clone(), hub, images);
-    (Api::new(backend, CancellationToken::new()), fake)
+/// The groups of [`routes`] that work without a container engine.
+#[derive(Clone, Copy)]
+pub(crate) enum Mount {
+    Node,
+    Swarm,
+    Events,
+}
+
+/// Creates a node, and an API with these routes. Call inside a Tokio runtime.
+pub(crate) fn api(mounts: &[Mount]) -> (Api, Arc<Fake>) {
+    let (events, hub, ending) = (broadcast::channel(64).0, EventHub::new(), CancellationToken::new());
+    let fake = Arc::new(Fake { state: Mutex::default(), validator: Mutex::default(), events, hub, ending });
+    let swarm = Swarm::new(fake.clone(), Arc::new(Membership(fake.clone())), fake.ending.clone());
+    let routers = mounts.iter().map(|mount| match mount {
+        Mount::Node => routes::node(fake.clone()),
+        Mount::Swarm => routes::swarm(&swarm, fake.clone(), fake.clone()),
+        Mount::Events => {
+            tokio::spawn(follow_cluster(swarm.clone(), fake.hub.clone()));
+            routes::events(fake.hub.clone(), fake.ending.clone())
+        }
+    });
+    let routes = routers.reduce(|all, router| all.merge(router)).unwrap_or_default();
+    (Api::new(routes, fake.ending.clone()), fake)
 }
 
 fn now_ns() -> i64 {

@@ -1,4 +1,4 @@
-//! Node information and logs of tasks.
+//! Node information, logs of tasks, and names of images.
 
 use futures::future::BoxFuture;
 use skep_api::ApiError;
@@ -37,6 +37,20 @@ impl NodeInfo for Fake {
 
     fn warnings(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move { vec!["port 80/tcp is in use".to_owned()] })
+    }
+
+    fn counts(&self) -> BoxFuture<'_, Result<Counts, ApiError>> {
+        Box::pin(async { Ok(Counts::default()) })
+    }
+
+    fn address_warning(&self) -> Option<String> {
+        None
+    }
+}
+
+impl ImageResolver for Fake {
+    fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
+        Box::pin(async { Err(ApiError::unavailable("this node reaches no registry")) })
     }
 }
 

@@ -5,6 +5,22 @@ use tonic::Status;
 
 use super::{Fake, annotations_name, find, fresh};
 
+impl Fake {
+    /// Makes the next `attempts` removals fail because tasks are still stopping.
+    pub(crate) fn refuse_removals(&self, attempts: u32) {
+        self.state().draining = attempts;
+    }
+
+    fn check_draining(&self) -> Result<(), Status> {
+        let mut state = self.state();
+        let Some(left) = state.draining.checked_sub(1) else { return Ok(()) };
+        state.draining = left;
+        let mut status = Status::failed_precondition("it is in use by a task that is stopping");
+        status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
+        Err(status)
+    }
+}
+
 macro_rules! resource_methods {
     ($object:ident in $table:ident, $word:literal: $create:ident($create_request:ident), $get:ident,
      $list:ident($list_request:ident) -> $list_response:ident, $update:ident($update_request:ident), $remove:ident) => {
@@ -39,6 +55,7 @@ macro_rules! resource_methods {
 
             pub(super) fn $remove(&self, request: v1::GetRequest) -> Result<v1::Empty, Status> {
                 let id = self.$get(request)?.id;
+                self.check_draining()?;
                 self.state().$table.remove(&id);
                 Ok(v1::Empty {})
             }

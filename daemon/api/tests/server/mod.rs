@@ -7,21 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skep_api::{Api, serve};
+use skep_api::serve;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio_util::sync::CancellationToken;
 
-use crate::api_fake;
+use crate::api_fake::{self, Mount};
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
 pub(crate) struct Server {
     pub(crate) path: PathBuf,
-    pub(crate) api: Api,
     pub(crate) fake: Arc<api_fake::Fake>,
-    pub(crate) ending: CancellationToken,
-    pub(crate) serving: tokio::task::JoinHandle<std::io::Result<()>>,
+    pub(crate) serving: tokio::task::JoinHandle<()>,
     _dir: tempfile::TempDir,
 }
 
@@ -42,15 +39,13 @@ impl Answer {
 }
 
 impl Server {
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(mounts: &[Mount]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("api.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let (api, fake) = api_fake::api();
-        let ending = CancellationToken::new();
-        let api = Api::new(api.backend().clone(), ending.clone());
-        let serving = tokio::spawn(serve(api.clone(), listener, |_| "ann".to_owned()));
-        Self { path, api, fake, ending, serving, _dir: dir }
+        let (api, fake) = api_fake::api(mounts);
+        let serving = tokio::spawn(serve(api, listener, |_| "ann".to_owned()));
+        Self { path, fake, serving, _dir: dir }
     }
 
     pub(crate) async fn send(&self, raw: Vec<u8>) -> Answer {

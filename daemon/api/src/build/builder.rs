@@ -4,28 +4,25 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use futures::future::BoxFuture;
 use skep_build::{
     Built, Execution, Facilities, Network, Options, Outgoing, Output, Plan, Printer, Progress, Repository, context,
 };
 use skep_engine::{BuildStep, StepLimits, spec};
-use skep_image::{CacheItem, Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
-use skep_proto::time::unix_ns;
+use skep_image::{Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
 use skep_proto::v1::{self, LocalNetworkMode};
 use skep_registry::Progress as Transfer;
 use skep_runtime::{InjectedFile, Mount, Resources, Stream, Tree};
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 
-use super::Node;
+use super::client::Client;
 use super::download::download;
 use super::git;
-use crate::ApiError;
-use crate::build::client::Client;
-use crate::convert::inspect;
-use crate::facilities::{Event, Scope, Upload};
-use crate::pipe;
+use crate::buildkit::ActiveBuilds;
+use crate::facilities::Upload;
+use crate::{ApiError, Images, pipe};
 
 /// A received build context.
 #[derive(Clone, Debug)]
@@ -52,39 +49,29 @@ fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, Api
     Ok(directory)
 }
 
-/// Parameters of `docker commit`: creating an image from a container.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Commit {
-    /// Name or id of the container.
-    pub(crate) container: String,
-    /// Name of the image; empty: none.
-    pub(crate) reference: String,
-    /// Author.
-    pub(crate) author: String,
-    /// Comment in the image's history.
-    pub(crate) comment: String,
-    /// Changes to the image's configuration as Dockerfile instructions.
-    pub(crate) changes: Vec<String>,
-    /// Settings that replace those of the container, in the form of its `Config`.
-    pub(crate) config: serde_json::Value,
-    /// Whether the container is paused during the commit.
-    pub(crate) pause: bool,
+/// Builds images on this node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Builder {
+    pub(crate) images: Images,
+    /// Builds and sessions of BuildKit clients.
+    pub(crate) active: ActiveBuilds,
+    /// Cancelled when the daemon stops; closes the connections of BuildKit clients.
+    pub(crate) ending: CancellationToken,
 }
 
-/// Builds images on this node.
-#[derive(Clone)]
-pub(crate) struct Builder(pub(super) Arc<Node>);
-
 impl Builder {
+    pub(crate) fn new(images: Images, ending: CancellationToken) -> Self {
+        Self { images, active: ActiveBuilds::default(), ending }
+    }
+
     /// Creates a directory for the files of a build.
     pub(crate) async fn workspace(&self) -> Result<Arc<Workspace>, ApiError> {
-        let store = Arc::clone(&self.0.store);
-        spawn_blocking(move || store.workspace().map(Arc::new).map_err(ApiError::from)).await?
+        self.images.blocking(Store::workspace).await.map(Arc::new)
     }
 
     /// Receives a build context: a tar archive, possibly compressed. `dockerfile` is a path in it.
     pub(crate) async fn receive(&self, context: Upload, dockerfile: String) -> Result<BuildContext, ApiError> {
-        let (store, reader) = (Arc::clone(&self.0.store), pipe::reader(context));
+        let (store, reader) = (self.images.store(), pipe::reader(context));
         spawn_blocking(move || {
             let workspace = store.workspace()?;
             let directory = extract(&workspace, reader)?;
@@ -102,7 +89,7 @@ impl Builder {
         client: &dyn Client,
     ) -> Result<BuildContext, ApiError> {
         let workspace = self.workspace().await?;
-        let (directory, is_whole) = fetch(&workspace, url, client).await?;
+        let (directory, is_whole) = fetch_files(&workspace, url, client).await?;
         spawn_blocking(move || {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
@@ -112,16 +99,6 @@ impl Builder {
             Ok(BuildContext { workspace, directory, dockerfile: text })
         })
         .await?
-    }
-
-    /// Fetches the files of an address into a directory of the workspace.
-    pub(crate) async fn fetch_files(
-        &self,
-        workspace: &Arc<Workspace>,
-        url: &str,
-        client: &dyn Client,
-    ) -> Result<PathBuf, ApiError> {
-        fetch(workspace, url, client).await.map(|(directory, _)| directory)
     }
 
     /// Builds an image. Dropping the future cancels the build.
@@ -134,23 +111,23 @@ impl Builder {
         client: Arc<dyn Client>,
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
-        let (node, limits) = (Arc::clone(&self.0), step_limits(&options.limits));
-        let facilities = Arc::new(Sandbox { node, client, workspace: Arc::clone(&workspace), limits });
+        let (images, limits) = (self.images.clone(), step_limits(&options.limits));
+        let facilities = Arc::new(Sandbox { images, client, workspace: Arc::clone(&workspace), limits });
         let built = skep_build::build(plan, options, directory, workspace, facilities, progress).await?;
         let name = built.names.first().unwrap_or(&built.id);
-        self.0.images.emit("tag", &built.id, name).await;
+        self.images.emit("tag", &built.id, name).await;
         Ok(built)
     }
 
     /// The file system of an image, for sending single files.
     pub(crate) async fn files(&self, id: String) -> Result<Outgoing, ApiError> {
-        let store = Arc::clone(&self.0.store);
+        let store = self.images.store();
         spawn_blocking(move || open(&store, &id).map(|(root, workspace)| Outgoing::new(root, workspace))).await?
     }
 
     /// The file system of an image as a tar archive.
     pub(crate) async fn archive(&self, id: String) -> Result<Upload, ApiError> {
-        let store = Arc::clone(&self.0.store);
+        let store = self.images.store();
         let (root, workspace) = spawn_blocking(move || open(&store, &id)).await??;
         Ok(pipe::download(|writer| async move {
             spawn_blocking(move || {
@@ -162,98 +139,16 @@ impl Builder {
         }))
     }
 
-    /// Creates an image from a container. Returns the image's id.
-    pub(crate) async fn commit(&self, commit: Commit) -> Result<String, ApiError> {
-        let reference = Some(&commit.reference).filter(|name| !name.is_empty()).map(|name| Reference::parse(name));
-        let reference = reference.transpose().map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let found = self.0.engine.inspect(&commit.container);
-        let container =
-            found.map_err(|_| ApiError::not_found(format!("No such container: {}", commit.container)))?.record;
-        let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let image = spawn_blocking(move || store.resolve(&image_id).map_err(ApiError::from)).await??;
-        let wanted = skep_build::Commit {
-            settings: inspect::committed(inspect::config(&container, &image.config, ""), &commit.config),
-            changes: commit.changes,
-            author: commit.author,
-            comment: commit.comment.clone(),
-        };
-        let comment = commit.comment;
-        // A container that was never started has no writable layer.
-        let changes = self.0.engine.runtime().writable_layer(&container.id).ok();
-        let workspace = self.workspace().await?;
-        let guard = workspace.cancel_on_drop();
-        let container_id = container.id.clone();
-        let (store, image_id) = (Arc::clone(&self.0.store), container.image_id.clone());
-        let create = move || -> Result<_, ApiError> {
-            let (_, mut files, document) = workspace.image(&image_id)?;
-            if let Some(changes) = changes {
-                files = workspace.copy_layer(&files, &changes)?;
-            }
-            let document = skep_build::commit(&document, &wanted, files.diff_ids(), jiff::Timestamp::now());
-            let document = document.map_err(ApiError::bad_request)?;
-            let names: Vec<Reference> = reference.into_iter().collect();
-            let made = workspace.create_image(&document, &files, &names)?;
-            store.set_parent(&made.id, &image_id, container_id)?;
-            Ok(made)
-        };
-        // In a separate task, so that the container is resumed even if the client disconnects.
-        let (engine, id) = (self.0.engine.clone(), container.id.clone());
-        let made = tokio::spawn(async move {
-            // Fails if the container does not run or is paused already.
-            let paused = commit.pause && engine.pause(&id, true).await.is_ok();
-            let made = spawn_blocking(create).await.map_err(ApiError::from).flatten();
-            // The container may have ended just before the pause.
-            if paused
-                && let Err(error) = engine.pause(&id, false).await
-                && engine.runtime().is_paused(&id)
-            {
-                return Err(ApiError::internal(error.to_string()));
-            }
-            made
-        });
-        let made = made.await.map_err(|error| ApiError::internal(error.to_string()))??;
-        guard.disarm();
-        if let Some(name) = made.references.first() {
-            self.0.images.emit("tag", &made.id, name).await;
-        }
-        let reference = made.references.first().cloned().unwrap_or_default();
-        let spec = container.spec.clone().unwrap_or_default();
-        let more = [
-            ("name", container.name.clone()),
-            ("image", spec.image),
-            ("comment", comment),
-            ("imageID", made.id.clone()),
-            ("imageRef", reference),
-        ];
-        self.0.events.publish(Event {
-            at_ns: unix_ns(SystemTime::now()),
-            kind: "container".to_owned(),
-            action: "commit".to_owned(),
-            id: container.id.clone(),
-            attributes: spec.labels.into_iter().chain(more.map(|(name, value)| (name.to_owned(), value))).collect(),
-            scope: Scope::Local,
-        });
-        Ok(made.id)
-    }
-
-    /// Entries of the build cache.
-    pub(crate) async fn cache(&self) -> Result<Vec<CacheItem>, ApiError> {
-        let store = Arc::clone(&self.0.store);
-        spawn_blocking(move || store.cache().map_err(ApiError::from)).await?
-    }
-
     /// Removes the given entries of the build cache, then the oldest others until at most `keep` bytes are left. `all`: also
     /// removes the directories of cache mounts.
-    pub(crate) async fn prune(&self, keys: Vec<String>, keep: u64, all: bool) -> Result<Pruned, ApiError> {
-        let store = Arc::clone(&self.0.store);
-        spawn_blocking(move || {
-            let keys: Vec<Digest> = keys.iter().filter_map(|key| Digest::parse(key).ok()).collect();
+    pub(crate) async fn prune(&self, keys: Vec<Digest>, keep: u64, all: bool) -> Result<Pruned, ApiError> {
+        let pruned = self.images.blocking(move |store| {
             if all {
                 store.prune_cache_mounts()?;
             }
-            store.prune_cache(|item| keys.contains(&item.key), keep).map_err(ApiError::from)
-        })
-        .await?
+            store.prune_cache(|item| keys.contains(&item.key), keep)
+        });
+        pruned.await
     }
 }
 
@@ -276,7 +171,11 @@ const GIT_TOKEN: &str = "GIT_AUTH_TOKEN";
 
 /// Fetches the files of an address. Returns their directory, and whether they are a whole build context: otherwise there is one
 /// file, [`SINGLE_FILE`].
-async fn fetch(workspace: &Arc<Workspace>, url: &str, client: &dyn Client) -> Result<(PathBuf, bool), ApiError> {
+pub(crate) async fn fetch_files(
+    workspace: &Arc<Workspace>,
+    url: &str,
+    client: &dyn Client,
+) -> Result<(PathBuf, bool), ApiError> {
     let directory = workspace.directory()?;
     if let Some(repository) = Repository::parse(url) {
         checkout(workspace, &repository, client, &directory).await.map_err(ApiError::bad_request)?;
@@ -306,7 +205,7 @@ async fn checkout(
 
 /// The node's facilities for builds.
 struct Sandbox {
-    node: Arc<Node>,
+    images: Images,
     client: Arc<dyn Client>,
     workspace: Arc<Workspace>,
     /// The resource limits of each command.
@@ -341,7 +240,7 @@ impl Facilities for Sandbox {
         mut printer: Printer,
     ) -> BoxFuture<'a, Result<i32, String>> {
         Box::pin(async move {
-            let exit = self.node.engine.run_step(
+            let exit = self.images.engine.run_step(
                 BuildStep { limits: self.limits.clone(), ..step(command) },
                 changes,
                 move |line| {
@@ -358,7 +257,7 @@ impl Facilities for Sandbox {
     /// for a newer version.
     fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let registries = &self.node.registries;
+            let registries = &self.images.registries;
             let pulled = async {
                 let reference = Reference::parse(name).map_err(|error| error.to_string())?;
                 let credentials = self.client.credentials(reference.domain()).await;
@@ -373,8 +272,8 @@ impl Facilities for Sandbox {
                 Err(error) if always && registries.store().resolve(name).is_ok() => {
                     Err(format!("{error}; this node has {name}: build without --pull to use it"))
                 }
-                Err(error) => match self.node.cluster.find_image(name).await {
-                    Some(found) => self.node.cluster.fetch_image(name, &found.descriptor.digest).await,
+                Err(error) => match self.images.nodes.find_image(name).await {
+                    Some(found) => self.images.nodes.fetch_image(name, &found.descriptor.digest).await,
                     None => Err(error),
                 },
                 pulled => pulled,

@@ -1,16 +1,13 @@
-//! `/containers`: lists and inspects containers; their logs and statistics.
+//! `/containers`: lists and inspects containers.
+
+mod description;
+mod endpoints;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::{Extension, State};
-use axum::response::{IntoResponse, Response};
+use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
-use bytes::Bytes;
-use futures::StreamExt;
-use http::header;
 use serde_json::{Map, Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
@@ -18,9 +15,11 @@ use skep_proto::v1;
 
 use super::convert::inspect;
 use super::filters::Filters;
-use super::local::{Container, ContainerNetwork, ContainerState, MountPoint, Stats};
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion, clock, logs};
+use super::{ApiError, Images, clock};
+use description::MountPoint;
+pub(crate) use description::{Container, ContainerState, Containers};
+pub(crate) use endpoints::ContainerNetwork;
 
 const FILTERS: [&str; 15] = [
     "ancestor",
@@ -43,19 +42,17 @@ const FILTERS: [&str; 15] = [
 /// Label that only containers of tasks have.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-/// Interval between two messages of the statistics stream.
-const STATS_PERIOD: Duration = Duration::from_secs(1);
-const STATS_PERIOD_NS: i64 = 1_000_000_000;
-
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(containers: Containers, images: Images) -> Router {
     Router::new()
         .route("/containers/json", get(list))
         .route("/containers/{id}/json", get(describe))
-        .route("/containers/{id}/logs", get(container_logs))
-        .route("/containers/{id}/stats", get(stats))
+        .with_state((containers, images))
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(
+    State((containers, images)): State<(Containers, Images)>,
+    params: Params,
+) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("status", &["created", "running", "paused", "restarting", "removing", "exited", "dead"])?;
     if let Some(code) = filters.get("exited").iter().find(|code| code.parse::<i32>().is_err()) {
@@ -65,33 +62,33 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
     let limit: usize = params.text("limit").parse().unwrap_or(0);
     let all =
         params.flag("all") || limit > 0 || ["status", "exited", "before", "since"].iter().any(|name| filters.has(name));
-    let mut containers = api.containers().await;
+    let mut containers = containers.list().await;
     let created = created(&containers, &filters)?;
     let is_task = filters.flag("is-task")?;
     // An image has several names, and containers can be created from its id.
     let mut ancestors = Vec::new();
     for name in filters.get("ancestor") {
-        let Ok(base) = api.backend.images.inspect(name).await else { continue };
-        let images = api.backend.images.list().await?.into_iter();
+        let Ok(base) = images.inspect(name).await else { continue };
+        let stored = images.list().await?.into_iter();
         let derived =
-            images.filter(|image| image.layers.starts_with(&base.layers) && image.history.starts_with(&base.history));
+            stored.filter(|image| image.layers.starts_with(&base.layers) && image.history.starts_with(&base.history));
         ancestors.extend(derived.map(|image| image.id));
     }
     containers.retain(|c| {
         (all || c.status.state.runs())
-            && created.contains(&c.status.created_ns)
+            && created.contains(&c.record.created_ns)
             && is_task.is_none_or(|wanted| wanted == c.labels.contains_key(TASK_LABEL))
-            && (ancestors.contains(&c.image_id) || matches_ancestor(c, &filters))
+            && (ancestors.contains(&c.record.image_id) || matches_ancestor(c, &filters))
             && matches_filters(c, &filters)
     });
-    containers.sort_by_key(|c| std::cmp::Reverse(c.status.created_ns));
+    containers.sort_by_key(|c| std::cmp::Reverse(c.record.created_ns));
     if limit > 0 {
         containers.truncate(limit);
     }
-    show_moved_names(&api, &mut containers).await;
+    show_moved_names(&images, &mut containers).await;
     let mut found = Vec::new();
     for container in &containers {
-        let size = if params.flag("size") { Some(size(&api, container).await?) } else { None };
+        let size = if params.flag("size") { Some(size(&images, container).await?) } else { None };
         found.push(summary(container, size));
     }
     Ok(Json(found))
@@ -99,24 +96,24 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
 
 /// Shows the image id instead of the name if the name now refers to another image, as in Docker. Containers of tasks
 /// keep the name, because they use their image by digest.
-async fn show_moved_names(api: &Api, containers: &mut [Container]) {
+async fn show_moved_names(images: &Images, containers: &mut [Container]) {
     let mut meant: BTreeMap<String, Option<String>> = BTreeMap::new();
     let by_name = |c: &&mut Container| !c.image.contains('@') && !c.labels.contains_key(TASK_LABEL);
     for container in containers.iter_mut().filter(by_name) {
         if !meant.contains_key(&container.image) {
-            let found = api.backend.images.inspect(&container.image).await;
+            let found = images.inspect(&container.image).await;
             meant.insert(container.image.clone(), found.ok().map(|image| image.id));
         }
-        if meant.get(&container.image).is_some_and(|id| id.as_ref() != Some(&container.image_id)) {
-            container.image.clone_from(&container.image_id);
+        if meant.get(&container.image).is_some_and(|id| id.as_ref() != Some(&container.record.image_id)) {
+            container.image.clone_from(&container.record.image_id);
         }
     }
 }
 
 /// Bytes that a container has written, and the size of its whole file system.
-pub(super) async fn size(api: &Api, container: &Container) -> Result<(u64, u64), ApiError> {
-    let own = api.engine()?.size(&container.id).await?;
-    let image = api.backend.images.inspect(&container.image_id).await.map_or(0, |image| image.size);
+pub(super) async fn size(images: &Images, container: &Container) -> Result<(u64, u64), ApiError> {
+    let own = images.engine.size(&container.record.id).await?;
+    let image = images.inspect(&container.record.image_id).await.map_or(0, |image| image.size);
     Ok((own, own + image))
 }
 
@@ -124,8 +121,9 @@ pub(super) async fn size(api: &Api, container: &Container) -> Result<(u64, u64),
 fn created(all: &[Container], filters: &Filters) -> Result<std::ops::Range<i64>, ApiError> {
     let time = |filter: &str| {
         let Some(name) = filters.get(filter).first() else { return Ok(None) };
-        let named = |c: &&Container| c.name == name.trim_start_matches('/') || c.id.starts_with(name.as_str());
-        let found = all.iter().find(named).map(|container| Some(container.status.created_ns));
+        let named =
+            |c: &&Container| c.record.name == name.trim_start_matches('/') || c.record.id.starts_with(name.as_str());
+        let found = all.iter().find(named).map(|container| Some(container.record.created_ns));
         found.ok_or_else(|| ApiError::not_found(format!("No such container: {name}")))
     };
     Ok(time("since")?.map_or(i64::MIN, |since| since + 1)..time("before")?.unwrap_or(i64::MAX))
@@ -135,16 +133,16 @@ fn created(all: &[Container], filters: &Filters) -> Result<std::ops::Range<i64>,
 fn matches_ancestor(container: &Container, filters: &Filters) -> bool {
     filters.any("ancestor", |wanted| {
         container.image == wanted
-            || container.image_id == wanted
+            || container.record.image_id == wanted
             || container.image.split(':').next() == Some(wanted)
-            || container.image_id.trim_start_matches("sha256:").starts_with(wanted)
+            || container.record.image_id.trim_start_matches("sha256:").starts_with(wanted)
     })
 }
 
 fn matches_filters(container: &Container, filters: &Filters) -> bool {
-    filters.prefix("id", &container.id)
+    filters.prefix("id", &container.record.id)
         // With and without the slash before names in the API.
-        && (filters.pattern("name", &container.name) || filters.pattern("name", &format!("/{}", container.name)))
+        && (filters.pattern("name", &container.record.name) || filters.pattern("name", &format!("/{}", container.record.name)))
         && filters.exact("status", state_name(container.status.state))
         && filters.any("exited", |code| container.status.state == ContainerState::Exited && code == container.status.exit_code.to_string())
         && filters.any("network", |wanted| container.networks.iter().any(|n| n.id.starts_with(wanted) || n.name == wanted))
@@ -202,9 +200,9 @@ fn status_text(container: &Container, now_ns: i64) -> String {
 /// A container as in `GET /containers/json`. `size`: bytes that it has written, and the size of its whole file system.
 pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Value {
     let mut summary = json!({
-        "Id": container.id, "Names": [format!("/{}", container.name)], "Image": container.image,
-        "ImageID": container.image_id, "Command": command_line(&container.process.command),
-        "Created": container.status.created_ns / 1_000_000_000, "Ports": port_list(&container.ports),
+        "Id": container.record.id, "Names": [format!("/{}", container.record.name)], "Image": container.image,
+        "ImageID": container.record.image_id, "Command": command_line(&container.command),
+        "Created": container.record.created_ns / 1_000_000_000, "Ports": port_list(&container.ports),
         "Labels": container.labels, "State": state_name(container.status.state),
         "Status": status_text(container, clock::now_ns()), "HostConfig": short_host_config(container),
         "NetworkSettings": { "Networks": networks(container) }, "Mounts": mounts(container),
@@ -273,9 +271,10 @@ fn networks(container: &Container) -> Value {
         let links = if network.links.is_empty() { Value::Null } else { json!(network.links) };
         let options = if network.driver_options.is_empty() { Value::Null } else { json!(network.driver_options) };
         // A container has one endpoint on a network, so its own id identifies the endpoint.
-        let endpoint = if network.address.is_empty() && network.ipv6_address.is_empty() { "" } else { &container.id };
-        let short = container.id.chars().take(12).collect();
-        let own = [&container.name, &short, &container.process.hostname];
+        let endpoint =
+            if network.address.is_empty() && network.ipv6_address.is_empty() { "" } else { &container.record.id };
+        let short = container.record.id.chars().take(12).collect();
+        let own = [&container.record.name, &short, &container.hostname];
         let mut names: Vec<&String> = Vec::new();
         for name in own.into_iter().chain(&network.aliases).filter(|name| !name.is_empty()) {
             if !names.contains(&name) {
@@ -334,13 +333,17 @@ fn mounts(container: &Container) -> Vec<Value> {
     container.mounts.iter().filter(is_shown).map(entry).collect()
 }
 
-async fn describe(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
-    let container = api.local()?.containers.inspect(&name).await?;
+async fn describe(
+    State((containers, images)): State<(Containers, Images)>,
+    Path(name): Path,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let container = containers.inspect(&name).await?;
     // The image may have been removed by force.
-    let image = api.backend.images.inspect(&container.image_id).await.map(|image| image.config).unwrap_or_default();
+    let image = images.inspect(&container.record.image_id).await.map(|image| image.config).unwrap_or_default();
     let mut found = full(&container, &image);
     if params.flag("size") {
-        let (written, all) = size(&api, &container).await?;
+        let (written, all) = size(&images, &container).await?;
         (found["SizeRw"], found["SizeRootFs"]) = (written.into(), all.into());
     }
     Ok(Json(found))
@@ -358,27 +361,26 @@ fn health(health: &Health) -> Value {
 }
 
 fn full(container: &Container, image: &ImageConfig) -> Value {
-    let (path, args) =
-        container.process.command.split_first().map_or((String::new(), &[][..]), |(p, a)| (p.clone(), a));
+    let (path, args) = container.command.split_first().map_or((String::new(), &[][..]), |(p, a)| (p.clone(), a));
     let first = container.networks.first().cloned().unwrap_or_default();
     let paused = container.status.state == ContainerState::Paused;
     let restarting = container.status.state == ContainerState::Restarting;
     let execs = if container.status.execs.is_empty() { Value::Null } else { json!(container.status.execs) };
     let mut found = json!({
-        "Id": container.id, "Created": clock::rfc3339(container.status.created_ns), "Path": path, "Args": args,
+        "Id": container.record.id, "Created": clock::rfc3339(container.record.created_ns), "Path": path, "Args": args,
         "State": {
             "Status": state_name(container.status.state), "Running": container.status.state.runs() || restarting, "Paused": paused, "Restarting": restarting,
             "OOMKilled": container.status.oom_killed, "Dead": false, "Pid": container.status.pid,
             "ExitCode": container.status.exit_code, "Error": container.status.error,
             "StartedAt": clock::rfc3339(container.status.started_ns), "FinishedAt": clock::rfc3339(container.status.finished_ns),
         },
-        "Image": container.image_id, "ResolvConfPath": "", "HostnamePath": "", "HostsPath": "", "LogPath": "",
-        "Name": format!("/{}", container.name), "RestartCount": container.status.restarts, "Driver": "overlay2", "Platform": "linux",
-        "MountLabel": container.process.selinux.as_ref().map_or("", |labels| &labels.files),
-        "ProcessLabel": container.process.selinux.as_ref().map_or("", |labels| &labels.process), "AppArmorProfile": "", "ExecIDs": execs,
+        "Image": container.record.image_id, "ResolvConfPath": "", "HostnamePath": "", "HostsPath": "", "LogPath": "",
+        "Name": format!("/{}", container.record.name), "RestartCount": container.record.restarts, "Driver": "overlay2", "Platform": "linux",
+        "MountLabel": container.selinux.as_ref().map_or("", |labels| &labels.files),
+        "ProcessLabel": container.selinux.as_ref().map_or("", |labels| &labels.process), "AppArmorProfile": "", "ExecIDs": execs,
         "HostConfig": inspect::host_config(&container.record),
         "GraphDriver": { "Name": "overlay2", "Data": null }, "Mounts": mounts(container),
-        "Config": inspect::config(&container.record, image, &container.process.hostname),
+        "Config": inspect::config(&container.record, image, &container.hostname),
         "NetworkSettings": {
             "Bridge": "", "SandboxID": "", "HairpinMode": false, "SandboxKey": "",
             "Ports": bindings(&container.ports), "EndpointID": "", "Gateway": first.gateway,
@@ -402,81 +404,6 @@ fn bindings(ports: &[v1::PortConfig]) -> Value {
     }
     let filled = |list: Vec<Value>| if list.is_empty() { Value::Null } else { Value::Array(list) };
     Value::Object(bindings.into_iter().map(|(port, list)| (port, filled(list))).collect::<Map<_, _>>())
-}
-
-async fn container_logs(
-    State(api): State<Api>,
-    Extension(version): Extension<ApiVersion>,
-    Path(name): Path,
-    params: Params,
-) -> Result<Response, ApiError> {
-    let container = api.local()?.containers.inspect(&name).await?;
-    logs::of_container(&api, version, &container, &params).await
-}
-
-/// `GET /containers/{id}/stats`. Clients show a stopped container with zeros.
-async fn stats(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
-    let container = api.local()?.containers.inspect(&name).await?;
-    // Streaming is the default.
-    let stream = params.get("stream").is_none() || params.flag("stream");
-    let first = reading(&api, &container, None).await?;
-    if !stream {
-        let line = if params.flag("one-shot") {
-            first.1
-        } else {
-            tokio::time::sleep(STATS_PERIOD).await;
-            reading(&api, &container, Some(first.0)).await?.1
-        };
-        return Ok(Json(line).into_response());
-    }
-    let ending = api.ending.clone();
-    let lines = futures::stream::unfold(Some((api, container, first)), |state| async move {
-        let (api, container, (before, line)) = state?;
-        let text = Bytes::from(format!("{line}\n"));
-        tokio::time::sleep(STATS_PERIOD).await;
-        let next = reading(&api, &container, Some(before)).await.ok().map(|next| (api, container, next));
-        Some((Ok::<_, std::io::Error>(text), next))
-    });
-    let body = Body::from_stream(lines.take_until(ending.cancelled_owned()));
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
-}
-
-/// Current statistics together with the previous ones: clients compute percentages from the difference.
-async fn reading(api: &Api, container: &Container, before: Option<Stats>) -> Result<(Stats, Value), ApiError> {
-    let now = api.local()?.containers.stats(&container.id).await?.unwrap_or_default();
-    let cpu = |stats: &Stats| {
-        json!({
-            "cpu_usage": { "total_usage": stats.cpu_ns, "usage_in_kernelmode": 0, "usage_in_usermode": 0 },
-            "system_cpu_usage": stats.system_cpu_ns, "online_cpus": stats.cpus,
-            "throttling_data": { "periods": 0, "throttled_periods": 0, "throttled_time": 0 },
-        })
-    };
-    let networks = now.networks.iter().map(|(link, used)| {
-        let ([rx, rx_packets, rx_errors, rx_dropped], [tx, tx_packets, tx_errors, tx_dropped]) =
-            (used.received, used.sent);
-        let used = json!({
-            "rx_bytes": rx, "rx_packets": rx_packets, "rx_errors": rx_errors, "rx_dropped": rx_dropped,
-            "tx_bytes": tx, "tx_packets": tx_packets, "tx_errors": tx_errors, "tx_dropped": tx_dropped,
-        });
-        (link.clone(), used)
-    });
-    let networks: Map<String, Value> = networks.collect();
-    let devices = now.devices.iter().flat_map(|device| {
-        let entry = |operation: &str, bytes: u64| {
-            json!({ "major": device.major, "minor": device.minor, "op": operation, "value": bytes })
-        };
-        [entry("read", device.read_bytes), entry("write", device.written_bytes)]
-    });
-    let devices: Vec<Value> = devices.collect();
-    let line = json!({
-        "id": container.id, "name": format!("/{}", container.name), "read": clock::rfc3339(clock::now_ns()),
-        "preread": clock::rfc3339(before.as_ref().map_or(0, |_| clock::now_ns() - STATS_PERIOD_NS)),
-        "pids_stats": { "current": now.pids }, "num_procs": 0,
-        "cpu_stats": cpu(&now), "precpu_stats": cpu(&before.unwrap_or_default()),
-        "memory_stats": { "usage": now.memory_bytes, "limit": now.memory_limit_bytes, "stats": {} },
-        "blkio_stats": { "io_service_bytes_recursive": devices }, "networks": networks, "storage_stats": {},
-    });
-    Ok((now, line))
 }
 
 #[cfg(test)]

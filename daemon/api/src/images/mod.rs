@@ -1,6 +1,9 @@
 //! `/images`: the node's image store. Image names contain slashes, so all requests for one image share a wildcard route,
 //! and the end of the path selects the operation.
 
+mod store;
+mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,17 +20,18 @@ use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyDataStream;
 use serde_json::{Value, json};
 use skep_build::Pattern;
-use skep_image::{History, Image, ImageConfig, Layer, Removed};
+use skep_engine::ContainerInfo;
+use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
 
 use super::facilities::Upload;
 use super::filters::Filters;
-use super::local::{Container, Import};
 use super::params::{Params, Path};
-use super::{Api, ApiError, ApiVersion, body, clock, disk_usage, events, registries};
+use super::{ApiError, ApiVersion, body, clock, disk_usage, events, pipe, registries};
+pub use store::Images;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 
-pub(super) fn routes() -> Router<Api> {
+pub(super) fn routes(images: Images) -> Router {
     Router::new()
         .route("/images/json", get(list))
         .route("/images/load", post(load))
@@ -36,23 +40,24 @@ pub(super) fn routes() -> Router<Api> {
         .route("/images/prune", post(prune))
         .route("/images/", get(nameless).post(nameless).delete(nameless))
         .route("/images/{*name}", get(about).post(change).delete(remove))
+        .with_state(images)
 }
 
 async fn nameless() -> ApiError {
     ApiError::bad_request("image name cannot be blank")
 }
 
-async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+async fn list(State(images): State<Images>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let dangling = filters.flag("dangling")?;
     if let Some(pattern) = filters.get("reference").iter().find(|pattern| Pattern::parse(pattern, false).is_none()) {
         return Err(ApiError::bad_request(format!("invalid filter 'reference={pattern}': syntax error in pattern")));
     }
-    let images = api.backend.images.list().await?;
-    let (before, since) = (created(&api, &filters, "before").await?, created(&api, &filters, "since").await?);
+    let all = images.list().await?;
+    let (before, since) = (created(&images, &filters, "before").await?, created(&images, &filters, "since").await?);
     let until = filters.get("until").first().map(|text| clock::parse("until", text)).transpose()?;
-    let containers = api.containers().await;
-    let mut chosen: Vec<&Image> = images
+    let containers = images.engine.list();
+    let mut chosen: Vec<&Image> = all
         .iter()
         .filter(|image| {
             before.is_none_or(|at| created_ns(image) < at)
@@ -64,7 +69,7 @@ async fn list(State(api): State<Api>, params: Params) -> Result<Json<Vec<Value>>
         .collect();
     chosen.sort_by_key(|image| std::cmp::Reverse(created_ns(image)));
     let sizes = if params.flag("shared-size") {
-        Some(disk_usage::images(&api.backend.images.layers().await?, |_| false).shared)
+        Some(disk_usage::images(&images.layers().await?, |_| false).shared)
     } else {
         None
     };
@@ -92,9 +97,9 @@ fn unix_ns(time: Option<jiff::Timestamp>) -> i64 {
 }
 
 /// The creation time of the image in a `before` or `since` filter; `None` if the filter is absent.
-async fn created(api: &Api, filters: &Filters, filter: &str) -> Result<Option<i64>, ApiError> {
+async fn created(images: &Images, filters: &Filters, filter: &str) -> Result<Option<i64>, ApiError> {
     match filters.get(filter).first() {
-        Some(name) => Ok(Some(created_ns(&api.backend.images.inspect(name).await?))),
+        Some(name) => Ok(Some(created_ns(&images.inspect(name).await?))),
         None => Ok(None),
     }
 }
@@ -117,13 +122,13 @@ fn matches(pattern: &str, reference: &str) -> bool {
 }
 
 /// An image as in `GET /images/json`. `shared`: by image id, the size of its shared layers; `None`: not computed.
-pub(super) fn summary(image: &Image, containers: &[Container], shared: Option<&BTreeMap<String, u64>>) -> Value {
+pub(super) fn summary(image: &Image, containers: &[ContainerInfo], shared: Option<&BTreeMap<String, u64>>) -> Value {
     let shared = shared.map(|sizes| sizes.get(&image.id).copied().unwrap_or(0));
     json!({
         "Id": image.id, "ParentId": image.parent, "RepoTags": image.references, "RepoDigests": image.digests,
         "Created": created_ns(image) / 1_000_000_000, "Size": image.size, "VirtualSize": image.size,
         "SharedSize": shared.map_or(json!(-1), |size| json!(size)), "Labels": image.config.labels,
-        "Containers": containers.iter().filter(|c| c.image_id == image.id).count(),
+        "Containers": containers.iter().filter(|c| c.record.image_id == image.id).count(),
     })
 }
 
@@ -165,9 +170,9 @@ impl SharedBody {
     }
 }
 
-async fn load(State(api): State<Api>, request: Request) -> Result<Response, ApiError> {
+async fn load(State(images): State<Images>, request: Request) -> Result<Response, ApiError> {
     let body = SharedBody::new(request);
-    let result = api.backend.images.load(body.upload()).await;
+    let result = images.load(body.upload()).await;
     let loaded = match body.drain_on_error(result).await {
         Ok(loaded) => loaded,
         // Clients expect the error in the stream.
@@ -184,9 +189,9 @@ async fn load(State(api): State<Api>, request: Request) -> Result<Response, ApiE
 }
 
 /// `POST /images/create`: `docker import`, or `docker pull` if `fromImage` is given.
-async fn create(State(api): State<Api>, params: Params, request: Request) -> Result<Response, ApiError> {
+async fn create(State(images): State<Images>, params: Params, request: Request) -> Result<Response, ApiError> {
     if let Some(name) = params.get("fromImage") {
-        return registries::pull(&api, name, &params, request.headers()).await;
+        return registries::pull(&images, name, &params, request.headers()).await;
     }
     match params.text("fromSrc") {
         "-" => {}
@@ -198,28 +203,33 @@ async fn create(State(api): State<Api>, params: Params, request: Request) -> Res
     }
     let (repository, tag) = (params.text("repo"), params.text("tag"));
     let reference = if tag.is_empty() { repository.to_owned() } else { format!("{repository}:{tag}") };
-    let import = Import {
-        reference,
-        message: params.text("message").to_owned(),
-        changes: params.all("changes").map(str::to_owned).collect(),
-        platform: params.text("platform").to_owned(),
-    };
     let body = SharedBody::new(request);
-    let result = api.backend.images.import(body.upload(), import).await;
-    let id = body.drain_on_error(result).await?;
+    let root = pipe::reader(body.upload());
+    let imported = images.blocking(move |store| {
+        let reference = Some(reference.as_str()).filter(|reference| !reference.is_empty());
+        let comment = params.get("message").filter(|message| !message.is_empty());
+        let changes: Vec<String> = params.all("changes").map(str::to_owned).collect();
+        let platform = match params.text("platform") {
+            "" => Platform::host(),
+            text => Platform::parse(text)?,
+        };
+        store.import(root, reference, (&changes, comment), &platform, &Limits::default())
+    });
+    let id = body.drain_on_error(imported.await).await?.id;
+    images.emit("import", &id, &id).await;
     Ok(json_lines([json!({ "status": id })]))
 }
 
-async fn save(State(api): State<Api>, params: Params) -> Result<Response, ApiError> {
+async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
     let names: Vec<String> = params.all("names").flat_map(|n| n.split(',')).map(str::to_owned).collect();
     if names.is_empty() {
         return Err(ApiError::bad_request("no image is named; give names"));
     }
-    archive(&api, names).await
+    archive(&images, names).await
 }
 
-async fn archive(api: &Api, names: Vec<String>) -> Result<Response, ApiError> {
-    let archive = api.backend.images.save(names).await?;
+async fn archive(images: &Images, names: Vec<String>) -> Result<Response, ApiError> {
+    let archive = images.save(names).await?;
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response())
 }
 
@@ -234,14 +244,14 @@ fn json_lines(lines: impl IntoIterator<Item = Value>) -> Response {
 const CONTAINER_UNTIL: ApiVersion = ApiVersion(1, 45);
 
 async fn about(
-    State(api): State<Api>,
+    State(images): State<Images>,
     Extension(version): Extension<ApiVersion>,
     Path(path): Path,
 ) -> Result<Response, ApiError> {
     let (name, action) = path.rsplit_once('/').unwrap_or((&path, ""));
     match action {
         "json" => {
-            let found = api.backend.images.inspect(name).await?;
+            let found = images.inspect(name).await?;
             let mut image = inspect(&found);
             if version < CONTAINER_UNTIL {
                 (image["Container"], image["ContainerConfig"]) = (json!(found.container), image["Config"].clone());
@@ -250,17 +260,17 @@ async fn about(
             Ok(Json(image).into_response())
         }
         "history" => {
-            let image = api.backend.images.inspect(name).await?;
-            let layers = api.backend.images.layers().await?.remove(&image.id).unwrap_or_default();
+            let image = images.inspect(name).await?;
+            let layers = images.layers().await?.remove(&image.id).unwrap_or_default();
             Ok(Json(history(&image, &layers)).into_response())
         }
-        "get" => archive(&api, vec![name.to_owned()]).await,
+        "get" => archive(&images, vec![name.to_owned()]).await,
         _ => Err(ApiError::not_found("page not found")),
     }
 }
 
 async fn change(
-    State(api): State<Api>,
+    State(images): State<Images>,
     Path(path): Path,
     params: Params,
     headers: HeaderMap,
@@ -277,16 +287,16 @@ async fn change(
                 return Err(ApiError::bad_request(text));
             }
             let tag = if tag.is_empty() { "latest" } else { tag };
-            api.backend.images.tag(name, &format!("{repository}:{tag}")).await?;
+            images.tag(name, &format!("{repository}:{tag}")).await?;
             Ok(StatusCode::CREATED.into_response())
         }
-        "push" => registries::push(&api, name, &params, &headers).await,
+        "push" => registries::push(&images, name, &params, &headers).await,
         _ => Err(ApiError::not_found("page not found")),
     }
 }
 
-async fn remove(State(api): State<Api>, Path(name): Path, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
-    let removed = api.backend.images.remove(&name, params.flag("force")).await?;
+async fn remove(State(images): State<Images>, Path(name): Path, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+    let removed = images.remove(&name, params.flag("force")).await?;
     Ok(Json(removed.iter().map(removed_out).collect()))
 }
 
@@ -298,25 +308,25 @@ fn removed_out(removed: &Removed) -> Value {
 }
 
 /// Removes unnamed images; with `dangling=false`, all images that no container uses.
-async fn prune(State(api): State<Api>, params: Params) -> Result<Json<Value>, ApiError> {
+async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["dangling", "label", "label!", "until"])?;
     let all = filters.flag("dangling")? == Some(false);
     let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
-    let containers = api.containers().await;
-    let layers = api.backend.images.layers().await?;
+    let containers = images.engine.list();
+    let layers = images.layers().await?;
     let mut all_removed = Vec::new();
-    for image in api.backend.images.list().await? {
-        let used = containers.iter().any(|c| c.image_id == image.id);
+    for image in images.list().await? {
+        let used = containers.iter().any(|c| c.record.image_id == image.id);
         let kept = filters.has("label!") && filters.labels("label!", &image.config.labels);
         let wanted = (all || image.references.is_empty()) && filters.labels("label", &image.config.labels);
         if used || kept || !wanted || created_ns(&image) > until {
             continue;
         }
         // If a container uses the image by now, the store refuses to remove it.
-        all_removed.extend(api.backend.images.remove(&image.id, true).await.unwrap_or_default());
+        all_removed.extend(images.remove(&image.id, true).await.unwrap_or_default());
     }
     let reclaimed = disk_usage::reclaimed(&layers, &all_removed);
-    events::pruned(&api, "image", reclaimed);
+    events::pruned(&images.events, "image", reclaimed);
     let deleted: Option<Vec<Value>> = (!all_removed.is_empty()).then(|| all_removed.iter().map(removed_out).collect());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": reclaimed })))
 }

@@ -1,5 +1,5 @@
-//! The node's image store, with its events. The store is synchronous: every call runs on the blocking pool, and uploads
-//! reach it through a bounded pipe.
+//! [`Images`]: the node's image store, with its events. The store is synchronous: every call runs on the blocking pool, and
+//! uploads reach it through a bounded pipe.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -7,45 +7,40 @@ use std::time::SystemTime;
 
 use skep_engine::spec::{IMAGE_LABEL, MOUNTED_LABEL};
 use skep_engine::{Engine, Owner};
-use skep_image::{Image, Layer, Limits, Platform, Reference, Removed, Store};
+use skep_image::{Image, Layer, Limits, Reference, Removed, Store};
 use skep_proto::time::unix_ns;
+use skep_registry::Registries;
 
-use crate::facilities::{Event, Scope, Upload};
-use crate::{ApiError, EventHub, pipe};
-
-/// Parameters of an image import.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Import {
-    /// Reference for the image; empty: none.
-    pub(crate) reference: String,
-    /// Comment in the image's history.
-    pub(crate) message: String,
-    /// Changes to the image's configuration as Dockerfile instructions, e.g. `CMD ["/bin/sh"]`.
-    pub(crate) changes: Vec<String>,
-    /// Platform, e.g. `linux/arm64`; empty: this node's.
-    pub(crate) platform: String,
-}
+use crate::facilities::{OtherNodes, Upload};
+use crate::{ApiError, Event, EventHub, Scope, pipe};
 
 /// The images of this node. A `name` is a reference, an id or a prefix of an id.
 #[derive(Clone)]
 pub struct Images {
-    store: Arc<Store>,
-    /// Lists the containers that use images. `None`: the node runs no containers.
-    engine: Option<Engine>,
-    events: Arc<EventHub>,
+    /// Has the containers that use the images.
+    pub(crate) engine: Engine,
+    pub(crate) registries: Arc<Registries>,
+    /// Other managers have the images that were built or loaded there.
+    pub(crate) nodes: Arc<dyn OtherNodes>,
+    pub(crate) events: Arc<EventHub>,
 }
 
 impl Images {
-    /// Images in `store`.
-    pub(crate) fn new(store: Arc<Store>, engine: Option<Engine>, events: Arc<EventHub>) -> Self {
-        Self { store, engine, events }
+    /// The images in the store of `registries`, which `engine` uses too.
+    pub fn new(engine: Engine, registries: Arc<Registries>, nodes: Arc<dyn OtherNodes>, events: Arc<EventHub>) -> Self {
+        Self { engine, registries, nodes, events }
     }
 
-    async fn blocking<T: Send + 'static>(
+    pub(crate) fn store(&self) -> Arc<Store> {
+        Arc::clone(self.registries.store())
+    }
+
+    /// Calls the store on the blocking pool.
+    pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> skep_image::Result<T> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let store = Arc::clone(&self.store);
+        let store = self.store();
         Ok(tokio::task::spawn_blocking(move || work(&store)).await??)
     }
 
@@ -66,7 +61,7 @@ impl Images {
     /// The image names that the services of this node's tasks use, with the ids of their images; the newest task first. A node gets
     /// such an image by its digest, so that the store has no name for it: a stored name would hide newer images of the swarm.
     fn names_of_tasks(&self) -> Vec<(String, String)> {
-        let tasks = self.engine.iter().flat_map(Engine::list);
+        let tasks = self.engine.list().into_iter();
         let mut records: Vec<_> =
             tasks.filter(|container| matches!(container.owner, Owner::Task(_))).map(|task| task.record).collect();
         records.sort_by_key(|record| std::cmp::Reverse(record.created_ns));
@@ -88,7 +83,7 @@ impl Images {
         match self.blocking(move |store| store.resolve(&wanted)).await {
             Err(error) if error.status == http::StatusCode::NOT_FOUND => {
                 let name = Reference::parse(name).map(|name| name.or_latest().familiar()).unwrap_or_default();
-                let images = self.list().await?.into_iter();
+                let images = self.list().await?;
                 images.into_iter().find(|image| image.references.contains(&name)).ok_or(error)
             }
             found => found,
@@ -115,24 +110,6 @@ impl Images {
             .collect())
     }
 
-    /// Creates an image from a root file system. Returns its id.
-    pub(crate) async fn import(&self, root: Upload, request: Import) -> Result<String, ApiError> {
-        let reader = pipe::reader(root);
-        let loaded = self
-            .blocking(move |store| {
-                let reference = (!request.reference.is_empty()).then_some(request.reference.as_str());
-                let comment = Some(request.message.as_str()).filter(|message| !message.is_empty());
-                let platform = match request.platform.as_str() {
-                    "" => Platform::host(),
-                    text => Platform::parse(text)?,
-                };
-                store.import(reader, reference, (&request.changes, comment), &platform, &Limits::default())
-            })
-            .await?;
-        self.emit("import", &loaded.id, &loaded.id).await;
-        Ok(loaded.id)
-    }
-
     /// Returns an archive of the images, in the format that `load` reads.
     pub(crate) async fn save(&self, names: Vec<String>) -> Result<Upload, ApiError> {
         let (mut images, mut stored) = (Vec::new(), Vec::new());
@@ -143,7 +120,7 @@ impl Images {
         for image in images {
             self.events.publish(event("save", &image.id, &image.id, image.config.labels));
         }
-        let store = Arc::clone(&self.store);
+        let store = self.store();
         Ok(pipe::download(|writer| async move {
             let save = move || {
                 let names: Vec<&str> = stored.iter().map(String::as_str).collect();
@@ -154,7 +131,7 @@ impl Images {
     }
 
     /// Publishes an event of an image with its labels.
-    pub(super) async fn emit(&self, action: &str, id: &str, name: &str) {
+    pub(crate) async fn emit(&self, action: &str, id: &str, name: &str) {
         let labels = self.inspect(id).await.map(|image| image.config.labels).unwrap_or_default();
         self.events.publish(event(action, id, name, labels));
     }
@@ -192,12 +169,11 @@ impl Images {
     /// # Errors
     /// Containers that can't be listed.
     pub async fn in_use(&self) -> Result<HashMap<String, String>, ApiError> {
-        let Some(engine) = &self.engine else { return Ok(HashMap::new()) };
-        let runtime = engine.runtime();
+        let runtime = self.engine.runtime();
         let unreadable = |e: skep_runtime::Error| ApiError::internal(format!("containers can't be listed: {e}"));
         let mut in_use = HashMap::new();
         // The runtime doesn't know containers that never ran.
-        for container in engine.list() {
+        for container in self.engine.list() {
             let record = &container.record;
             let mounted = record.spec.iter().flat_map(|spec| &spec.mounts).map(|mount| &mount.image_id);
             let images = mounted.chain([&record.image_id]).filter(|image| !image.is_empty());
@@ -223,7 +199,7 @@ fn short(id: &str) -> String {
 }
 
 /// An event of an image. `name`: a reference of the image, or its id. The image's labels are attributes.
-pub(super) fn event(action: &str, id: &str, name: &str, labels: BTreeMap<String, String>) -> Event {
+fn event(action: &str, id: &str, name: &str, labels: BTreeMap<String, String>) -> Event {
     let name = [("name".to_owned(), name.to_owned())];
     Event {
         at_ns: unix_ns(SystemTime::now()),

@@ -1,66 +1,52 @@
-//! Image transfers for the API. Adds progress messages to those of the layers, and maps each error to a kind of
-//! failure.
+//! Transfers images from and to registries, and resolves their names. Dropping a stream of updates cancels the transfer. An error
+//! before the first update fails the whole request.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
-use skep_image::{Digest, Platform, Reference};
-use skep_registry::{Credentials, Distribution, Error, Hit, Progress, RemoteImage, Update};
+use skep_image::{Digest, Platform, Reference, Store};
+use skep_registry::{Credentials, Distribution, Error, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Node;
+use super::Images;
 use crate::ApiError;
-use crate::facilities::BoxStream;
+use crate::facilities::{BoxStream, ImageResolver};
 
 /// Deadline for a registry to resolve the name of an image that this node has.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Updates = BoxStream<Result<Update, ApiError>>;
 
-/// Parameters of an image pull.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pull {
-    /// Image name. Without a tag or digest, all tags of the repository are pulled.
-    pub(crate) name: String,
-    /// Platform, e.g. `linux/arm64`; empty: this node's.
-    pub(crate) platform: String,
-    /// Credentials for the registry.
-    pub(crate) credentials: Credentials,
-}
-
-/// Transfers images from and to registries. Dropping a stream of updates cancels the transfer. An error before the first
-/// update fails the whole request.
-#[derive(Clone)]
-pub(crate) struct Registries(pub(super) Arc<Node>);
-
-impl Registries {
-    /// Pulls an image, from a registry or else from another manager that has it.
-    pub(crate) async fn pull(&self, pull: Pull) -> Result<Updates, ApiError> {
-        let name = parse(&pull.name)?;
-        let platform = match pull.platform.as_str() {
-            "" => None,
-            text => Some(Platform::parse(text)?),
-        };
-        let credentials = pull.credentials;
+impl Images {
+    /// Pulls an image, from a registry or else from another manager that has it. A name without a tag or digest pulls all tags.
+    /// `platform`: e.g. `linux/arm64`; empty: this node's.
+    pub(crate) async fn pull(
+        &self,
+        given: &str,
+        platform: &str,
+        credentials: Credentials,
+    ) -> Result<Updates, ApiError> {
+        let name = parse(given)?;
+        let platform = (!platform.is_empty()).then(|| Platform::parse(platform)).transpose()?;
         let names = if name.tag().is_some() || name.digest().is_some() {
             vec![name]
         } else {
-            let tags = self.0.registries.tags(&name, &credentials).await?;
+            let tags = self.registries.tags(&name, &credentials).await?;
             tags.iter().map(|tag| parse(&format!("{name}:{tag}"))).collect::<Result<_, _>>()?
         };
         let Some(first) = names.first() else {
-            return Err(ApiError::not_found(format!("repository {} has no tags", pull.name)));
+            return Err(ApiError::not_found(format!("repository {} has no tags", given)));
         };
-        let found = self.0.registries.find(first, platform.as_ref(), &credentials).await;
+        let found = self.registries.find(first, platform.as_ref(), &credentials).await;
         let (progress, updates) = Progress::new();
         let this = self.clone();
         let found = match found {
             Ok(found) => found,
             Err(error) => {
-                let elsewhere = async { self.0.cluster.find_image(&first.familiar()).await };
+                let elsewhere = async { self.nodes.find_image(&first.familiar()).await };
                 let found = if platform.is_none() { elsewhere.await } else { None };
                 let Some(found) = found else { return Err(error.into()) };
                 let name = first.clone();
@@ -75,7 +61,7 @@ impl Registries {
             for name in &names {
                 let found = match found.take() {
                     Some(found) => found,
-                    None => this.0.registries.find(name, platform.as_ref(), &credentials).await?,
+                    None => this.registries.find(name, platform.as_ref(), &credentials).await?,
                 };
                 this.pull_one(name, found, &progress).await?;
             }
@@ -96,8 +82,8 @@ impl Registries {
         Ok(streamed(updates, async move {
             progress.line(format!("The push refers to repository [{}]", name.repository())).await;
             for name in &names {
-                this.0.registries.push(name, &credentials, &progress).await?;
-                this.0.images.emit("push", &name.familiar(), &name.familiar_repository()).await;
+                this.registries.push(name, &credentials, &progress).await?;
+                this.emit("push", &name.familiar(), &name.familiar_repository()).await;
             }
             Ok(())
         }))
@@ -117,11 +103,11 @@ impl Registries {
         }
         if local.is_none()
             && reference.digest().is_none()
-            && let Some(found) = self.0.cluster.find_image(name).await
+            && let Some(found) = self.nodes.find_image(name).await
         {
             return Ok(found);
         }
-        let asked = self.0.registries.distribution(&reference, credentials);
+        let asked = self.registries.distribution(&reference, credentials);
         let Some((local, _)) = local else { return asked.await.map_err(ApiError::from) };
         match tokio::time::timeout(REGISTRY_TIMEOUT, asked).await {
             Ok(Ok(found)) => Ok(found),
@@ -133,33 +119,16 @@ impl Registries {
         }
     }
 
-    /// Checks credentials.
-    pub(crate) async fn login(&self, credentials: &Credentials) -> Result<(), ApiError> {
-        self.0.registries.login(credentials).await.map_err(ApiError::from)
-    }
-
-    /// Searches repositories.
-    pub(crate) async fn search(
-        &self,
-        term: &str,
-        limit: usize,
-        credentials: &Credentials,
-    ) -> Result<Vec<Hit>, ApiError> {
-        self.0.registries.search(term, limit, credentials).await.map_err(ApiError::from)
-    }
-}
-
-impl Registries {
     async fn pull_one(&self, name: &Reference, found: RemoteImage, progress: &Progress) -> Result<(), Error> {
         let tag = name.digest().map(skep_image::Digest::as_str).or(name.tag()).unwrap_or_default();
         progress.status(tag, format!("Pulling from {}", name.path())).await;
         let digest = found.digest.clone();
-        let pulled = self.0.registries.pull(found, progress).await?;
+        let pulled = self.registries.pull(found, progress).await?;
         let (familiar, newer) = (name.familiar(), pulled.newer);
         progress.line(format!("Digest: {digest}")).await;
         let status = if newer { "Downloaded newer image for" } else { "Image is up to date for" };
         progress.line(format!("Status: {status} {familiar}")).await;
-        self.0.images.emit("pull", &familiar, &name.familiar_repository()).await;
+        self.emit("pull", &familiar, &name.familiar_repository()).await;
         Ok(())
     }
 
@@ -167,17 +136,17 @@ impl Registries {
     async fn fetch(&self, name: &Reference, digest: &Digest, progress: &Progress) -> Result<(), ApiError> {
         let familiar = name.familiar();
         progress.line(format!("Pulling {familiar} from another node of the swarm")).await;
-        self.0.cluster.fetch_image(&familiar, digest).await.map_err(ApiError::internal)?;
+        self.nodes.fetch_image(&familiar, digest).await.map_err(ApiError::internal)?;
         progress.line(format!("Digest: {digest}")).await;
         progress.line(format!("Status: Downloaded newer image for {familiar}")).await;
-        self.0.images.emit("pull", &familiar, &name.familiar_repository()).await;
+        self.emit("pull", &familiar, &name.familiar_repository()).await;
         Ok(())
     }
 
     /// Resolves a name on this node. Also returns whether the image is in a registry. An image that was built or loaded here
     /// takes precedence over a registry's image with the same name.
     async fn local(&self, name: String) -> Option<(Distribution, bool)> {
-        let store = Arc::clone(&self.0.store);
+        let store = self.store();
         let look = move || {
             let (descriptor, in_registry) = store.descriptor_of(&name).ok()?;
             let image = store.resolve(&name).ok()?;
@@ -189,11 +158,19 @@ impl Registries {
 
     /// All names of a repository that this node has an image for.
     async fn tagged(&self, repository: &Reference) -> Result<Vec<Reference>, ApiError> {
-        let store = Arc::clone(&self.0.store);
-        let images = tokio::task::spawn_blocking(move || store.list()).await;
-        let images = images.map_err(|e| ApiError::internal(e.to_string()))??;
+        let images = self.blocking(Store::list).await?;
         let names = images.iter().flat_map(|image| &image.references).filter_map(|name| Reference::parse(name).ok());
         Ok(names.filter(|name| name.repository() == repository.repository()).collect())
+    }
+}
+
+impl ImageResolver for Images {
+    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
+        Box::pin(async move {
+            let credentials =
+                Credentials::from_header(auth).map_err(|error| ApiError::bad_request(error.to_string()))?;
+            Ok(self.distribution(name, &credentials).await?.descriptor.digest.to_string())
+        })
     }
 }
 

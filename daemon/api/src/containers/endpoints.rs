@@ -1,13 +1,42 @@
-//! Converts parts of a container's state to the API's form.
+//! The endpoints of containers on networks, as the API shows them. Pure.
 
 use std::collections::BTreeMap;
 
-use skep_engine::{Health, Phase, RunState};
 use skep_proto::network::shown;
-use skep_proto::v1::{Ipv6, LocalAttachment, LocalContainer, LocalNetwork};
+use skep_proto::v1::{Ipv6, LocalAttachment, LocalNetwork};
 
-use super::{ContainerNetwork, ContainerState, ContainerStatus, NetworkUse};
 use crate::convert::network::predefined_network_id;
+
+/// A container's endpoint on a network.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ContainerNetwork {
+    /// Name of the network.
+    pub(crate) name: String,
+    /// Id of the network.
+    pub(crate) id: String,
+    /// Address without prefix length.
+    pub(crate) address: String,
+    /// Prefix length.
+    pub(crate) prefix_len: u8,
+    /// Gateway.
+    pub(crate) gateway: String,
+    /// Address that the user requested; empty: none.
+    pub(crate) wanted_address: String,
+    /// IPv6 address with its prefix length; empty: none.
+    pub(crate) ipv6_address: String,
+    /// IPv6 gateway.
+    pub(crate) ipv6_gateway: String,
+    /// MAC address.
+    pub(crate) mac: String,
+    /// DNS names on this network.
+    pub(crate) aliases: Vec<String>,
+    /// Other containers and their aliases, `NAME:ALIAS`.
+    pub(crate) links: Vec<String>,
+    /// Link-local addresses that the user gave.
+    pub(crate) link_local_addresses: Vec<String>,
+    /// The user's options for the network driver.
+    pub(crate) driver_options: BTreeMap<String, String>,
+}
 
 /// A network that gives no address.
 pub(super) fn plain_network(name: &str) -> ContainerNetwork {
@@ -60,59 +89,4 @@ pub(super) fn addresses(ipv6: Option<&Ipv6>, subnet: &str, allocated: &str) -> (
 pub(super) fn mac(address: &str) -> String {
     let mac = address.parse::<std::net::Ipv4Addr>().map(|ip| skep_common::Mac::of(ip).to_string());
     mac.unwrap_or_default()
-}
-
-/// The traffic counters of a process's network namespace, without loopback.
-pub(super) fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-    let link = |line: &str| {
-        let (name, numbers) = line.split_once(':')?;
-        let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let part = |from: usize| numbers.get(from..from + 4)?.try_into().ok();
-        Some((name.trim().to_owned(), NetworkUse { received: part(0)?, sent: part(8)? }))
-    };
-    text.lines().filter_map(link).filter(|(name, _)| name != "lo").collect()
-}
-
-/// CPU time of the whole machine so far: what `docker stats` divides by.
-pub(super) fn system_cpu_ns() -> u64 {
-    // USER_HZ is 100 on every architecture that Linux runs containers on.
-    const NS_PER_TICK: u64 = 10_000_000;
-    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(8);
-    fields.filter_map(|f| f.parse::<u64>().ok()).sum::<u64>().saturating_mul(NS_PER_TICK)
-}
-
-/// The state of a container.
-pub(super) fn status(
-    record: &LocalContainer,
-    life: &RunState,
-    paused: bool,
-    health: Option<Health>,
-    execs: Vec<String>,
-) -> ContainerStatus {
-    let mut status = ContainerStatus {
-        created_ns: record.created_ns,
-        restarts: record.restarts,
-        error: life.error.clone(),
-        health,
-        execs,
-        ..ContainerStatus::default()
-    };
-    if let Some(exit) = &life.exit {
-        status.exit_code = exit.code;
-        status.oom_killed = exit.oom_killed;
-        status.started_ns = exit.started_ns;
-        status.finished_ns = exit.at_ns;
-    }
-    match life.phase {
-        Phase::Created => status.state = ContainerState::Created,
-        Phase::Running { pid, started_ns } => {
-            status.state = if paused { ContainerState::Paused } else { ContainerState::Running };
-            (status.pid, status.started_ns, status.exit_code) = (pid, started_ns, 0);
-        }
-        Phase::Restarting => status.state = ContainerState::Restarting,
-        Phase::Exited | Phase::Removed => status.state = ContainerState::Exited,
-    }
-    status
 }
