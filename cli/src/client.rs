@@ -11,7 +11,7 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
-use crate::connect::{Address, Stream};
+use crate::connect::{NodeAddress, Stream};
 use crate::output;
 
 /// Default address of the node.
@@ -58,7 +58,7 @@ pub(crate) fn is_version_conflict(error: &anyhow::Error) -> bool {
 /// A client for the API of one node.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
-    address: Address,
+    address: NodeAddress,
     /// Credentials for a registry, sent with each request.
     credentials: Option<String>,
 }
@@ -76,7 +76,7 @@ pub(crate) type Query<'a> = &'a [(&'a str, &'a str)];
 
 impl Client {
     /// Creates a client. It connects at the first request.
-    pub(crate) fn new(address: Address) -> Self {
+    pub(crate) fn new(address: NodeAddress) -> Self {
         Self { address, credentials: None }
     }
 

@@ -75,13 +75,13 @@ impl std::fmt::Debug for Secret {
 
 /// Address of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct NodeAddress {
     transport: Transport,
     /// The address as the user wrote it.
     pub(crate) host: String,
 }
 
-impl Address {
+impl NodeAddress {
     /// Parses `unix:///path`, `tcp://host:port` or `ssh://user@host`.
     pub(crate) fn parse(host: &str, certificates: Option<Certificates>) -> Result<Self> {
         let transport = match host.split_once("://") {
@@ -204,10 +204,10 @@ mod tests {
             ("ssh://-x", false, ssh("-T -- -x skep system dial-stdio")),
             ("ssh://me@h:23/run/s", false, ssh("-T -l me -p 23 -- h skep --host unix:///run/s system dial-stdio")),
         ] {
-            assert_eq!(Address::parse(host, tls.then(|| certificates.clone()))?.transport, transport, "{host}");
+            assert_eq!(NodeAddress::parse(host, tls.then(|| certificates.clone()))?.transport, transport, "{host}");
         }
         for host in ["", "ssh://", "ssh://a:b@h", "ssh://h/$(reboot)", "/run/x.sock", "npipe://x"] {
-            assert!(Address::parse(host, None).is_err(), "{host}");
+            assert!(NodeAddress::parse(host, None).is_err(), "{host}");
         }
         Ok(())
     }

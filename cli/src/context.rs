@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use skep_common::Hinted;
 
 use crate::client::DEFAULT_HOST;
-use crate::connect::{Address, Certificates};
+use crate::connect::{Certificates, NodeAddress};
 use crate::output::{self, List, ListArgs, line};
 use crate::user_config::{self, UserConfig};
 use crate::value::At;
@@ -98,12 +98,12 @@ fn current() -> Result<String> {
 }
 
 /// The address of a context; `None`: of the current one.
-pub(crate) fn address(name: Option<&str>) -> Result<Address> {
+pub(crate) fn address(name: Option<&str>) -> Result<NodeAddress> {
     let name = name.map_or_else(current, |name| Ok(name.to_owned()))?;
     let context = read(&name)?;
     let certificates = Certificates::in_directory(&directories(&name)?[1].join("docker"));
     let certificates = certificates.authority.exists().then_some(certificates);
-    Address::parse(context.text("Endpoints.docker.Host"), certificates).with_context(|| format!("context {name}"))
+    NodeAddress::parse(context.text("Endpoints.docker.Host"), certificates).with_context(|| format!("context {name}"))
 }
 
 /// Runs a command.
@@ -184,7 +184,7 @@ fn create(name: &str, description: &str, docker: &str) -> Result<()> {
             _ => bail!("unknown option {option:?}: use host=, ca=, cert= and key="),
         }
     }
-    Address::parse(host, None)?;
+    NodeAddress::parse(host, None)?;
     let files = match files {
         [None, None, None] => None,
         [Some(ca), Some(cert), Some(key)] => {

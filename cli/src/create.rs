@@ -12,13 +12,13 @@ use crate::parse;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Flags {
     #[command(flatten)]
-    process: Process,
+    process: ProcessFlags,
     #[command(flatten)]
-    network: Network,
+    network: NetworkFlags,
     #[command(flatten)]
     storage: Storage,
     #[command(flatten)]
-    limits: Limits,
+    limits: LimitFlags,
     #[command(flatten)]
     rights: Rights,
     #[command(flatten)]
@@ -26,7 +26,7 @@ pub(crate) struct Flags {
     #[command(flatten)]
     log: Log,
     #[command(flatten)]
-    pub(crate) identity: Identity,
+    pub(crate) identity: NameFlags,
     /// Pull image before running: always, missing, never
     #[arg(long, default_value = "missing")]
     pub(crate) pull: String,
@@ -53,7 +53,7 @@ struct Log {
 
 /// Name, id file and labels.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Identity {
+pub(crate) struct NameFlags {
     /// Assign a name to the container
     #[arg(long, default_value = "")]
     pub(crate) name: String,
@@ -66,7 +66,7 @@ pub(crate) struct Identity {
 }
 
 #[derive(Debug, clap::Args)]
-struct Process {
+struct ProcessFlags {
     /// Overwrite the default ENTRYPOINT of the image
     #[arg(long)]
     entrypoint: Option<String>,
@@ -103,7 +103,7 @@ struct Process {
 }
 
 #[derive(Debug, clap::Args)]
-struct Network {
+struct NetworkFlags {
     /// Publish a container's port(s) to the host
     #[arg(short, long)]
     publish: Vec<String>,
@@ -188,7 +188,7 @@ struct Storage {
 }
 
 #[derive(Debug, clap::Args)]
-struct Limits {
+struct LimitFlags {
     #[command(flatten)]
     block_io: BlockIo,
     /// Memory limit

@@ -59,7 +59,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use client::Client;
-use connect::{Address, Certificates};
+use connect::{Certificates, NodeAddress};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
@@ -99,7 +99,7 @@ struct NodeArgs {
 
 impl NodeArgs {
     /// The node's address, from the flags, the environment or the current context.
-    fn address(self) -> Result<Address> {
+    fn address(self) -> Result<NodeAddress> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let host = self.host.or_else(|| if self.context.is_some() { None } else { context::host_of_environment() });
         let Some(host) = host else { return context::address(self.context.as_deref()) };
@@ -114,7 +114,7 @@ impl NodeArgs {
         } else {
             None
         };
-        Address::parse(&host, certificates)
+        NodeAddress::parse(&host, certificates)
     }
 }
 

@@ -58,7 +58,7 @@ pub(crate) struct Create {
     #[command(flatten)]
     ipam: Ipam,
     #[command(flatten)]
-    access: Access,
+    access: AccessFlags,
     /// The network from which to copy the configuration
     #[arg(long, default_value = "")]
     config_from: String,
@@ -89,7 +89,7 @@ pub(crate) struct Create {
 
 /// Flags for who may use a network.
 #[derive(Debug, clap::Args)]
-struct Access {
+struct AccessFlags {
     /// Enable manual container attachment
     #[arg(long)]
     attachable: bool,

@@ -127,7 +127,7 @@ pub(crate) enum Operation {
 
 /// What is printed during the wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Output {
+pub(crate) enum ProgressOutput {
     /// The number of running tasks, and errors.
     Progress,
     /// One line and errors, after the name of the service.
@@ -173,7 +173,7 @@ pub(crate) fn join_errors(errors: &[(&str, anyhow::Error)]) -> Result<()> {
 /// Waits for several services at the same time, and prints the result of each after its name.
 pub(crate) async fn wait_for_all(client: &Client, services: &[(String, Changed)], operation: Operation) -> Result<()> {
     let results = services.iter().map(async |(name, service)| {
-        let result = wait(client, service, Output::Named(name.clone()), operation).await;
+        let result = wait(client, service, ProgressOutput::Named(name.clone()), operation).await;
         let word = match &result {
             Ok(()) => "completed",
             Err(error) if error.is::<Interrupted>() => "continues in background",
@@ -191,7 +191,12 @@ pub(crate) async fn wait_for_all(client: &Client, services: &[(String, Changed)]
 pub(crate) struct Interrupted(String);
 
 /// Waits until the service has converged. Ctrl-C ends only the wait, not the operation.
-pub(crate) async fn wait(client: &Client, service: &Changed, output: Output, operation: Operation) -> Result<()> {
+pub(crate) async fn wait(
+    client: &Client,
+    service: &Changed,
+    output: ProgressOutput,
+    operation: Operation,
+) -> Result<()> {
     let mut display = Display { output, printed: BTreeSet::new(), rollback: String::new() };
     let result = tokio::select! {
         done = converge(client, service, &mut display, operation) => done,
@@ -363,7 +368,7 @@ fn new_errors(printed: &mut BTreeSet<String>, desired: i64, tasks: &[TaskLine]) 
 
 /// The progress of one service. Its methods return what has to be written, as those of [`Screen`] do.
 struct Display {
-    output: Output,
+    output: ProgressOutput,
     /// Errors that were already printed, at most [`MAX_ERRORS`].
     printed: BTreeSet<String>,
     /// The reason for the rollback that was already printed.
@@ -374,9 +379,9 @@ impl Display {
     /// Adds a permanent line above the progress.
     fn note(&self, screen: &mut Screen, width: Option<usize>, line: &str) -> String {
         match &self.output {
-            Output::Progress => screen.note(line, width),
-            Output::Named(service) => screen.note(&format!("{service}: {line}"), width),
-            Output::Nothing => String::new(),
+            ProgressOutput::Progress => screen.note(line, width),
+            ProgressOutput::Named(service) => screen.note(&format!("{service}: {line}"), width),
+            ProgressOutput::Nothing => String::new(),
         }
     }
 
@@ -408,7 +413,7 @@ impl Display {
     ) -> String {
         let count = overall(running, desired);
         match &self.output {
-            Output::Progress => {
+            ProgressOutput::Progress => {
                 let mut text = format!("overall progress: {count}");
                 for task in tasks.iter().filter(|_| width.is_some() && desired <= MAX_TASK_LINES) {
                     text.push_str(&format!("{}/{desired}: {}\n", task.slot, task.text()));
@@ -418,17 +423,17 @@ impl Display {
                 }
                 screen.set("", &text, width)
             }
-            Output::Named(service) => screen.set(service, &format!("{service}: {count}"), width),
-            Output::Nothing => String::new(),
+            ProgressOutput::Named(service) => screen.set(service, &format!("{service}: {count}"), width),
+            ProgressOutput::Nothing => String::new(),
         }
     }
 
     /// Erases the service's progress, unless it is the final output of the command.
     fn end(&self, screen: &mut Screen, width: Option<usize>, is_completed: bool) -> String {
-        if is_completed && self.output == Output::Progress {
+        if is_completed && self.output == ProgressOutput::Progress {
             screen.keep();
         }
-        screen.set(if let Output::Named(service) = &self.output { service } else { "" }, "", width)
+        screen.set(if let ProgressOutput::Named(service) = &self.output { service } else { "" }, "", width)
     }
 }
 
@@ -481,8 +486,8 @@ mod tests {
         ];
         let mut all = String::new();
         for (title, width) in [("80 columns", Some(80)), ("160 columns", Some(160)), ("pipe", None)] {
-            let named = |name: &str| Output::Named(name.to_owned());
-            for (kind, output) in [("service", Output::Progress), ("stack", named("shop_web"))] {
+            let named = |name: &str| ProgressOutput::Named(name.to_owned());
+            for (kind, output) in [("service", ProgressOutput::Progress), ("stack", named("shop_web"))] {
                 let display = |output| Display { output, printed: BTreeSet::new(), rollback: String::new() };
                 let (mut screen, mut out) = (Screen::new(), String::new());
                 if kind == "stack" {

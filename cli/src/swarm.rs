@@ -39,7 +39,7 @@ pub(crate) enum Command {
         rotate: bool,
     },
     /// Update the swarm
-    Update(Settings),
+    Update(SettingFlags),
     /// Display and rotate the root CA
     Ca(ca::Ca),
     /// Save the whole state of the swarm to an encrypted file
@@ -50,7 +50,7 @@ pub(crate) enum Command {
 
 /// Flags for addresses, shared by `init` and `join`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Addresses {
+pub(crate) struct AddressFlags {
     /// Advertised address (format: <ip|interface>[:port])
     #[arg(long, default_value = "")]
     advertise_addr: String,
@@ -65,7 +65,7 @@ pub(crate) struct Addresses {
     listen_addr: Option<String>,
 }
 
-impl Addresses {
+impl AddressFlags {
     /// The parameters of a request whose body has another purpose.
     pub(crate) fn query(&self) -> [(&'static str, &str); 4] {
         [
@@ -81,7 +81,7 @@ impl Addresses {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Init {
     #[command(flatten)]
-    addresses: Addresses,
+    addresses: AddressFlags,
     /// Port number to use for data path traffic (1024 - 49151)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     data_path_port: u32,
@@ -95,12 +95,12 @@ pub(crate) struct Init {
     #[arg(long)]
     force_new_cluster: bool,
     #[command(flatten)]
-    settings: Settings,
+    settings: SettingFlags,
 }
 
 /// Flags for settings of the swarm.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Settings {
+pub(crate) struct SettingFlags {
     /// Encrypt the managers' data with an unlock key that is needed after a restart
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
@@ -128,7 +128,7 @@ pub(crate) struct Settings {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Join {
     #[command(flatten)]
-    addresses: Addresses,
+    addresses: AddressFlags,
     /// Token for entry into the swarm
     #[arg(long)]
     token: String,
@@ -211,7 +211,7 @@ async fn init(client: &Client, args: Init) -> Result<()> {
     if args.settings.autolock == Some(true) { show_unlock_key(client, false).await } else { Ok(()) }
 }
 
-fn addressed(addresses: &Addresses) -> Value {
+fn addressed(addresses: &AddressFlags) -> Value {
     json!({
         "ListenAddr": addresses.listen_addr, "AdvertiseAddr": addresses.advertise_addr,
         "DataPathAddr": addresses.data_path_addr, "Availability": addresses.availability.to_lowercase(),
@@ -243,7 +243,7 @@ async fn rotate_key(client: &Client, which: &str) -> Result<()> {
         .map(drop)
 }
 
-fn apply(settings: &Settings, spec: &mut Value) -> Result<()> {
+fn apply(settings: &SettingFlags, spec: &mut Value) -> Result<()> {
     if let Some(lock) = settings.autolock {
         spec.set("EncryptionConfig.AutoLockManagers", json!(lock));
     }
@@ -318,7 +318,7 @@ async fn join_token(client: &Client, args: JoinToken) -> Result<()> {
     explain(client, args.role).await
 }
 
-async fn update(client: &Client, settings: Settings) -> Result<()> {
+async fn update(client: &Client, settings: SettingFlags) -> Result<()> {
     let swarm = client.get("/swarm", &[]).await?;
     let mut spec = swarm["Spec"].clone();
     apply(&settings, &mut spec)?;

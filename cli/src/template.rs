@@ -6,14 +6,14 @@ use serde_json::Value;
 
 /// A parsed template.
 #[derive(Debug)]
-pub(crate) struct Template(Vec<Node>);
+pub(crate) struct Template(Vec<TemplateNode>);
 
 #[derive(Debug)]
-enum Node {
+enum TemplateNode {
     Text(String),
     Show(Vec<Call>),
-    If(Vec<Call>, Vec<Node>, Vec<Node>),
-    Range(Vec<Call>, Vec<Node>, Vec<Node>),
+    If(Vec<Call>, Vec<TemplateNode>, Vec<TemplateNode>),
+    Range(Vec<Call>, Vec<TemplateNode>, Vec<TemplateNode>),
 }
 
 /// One command of a pipeline: a function or value, and its arguments.
@@ -62,24 +62,26 @@ impl Template {
         self.0
             .iter()
             .filter_map(|node| match node {
-                Node::Show(pipeline) => Some(pipeline.iter().flatten().find_map(first_field).unwrap_or_default()),
+                TemplateNode::Show(pipeline) => {
+                    Some(pipeline.iter().flatten().find_map(first_field).unwrap_or_default())
+                }
                 _ => None,
             })
             .collect()
     }
 }
 
-fn used_fields(nodes: &[Node], row: bool, found: &mut Vec<String>) {
+fn used_fields(nodes: &[TemplateNode], row: bool, found: &mut Vec<String>) {
     for node in nodes {
         match node {
-            Node::Text(_) => {}
-            Node::Show(pipeline) => fields_of_pipeline(pipeline, row, found),
-            Node::If(condition, body, otherwise) => {
+            TemplateNode::Text(_) => {}
+            TemplateNode::Show(pipeline) => fields_of_pipeline(pipeline, row, found),
+            TemplateNode::If(condition, body, otherwise) => {
                 fields_of_pipeline(condition, row, found);
                 used_fields(body, row, found);
                 used_fields(otherwise, row, found);
             }
-            Node::Range(pipeline, body, otherwise) => {
+            TemplateNode::Range(pipeline, body, otherwise) => {
                 fields_of_pipeline(pipeline, row, found);
                 used_fields(body, false, found);
                 used_fields(otherwise, row, found);
@@ -109,12 +111,12 @@ fn first_field(operand: &Operand) -> Option<String> {
     }
 }
 
-enum Token {
+enum TemplateToken {
     Text(String),
     Action(String),
 }
 
-fn split(mut text: &str) -> Result<Vec<Token>> {
+fn split(mut text: &str) -> Result<Vec<TemplateToken>> {
     let mut tokens = Vec::new();
     while let Some(start) = text.find("{{") {
         let mut before = &text[..start];
@@ -131,26 +133,26 @@ fn split(mut text: &str) -> Result<Vec<Token>> {
             text = text.trim_start();
         }
         if !before.is_empty() {
-            tokens.push(Token::Text(before.to_owned()));
+            tokens.push(TemplateToken::Text(before.to_owned()));
         }
-        tokens.push(Token::Action(action.trim().to_owned()));
+        tokens.push(TemplateToken::Action(action.trim().to_owned()));
     }
     if !text.is_empty() {
-        tokens.push(Token::Text(text.to_owned()));
+        tokens.push(TemplateToken::Text(text.to_owned()));
     }
     Ok(tokens)
 }
 
 /// Parses nodes up to `end` or `else`, which is returned. `pieces` is in reverse order.
-fn parse_block(tokens: &mut Vec<Token>, inner: bool) -> Result<(Vec<Node>, Option<String>)> {
+fn parse_block(tokens: &mut Vec<TemplateToken>, inner: bool) -> Result<(Vec<TemplateNode>, Option<String>)> {
     let mut nodes = Vec::new();
     while let Some(token) = tokens.pop() {
         let action = match token {
-            Token::Text(text) => {
-                nodes.push(Node::Text(text));
+            TemplateToken::Text(text) => {
+                nodes.push(TemplateNode::Text(text));
                 continue;
             }
-            Token::Action(action) => action,
+            TemplateToken::Action(action) => action,
         };
         let (word, rest) = action.split_once(char::is_whitespace).unwrap_or((&action, ""));
         match word {
@@ -161,7 +163,7 @@ fn parse_block(tokens: &mut Vec<Token>, inner: bool) -> Result<(Vec<Node>, Optio
                 let otherwise = match end.as_deref() {
                     Some("else") => parse_block(tokens, true)?.0,
                     Some(chained) if chained.starts_with("else ") => {
-                        tokens.push(Token::Action(chained["else ".len()..].to_owned()));
+                        tokens.push(TemplateToken::Action(chained["else ".len()..].to_owned()));
                         // The nested `if` consumes the `end`, which both share.
                         let nested = parse_else_if(tokens)?;
                         vec![nested]
@@ -169,12 +171,12 @@ fn parse_block(tokens: &mut Vec<Token>, inner: bool) -> Result<(Vec<Node>, Optio
                     _ => Vec::new(),
                 };
                 nodes.push(match word {
-                    "if" => Node::If(pipeline, body, otherwise),
-                    _ => Node::Range(pipeline, body, otherwise),
+                    "if" => TemplateNode::If(pipeline, body, otherwise),
+                    _ => TemplateNode::Range(pipeline, body, otherwise),
                 });
             }
             _ if action.starts_with("/*") => {}
-            _ => nodes.push(Node::Show(pipeline(&action)?)),
+            _ => nodes.push(TemplateNode::Show(pipeline(&action)?)),
         }
     }
     if inner {
@@ -184,20 +186,20 @@ fn parse_block(tokens: &mut Vec<Token>, inner: bool) -> Result<(Vec<Node>, Optio
 }
 
 /// Parses the `if` of an `else if`.
-fn parse_else_if(tokens: &mut Vec<Token>) -> Result<Node> {
-    let Some(Token::Action(action)) = tokens.pop() else { bail!("template parsing error: bad else") };
+fn parse_else_if(tokens: &mut Vec<TemplateToken>) -> Result<TemplateNode> {
+    let Some(TemplateToken::Action(action)) = tokens.pop() else { bail!("template parsing error: bad else") };
     let rest = action.strip_prefix("if ").context("template parsing error: else may only be followed by if")?;
     let condition = pipeline(rest)?;
     let (body, end) = parse_block(tokens, true)?;
     let otherwise = match end.as_deref() {
         Some("else") => parse_block(tokens, true)?.0,
         Some(chained) if chained.starts_with("else ") => {
-            tokens.push(Token::Action(chained["else ".len()..].to_owned()));
+            tokens.push(TemplateToken::Action(chained["else ".len()..].to_owned()));
             vec![parse_else_if(tokens)?]
         }
         _ => Vec::new(),
     };
-    Ok(Node::If(condition, body, otherwise))
+    Ok(TemplateNode::If(condition, body, otherwise))
 }
 
 fn pipeline(text: &str) -> Result<Vec<Call>> {
@@ -307,16 +309,16 @@ fn word(text: &str) -> Result<Operand> {
 
 // ---- rendering ----------------------------------------------------------------------------------------------
 
-fn render(nodes: &[Node], root: &Value, dot: &Value, out: &mut String) -> Result<()> {
+fn render(nodes: &[TemplateNode], root: &Value, dot: &Value, out: &mut String) -> Result<()> {
     for node in nodes {
         match node {
-            Node::Text(text) => out.push_str(text),
-            Node::Show(pipeline) => out.push_str(&format_value(&evaluate(pipeline, root, dot)?)),
-            Node::If(condition, body, otherwise) => {
+            TemplateNode::Text(text) => out.push_str(text),
+            TemplateNode::Show(pipeline) => out.push_str(&format_value(&evaluate(pipeline, root, dot)?)),
+            TemplateNode::If(condition, body, otherwise) => {
                 let branch = if truth(&evaluate(condition, root, dot)?) { body } else { otherwise };
                 render(branch, root, dot, out)?;
             }
-            Node::Range(pipeline, body, otherwise) => {
+            TemplateNode::Range(pipeline, body, otherwise) => {
                 let items = match evaluate(pipeline, root, dot)? {
                     Value::Array(items) => items,
                     Value::Object(members) => members.into_iter().map(|(_, value)| value).collect(),

@@ -89,7 +89,7 @@ impl View {
 
 /// The sums of one line.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Usage {
+struct UsageSums {
     containers: u64,
     /// Percent of one CPU.
     cpu: f64,
@@ -135,7 +135,7 @@ fn group_name(entry: &Value, by: Group) -> (&str, &str) {
 
 /// Formats the table for a terminal of this width. Long names are shortened to fit.
 fn table(entries: &Value, view: View, width: usize) -> String {
-    let mut sums: BTreeMap<(&str, &str), Usage> = BTreeMap::new();
+    let mut sums: BTreeMap<(&str, &str), UsageSums> = BTreeMap::new();
     for entry in entries.as_array().into_iter().flatten() {
         let sum = sums.entry(group_name(entry, view.group())).or_default();
         sum.containers += 1;

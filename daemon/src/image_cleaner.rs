@@ -34,7 +34,7 @@ struct Candidate {
 
 /// The file system with the images, in bytes.
 #[derive(Clone, Copy, Debug)]
-struct Disk {
+struct DiskSpace {
     size: u64,
     used: u64,
 }
@@ -69,7 +69,7 @@ async fn clean(policy: Policy, node: &Node, images: &Images) -> anyhow::Result<(
     });
     let disk = rustix::fs::statvfs(node.images().path())?;
     let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-    let disk = Disk { size, used: size.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)) };
+    let disk = DiskSpace { size, used: size.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)) };
     for id in select(policy, disk, candidates.collect()) {
         match images.remove(&id, true).await {
             Ok(_) => tracing::info!(image.id = id, "unused image removed"),
@@ -96,7 +96,7 @@ fn referenced(node: &Node) -> HashSet<String> {
 }
 
 /// The ids of the images to remove. The least recently used image comes first.
-fn select(policy: Policy, mut disk: Disk, mut candidates: Vec<Candidate>) -> Vec<String> {
+fn select(policy: Policy, mut disk: DiskSpace, mut candidates: Vec<Candidate>) -> Vec<String> {
     candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.unused));
     let mut removed = Vec::new();
     for candidate in candidates {
@@ -135,7 +135,7 @@ mod tests {
             let candidate = |id: &str, unused| Candidate { id: id.to_owned(), unused, size: 10 };
             let candidates =
                 vec![candidate("new", hours(0)), candidate("old", hours(100)), candidate("middle", hours(20))];
-            let removed = select(policy, Disk { size: 100, used }, candidates).join(" ");
+            let removed = select(policy, DiskSpace { size: 100, used }, candidates).join(" ");
             assert_eq!(removed, expected, "{policy:?} {used}");
         }
     }

@@ -426,7 +426,7 @@ impl Worker {
     }
 }
 
-impl session::Owner for Inner {
+impl session::SessionHandler for Inner {
     fn leave_notice(&self) -> &session::LeaveNotice {
         &self.link.leave_notice
     }

@@ -50,7 +50,7 @@ pub(crate) struct LeaveNotice {
 }
 
 /// The parts of the worker that a session uses.
-pub(crate) trait Owner: Send + Sync {
+pub(crate) trait SessionHandler: Send + Sync {
     /// The node's description for managers.
     fn description(&self) -> NodeDescription;
     /// Returns when the description differs from the one that was sent.
@@ -78,7 +78,7 @@ pub(crate) trait Owner: Send + Sync {
 }
 
 /// Keeps a session open until `stop` is cancelled. `node_id`: this node's id, which selects the first manager.
-pub(crate) async fn run<O: Owner>(
+pub(crate) async fn run<O: SessionHandler>(
     owner: &O,
     node_id: &str,
     connector: &dyn Connector,
@@ -130,7 +130,7 @@ fn pause_after(pause: Duration, open: Duration) -> Duration {
 }
 
 /// Runs one session until it ends. Returns how long it was open.
-async fn run_session<O: Owner>(
+async fn run_session<O: SessionHandler>(
     owner: &O,
     connector: &dyn Connector,
     address: &str,
@@ -191,14 +191,14 @@ async fn wait_for_answer<T>(
 }
 
 /// Managers only refuse a node if their state doesn't contain it, or if the root CA was rotated without it.
-fn update_known<O: Owner>(owner: &O, connector: &dyn Connector, status: &Status) {
+fn update_known<O: SessionHandler>(owner: &O, connector: &dyn Connector, status: &Status) {
     if status.code() == Code::PermissionDenied || connector.is_unknown_to_manager(status) {
         owner.known(false);
     }
 }
 
 /// Handles a manager's messages until the stream ends.
-async fn receive_messages<O: Owner>(
+async fn receive_messages<O: SessionHandler>(
     owner: &O,
     mut messages: Streaming<SessionMessage>,
     client: &DispatcherClient<Channel>,
@@ -244,7 +244,7 @@ async fn receive_messages<O: Owner>(
 }
 
 /// Sends reports: after each change, and with every heartbeat.
-async fn send_reports<O: Owner>(
+async fn send_reports<O: SessionHandler>(
     owner: &O,
     mut client: DispatcherClient<Channel>,
     address: &str,

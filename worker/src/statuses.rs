@@ -9,12 +9,12 @@ use tokio::sync::watch;
 /// The latest status of each task, and the tasks with unreported changes.
 #[derive(Debug)]
 pub(crate) struct Statuses {
-    state: Mutex<State>,
+    state: Mutex<StatusQueue>,
     changes: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct StatusQueue {
     latest: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
 }

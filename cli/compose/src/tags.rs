@@ -28,13 +28,13 @@ impl Tags {
     pub(crate) fn read(content: &str) -> Result<Self, String> {
         let mut tags = Self::default();
         if content.contains("!reset") || content.contains("!override") {
-            let tree = serde_saphyr::from_str::<Tagged<Node>>(content).map_err(|error| error.to_string())?;
+            let tree = serde_saphyr::from_str::<Tagged<YamlNode>>(content).map_err(|error| error.to_string())?;
             tags.collect(&tree, &mut Vec::new(), false)?;
         }
         Ok(tags)
     }
 
-    fn collect(&mut self, Tagged(node, tag): &Tagged<Node>, path: &mut Path, in_list: bool) -> Result<(), String> {
+    fn collect(&mut self, Tagged(node, tag): &Tagged<YamlNode>, path: &mut Path, in_list: bool) -> Result<(), String> {
         let list = match tag.as_deref() {
             Some("!reset") => Some(&mut self.removed),
             Some("!override") => Some(&mut self.replaced),
@@ -48,9 +48,9 @@ impl Tags {
             list.push(path.clone());
         }
         match node {
-            Node::Scalar => {}
-            Node::List(items) => items.iter().try_for_each(|item| self.collect(item, path, true))?,
-            Node::Mapping(members) => {
+            YamlNode::Scalar => {}
+            YamlNode::List(items) => items.iter().try_for_each(|item| self.collect(item, path, true))?,
+            YamlNode::Mapping(members) => {
                 for (key, value) in members {
                     path.push(key.clone());
                     self.collect(value, path, in_list)?;
@@ -86,13 +86,13 @@ fn remove(document: &mut Value, path: &[String]) {
 }
 
 /// The structure of a document.
-enum Node {
+enum YamlNode {
     Scalar,
-    List(Vec<Tagged<Node>>),
-    Mapping(BTreeMap<String, Tagged<Node>>),
+    List(Vec<Tagged<YamlNode>>),
+    Mapping(BTreeMap<String, Tagged<YamlNode>>),
 }
 
-impl<'de> Deserialize<'de> for Node {
+impl<'de> Deserialize<'de> for YamlNode {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(NodeVisitor)
     }
@@ -102,14 +102,14 @@ struct NodeVisitor;
 
 macro_rules! scalars {
     ($($method:ident($type:ty))*) => {$(
-        fn $method<E>(self, _: $type) -> Result<Node, E> {
-            Ok(Node::Scalar)
+        fn $method<E>(self, _: $type) -> Result<YamlNode, E> {
+            Ok(YamlNode::Scalar)
         }
     )*};
 }
 
 impl<'de> Visitor<'de> for NodeVisitor {
-    type Value = Node;
+    type Value = YamlNode;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
@@ -117,28 +117,28 @@ impl<'de> Visitor<'de> for NodeVisitor {
 
     scalars! { visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str) visit_bytes(&[u8]) }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar)
+    fn visit_unit<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar)
     }
 
-    fn visit_none<E>(self) -> Result<Node, E> {
-        Ok(Node::Scalar)
+    fn visit_none<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Scalar)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<YamlNode, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Node::List(list))
+        Ok(YamlNode::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<YamlNode, A::Error> {
         let mut mapping = BTreeMap::new();
         while let Some((key, value)) = members.next_entry()? {
             mapping.insert(key, value);
         }
-        Ok(Node::Mapping(mapping))
+        Ok(YamlNode::Mapping(mapping))
     }
 }
 

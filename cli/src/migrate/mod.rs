@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use skep_migrate::engine::Engine;
-use skep_migrate::swarm::{Hold, Request, Store, request};
+use skep_migrate::swarm::{Hold, ImportRequest, Store, request};
 use skep_migrate::takeover::Journal;
 
 use crate::client::Client;
@@ -171,12 +171,12 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
 }
 
 /// The swarm of a manager, and the request that creates it in Skep.
-struct Swarm {
+struct DockerSwarm {
     store: Store,
-    request: Request,
+    request: ImportRequest,
 }
 
-fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<Swarm>> {
+fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<DockerSwarm>> {
     let own = engine.and_then(Engine::manager);
     let Some(directory) = args.store.clone().or(own) else { return Ok(None) };
     let key = match args.unlock_key.as_deref() {
@@ -193,11 +193,11 @@ fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<Swarm>> {
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let hostname = args.store.as_ref().map(|_| hostname.as_str());
     let request = request(&store, hostname, hold);
-    Ok(Some(Swarm { store, request }))
+    Ok(Some(DockerSwarm { store, request }))
 }
 
 /// Says what the command is about to do.
-fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&Swarm>) -> Result<String> {
+fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<String> {
     let mut lines = Vec::new();
     if let Some(engine) = engine {
         let running = skep_migrate::takeover::running(engine).len();
@@ -217,7 +217,7 @@ fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&Swarm>) -> Result<S
     Ok(format!("This will:\n{}", lines.join("\n")))
 }
 
-async fn create_swarm(client: &Client, args: &Args, swarm: Swarm) -> Result<()> {
+async fn create_swarm(client: &Client, args: &Args, swarm: DockerSwarm) -> Result<()> {
     let mut body = swarm.request.body;
     body.set("AdvertiseAddr", json!(args.advertise_addr));
     body.set("SkipRefused", json!(args.skip_refused));
@@ -246,7 +246,7 @@ async fn create_swarm(client: &Client, args: &Args, swarm: Swarm) -> Result<()> 
 }
 
 /// The body of the request that joins the swarm. A former manager has the token in its own store.
-fn join_request(args: &Args, swarm: Option<&Swarm>, manager: &str) -> Result<Value> {
+fn join_request(args: &Args, swarm: Option<&DockerSwarm>, manager: &str) -> Result<Value> {
     let own = swarm.filter(|_| args.store.is_none()).map(|swarm| swarm.store.manager_token());
     let Some(token) = args.token.clone().or(own) else {
         bail!("a worker needs a join token: `skep swarm join-token worker` on a manager shows it; use --token")

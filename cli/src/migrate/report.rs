@@ -4,7 +4,7 @@ use anyhow::Result;
 use skep_migrate::engine::Engine;
 use skep_migrate::swarm::{Note, NoteKind};
 
-use super::Swarm;
+use super::DockerSwarm;
 use crate::output::line;
 
 /// Settings of Docker's engine.
@@ -13,7 +13,7 @@ const SETTINGS: &str = "/etc/docker/daemon.json";
 const DRIVERS: [&str; 3] = ["bridge", "macvlan", "ipvlan"];
 
 /// Prints the report.
-pub(super) fn print(engine: Option<&Engine>, swarm: Option<&Swarm>) -> Result<()> {
+pub(super) fn print(engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<()> {
     let mut notes = Vec::new();
     line("CARRIES OVER")?;
     if let Some(swarm) = swarm {

@@ -48,7 +48,7 @@ pub(crate) struct Args {
 }
 
 /// This node's swarm, as the new nodes need it.
-struct Swarm {
+struct JoinDetails {
     token: String,
     /// `host:port` of the managers, this node first.
     managers: Vec<String>,
@@ -107,7 +107,7 @@ echo "address=$address""#
 
 /// One step that prepares a machine to be a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum SetupStep {
     /// Copy the program and check the machine with it.
     Install,
     /// Install the unit if it is missing, and start the daemon.
@@ -115,7 +115,7 @@ enum Step {
 }
 
 /// The steps that are needed before the machine can join. Fails if that can't be done.
-fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Result<Vec<Step>, Hinted> {
+fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Result<Vec<SetupStep>, Hinted> {
     let mut steps = Vec::new();
     if facts.program.is_empty() {
         if facts.architecture != own_architecture && !has_program {
@@ -127,7 +127,7 @@ fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Resu
             );
             return Err(Hinted::new(message, hint));
         }
-        steps.push(Step::Install);
+        steps.push(SetupStep::Install);
     }
     if !facts.is_running {
         if !facts.has_systemd {
@@ -136,7 +136,7 @@ fn plan(facts: &MachineFacts, own_architecture: &str, has_program: bool) -> Resu
             );
             return Err(Hinted::new("the machine has no systemd", hint));
         }
-        steps.push(Step::Start);
+        steps.push(SetupStep::Start);
     }
     Ok(steps)
 }
@@ -156,7 +156,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
 
 /// Adds all machines. A failure on one machine does not affect the others.
 async fn add_all(client: &Client, args: &Args) -> Result<()> {
-    let swarm = Swarm::read(client, args.manager).await?;
+    let swarm = JoinDetails::read(client, args.manager).await?;
     let mut failed = Vec::new();
     for machine in &args.machines {
         if let Err(error) = add(client, &swarm, args, machine).await {
@@ -166,7 +166,7 @@ async fn add_all(client: &Client, args: &Args) -> Result<()> {
     join_errors(failed)
 }
 
-impl Swarm {
+impl JoinDetails {
     async fn read(client: &Client, manager: bool) -> Result<Self> {
         let swarm = client.get("/swarm", &[]).await?;
         let token = swarm.text(if manager { "JoinTokens.Manager" } else { "JoinTokens.Worker" }).to_owned();
@@ -179,7 +179,7 @@ impl Swarm {
     }
 }
 
-async fn add(client: &Client, swarm: &Swarm, args: &Args, machine: &str) -> Result<()> {
+async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -> Result<()> {
     let say = |text: String| line(format!("{machine}: {text}"));
     let mut ssh = Ssh::connect(machine, &args.ssh_option).await?;
     let manager = swarm.managers.first().context("this node has no address for other nodes")?;
@@ -190,8 +190,8 @@ async fn add(client: &Client, swarm: &Swarm, args: &Args, machine: &str) -> Resu
     say(format!("{}, {}", facts.system, facts.architecture))?;
     for step in &steps {
         match step {
-            Step::Install => install(&ssh, args, &say).await?,
-            Step::Start => {
+            SetupStep::Install => install(&ssh, args, &say).await?,
+            SetupStep::Start => {
                 say("starting the daemon".to_owned())?;
                 start(&ssh).await?;
             }
@@ -202,7 +202,7 @@ async fn add(client: &Client, swarm: &Swarm, args: &Args, machine: &str) -> Resu
     let info = there.get("/info", &[]).await?;
     if matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
         let advertised = args.advertise_addr.as_ref().unwrap_or(&facts.address);
-        if !steps.contains(&Step::Install) {
+        if !steps.contains(&SetupStep::Install) {
             check(&ssh, program, &say).await?;
         }
         say(format!("joining the swarm as a {} with the address {advertised}", role(args.manager)))?;
@@ -317,11 +317,11 @@ mod tests {
         };
         let arm = |facts: &mut MachineFacts| facts.architecture = "aarch64".to_owned();
         for (facts, has_program, expected) in [
-            (new.clone(), false, Ok(vec![Step::Install, Step::Start])),
-            (with(&installed), false, Ok(vec![Step::Start])),
+            (new.clone(), false, Ok(vec![SetupStep::Install, SetupStep::Start])),
+            (with(&installed), false, Ok(vec![SetupStep::Start])),
             (with(&running), false, Ok(vec![])),
             (with(&arm), false, Err("the machine is aarch64")),
-            (with(&arm), true, Ok(vec![Step::Install, Step::Start])),
+            (with(&arm), true, Ok(vec![SetupStep::Install, SetupStep::Start])),
             (with(&|facts| facts.has_systemd = false), false, Err("no systemd")),
         ] {
             let found = plan(&facts, "x86_64", has_program).map_err(|error| error.to_string());

@@ -11,7 +11,7 @@ use skep_common::Hinted;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::process::{Child, Command};
 
-use crate::connect::{Address, Secret};
+use crate::connect::{NodeAddress, Secret};
 
 /// How long a connection may take. Long, because ssh may ask for a password meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -198,9 +198,9 @@ impl Ssh {
     }
 
     /// The Engine API of the machine's daemon, through this connection.
-    pub(super) fn api(&self, program: &str) -> Address {
+    pub(super) fn api(&self, program: &str) -> NodeAddress {
         let arguments = self.arguments(&format!("exec {program} system dial-stdio"));
-        Address::through_ssh(arguments, self.root.input(), self.target.clone())
+        NodeAddress::through_ssh(arguments, self.root.input(), self.target.clone())
     }
 }
 

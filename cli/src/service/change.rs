@@ -298,7 +298,7 @@ mod tests {
 
     #[tokio::test]
     async fn list_entries_are_added_or_replaced_by_key() {
-        let client = Client::new(crate::connect::Address::parse("unix:///nowhere", None).unwrap());
+        let client = Client::new(crate::connect::NodeAddress::parse("unix:///nowhere", None).unwrap());
         let mut spec = json!({});
         let strings = |items: &[&str]| items.iter().map(|i| (*i).to_owned()).collect::<Vec<_>>();
         let first = Lists {

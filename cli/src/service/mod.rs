@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, escape, filters, is_not_found, is_version_conflict};
 use crate::output::{self, List, ListArgs, error_text, line, note};
-use crate::progress::{Operation, Output};
+use crate::progress::{Operation, ProgressOutput};
 use crate::value::At;
 use crate::{human, logs, port_forward, progress, task};
 
@@ -203,7 +203,7 @@ async fn wait(client: &Client, waiting: WaitFlags, service: &Changed, operation:
     if waiting.detach {
         return Ok(());
     }
-    let output = if waiting.quiet { Output::Nothing } else { Output::Progress };
+    let output = if waiting.quiet { ProgressOutput::Nothing } else { ProgressOutput::Progress };
     progress::wait(client, service, output, operation).await
 }
 
@@ -340,7 +340,7 @@ async fn scale(client: &Client, args: Scale) -> Result<()> {
         }
     }
     for (name, service) in scaled.iter().filter(|_| !args.detach) {
-        match progress::wait(client, service, Output::Progress, Operation::Change).await {
+        match progress::wait(client, service, ProgressOutput::Progress, Operation::Change).await {
             Err(error) if error.is::<progress::Interrupted>() => return Err(error),
             result => failed.extend(result.err().map(|error| (*name, error))),
         }

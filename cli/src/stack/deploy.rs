@@ -14,7 +14,7 @@ use crate::changes::{short_digest, width};
 use crate::client::{Client, escape, is_not_found};
 use crate::network::confirmed;
 use crate::output::{self, line, note};
-use crate::progress::{self, Operation, Output};
+use crate::progress::{self, Operation, ProgressOutput};
 use crate::service::Changed;
 use crate::value::At;
 use crate::{build, parse, registry, service};
@@ -241,7 +241,7 @@ async fn wait_for_needs(client: &Client, args: &Args, service: &Service, deploye
             Condition::Healthy | Condition::Completed => Operation::Readiness,
         };
         line(format!("{} waits for {other}", service.name))?;
-        let result = progress::wait(client, changed, Output::Named(other.clone()), operation).await;
+        let result = progress::wait(client, changed, ProgressOutput::Named(other.clone()), operation).await;
         result.with_context(|| format!("it depends on {other}"))?;
     }
     Ok(())

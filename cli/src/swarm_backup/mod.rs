@@ -14,7 +14,7 @@ use skep_daemon::backup::{Contents, read};
 use crate::client::Client;
 use crate::human;
 use crate::output::{line, note};
-use crate::swarm::Addresses;
+use crate::swarm::AddressFlags;
 use crate::value::At;
 
 /// Environment variable with the password.
@@ -44,7 +44,7 @@ pub(crate) struct Restore {
     #[command(flatten)]
     password: Password,
     #[command(flatten)]
-    addresses: Addresses,
+    addresses: AddressFlags,
 }
 
 /// Where the password of a backup comes from.

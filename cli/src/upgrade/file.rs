@@ -16,7 +16,7 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const IN_ARCHIVE: &str = "bin/skep";
 
 /// A program file that the nodes of one architecture get.
-pub(super) struct Program {
+pub(super) struct NewProgram {
     /// The architecture for which it was built, as `uname -m` prints it.
     pub(super) architecture: &'static str,
     /// `sha256:…`.
@@ -25,13 +25,13 @@ pub(super) struct Program {
 }
 
 /// Reads the program from each file. Without a file: the program that runs.
-pub(super) fn read(files: &[PathBuf]) -> Result<Vec<Program>> {
+pub(super) fn read(files: &[PathBuf]) -> Result<Vec<NewProgram>> {
     let own = [PathBuf::from("/proc/self/exe")];
     let files = if files.is_empty() { &own } else { files };
     files.iter().map(|file| program(file).with_context(|| format!("{} can't be used", file.display()))).collect()
 }
 
-fn program(path: &Path) -> Result<Program> {
+fn program(path: &Path) -> Result<NewProgram> {
     let mut bytes = std::fs::read(path)?;
     if bytes.starts_with(&GZIP) {
         bytes = unpack(&bytes)?;
@@ -39,7 +39,7 @@ fn program(path: &Path) -> Result<Program> {
     let architecture =
         architecture(&bytes).context("it is neither a skep program for Linux nor a .tar.gz of a release")?;
     let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    Ok(Program { architecture, digest: format!("sha256:{digest}"), bytes: bytes.into() })
+    Ok(NewProgram { architecture, digest: format!("sha256:{digest}"), bytes: bytes.into() })
 }
 
 fn unpack(archive: &[u8]) -> Result<Vec<u8>> {

@@ -22,8 +22,8 @@ use crate::client::{Client, ErrorResponse, escape, is_not_found};
 use crate::output::{error_text, line, raw, table};
 use crate::parse;
 use crate::value::At;
-use file::Program;
-use next::{Member, Next, ProgramReport, Role, State, Targets};
+use file::NewProgram;
+use next::{Next, ProgramReport, Role, Targets, UpgradeNode, UpgradeState};
 
 /// The size of the parts in which the program is sent, in bytes.
 const PART: usize = 1 << 20;
@@ -65,7 +65,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     for name in &args.nodes {
         ensure!(members.iter().any(|member| is_named(member, name)), "No such node: {name}");
     }
-    let chosen = |member: &Member| args.nodes.is_empty() || args.nodes.iter().any(|name| is_named(member, name));
+    let chosen = |member: &UpgradeNode| args.nodes.is_empty() || args.nodes.iter().any(|name| is_named(member, name));
     if args.plan {
         return show(&members, &targets, chosen);
     }
@@ -95,8 +95,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let mut missing = Vec::new();
     for member in members.iter().filter(|member| chosen(member)) {
         match (member.state(&targets), &member.answer) {
-            (State::Skipped(reason), ProgramReport::None(_)) => missing.push(format!("{}: {reason}", member.name)),
-            (State::Skipped(reason), _) => line(format!("{}: not upgraded: {reason}", member.name))?,
+            (UpgradeState::Skipped(reason), ProgramReport::None(_)) => {
+                missing.push(format!("{}: {reason}", member.name))
+            }
+            (UpgradeState::Skipped(reason), _) => line(format!("{}: not upgraded: {reason}", member.name))?,
             _ => {}
         }
     }
@@ -105,20 +107,25 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         let hint = "run `skep upgrade` again when they are back, or remove them with `skep node rm` if they are gone";
         return Err(Hinted::new(message, hint).into());
     }
-    let current = members.iter().filter(|member| member.state(&targets) == State::Current).count();
+    let current = members.iter().filter(|member| member.state(&targets) == UpgradeState::Current).count();
     line(format!("{current} of {} nodes have the program; {} got it now", members.len(), replaced.len()))
 }
 
-fn is_named(member: &Member, name: &str) -> bool {
+fn is_named(member: &UpgradeNode, name: &str) -> bool {
     member.id == name || member.name == name
 }
 
 /// Reads the nodes of the swarm and their programs.
-async fn read(client: &Client) -> Result<Vec<Member>> {
+async fn read(client: &Client) -> Result<Vec<UpgradeNode>> {
     let info = client.get("/info", &[]).await?;
     if matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
         let answer = answer(client, "").await;
-        return Ok(vec![Member { id: String::new(), name: info.text("Name").to_owned(), role: Role::Worker, answer }]);
+        return Ok(vec![UpgradeNode {
+            id: String::new(),
+            name: info.text("Name").to_owned(),
+            role: Role::Worker,
+            answer,
+        }]);
     }
     let nodes = client.get("/nodes", &[]).await?;
     let members = nodes.as_array().into_iter().flatten().map(async |node| {
@@ -128,13 +135,13 @@ async fn read(client: &Client) -> Result<Vec<Member>> {
             _ => Role::Worker,
         };
         let id = node.text("ID").to_owned();
-        Member { name: node.text("Description.Hostname").to_owned(), role, answer: answer(client, &id).await, id }
+        UpgradeNode { name: node.text("Description.Hostname").to_owned(), role, answer: answer(client, &id).await, id }
     });
     Ok(join_all(members).await)
 }
 
 /// Reads the nodes during the upgrade. A change of leader may interrupt a request.
-async fn read_again(client: &Client, until: Instant) -> Result<Vec<Member>> {
+async fn read_again(client: &Client, until: Instant) -> Result<Vec<UpgradeNode>> {
     loop {
         match read(client).await {
             Err(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
@@ -162,8 +169,8 @@ async fn facts(client: &Client, id: &str) -> Result<ProgramFacts> {
 }
 
 /// Prints the nodes in the order of the upgrade.
-fn show(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool) -> Result<()> {
-    let mut members: Vec<&Member> = members.iter().filter(|member| chosen(member)).collect();
+fn show(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&UpgradeNode) -> bool) -> Result<()> {
+    let mut members: Vec<&UpgradeNode> = members.iter().filter(|member| chosen(member)).collect();
     members.sort_by_key(|member| (member.role, &member.name));
     let rows = members.into_iter().map(|member| {
         let (version, packaged) = match &member.answer {
@@ -176,13 +183,13 @@ fn show(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool)
             Role::Leader => "leader",
         };
         let step = match member.state(targets) {
-            State::Current => "has the program".to_owned(),
-            State::Outdated if packaged => {
+            UpgradeState::Current => "has the program".to_owned(),
+            UpgradeState::Outdated if packaged => {
                 "to be replaced (it is from a package, which will list the old version)".to_owned()
             }
-            State::Outdated => "to be replaced".to_owned(),
-            State::Skipped(reason) => format!("skipped: {reason}"),
-            State::Blocked(reason) => format!("stops the upgrade: {reason}"),
+            UpgradeState::Outdated => "to be replaced".to_owned(),
+            UpgradeState::Skipped(reason) => format!("skipped: {reason}"),
+            UpgradeState::Blocked(reason) => format!("stops the upgrade: {reason}"),
         };
         vec![member.name.clone(), role.to_owned(), version, step]
     });
@@ -190,7 +197,7 @@ fn show(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool)
 }
 
 /// Replaces the program of a node, and waits until the node is back.
-async fn replace(client: &Client, member: &Member, programs: &[Program], timeout: Duration) -> Result<()> {
+async fn replace(client: &Client, member: &UpgradeNode, programs: &[NewProgram], timeout: Duration) -> Result<()> {
     let ProgramReport::Facts(before) = &member.answer else { return Ok(()) };
     let program = programs.iter().find(|program| program.architecture == before.architecture);
     let program = program.context("there is no program for the architecture of the node")?;
@@ -245,7 +252,12 @@ async fn replace(client: &Client, member: &Member, programs: &[Program], timeout
 }
 
 /// Checks whether a node runs the new program and takes part in the swarm again.
-async fn returned(client: &Client, member: &Member, digest: &str, tasks: &BTreeSet<String>) -> Result<ProgramFacts> {
+async fn returned(
+    client: &Client,
+    member: &UpgradeNode,
+    digest: &str,
+    tasks: &BTreeSet<String>,
+) -> Result<ProgramFacts> {
     let now = facts(client, &member.id).await?;
     ensure!(now.digest == digest, "its daemon still runs the old program");
     if member.id.is_empty() {

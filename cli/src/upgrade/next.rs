@@ -27,7 +27,7 @@ pub(super) enum ProgramReport {
 
 /// A node of the swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct UpgradeNode {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) role: Role,
@@ -39,7 +39,7 @@ pub(super) type Targets = BTreeMap<String, String>;
 
 /// The upgrade state of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum UpgradeState {
     /// The node runs the new program.
     Current,
     Outdated,
@@ -53,30 +53,30 @@ pub(super) enum State {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Next {
     Done,
-    Replace(Member),
+    Replace(UpgradeNode),
     /// A manager is not ready for the step, for this reason.
     Wait(String),
     Stop(String),
 }
 
-impl Member {
+impl UpgradeNode {
     /// Compares the node's program with the new one.
-    pub(super) fn state(&self, targets: &Targets) -> State {
+    pub(super) fn state(&self, targets: &Targets) -> UpgradeState {
         match &self.answer {
             ProgramReport::Facts(facts) => match targets.get(&facts.architecture) {
-                Some(target) if *target == facts.digest => State::Current,
-                _ if facts.refuses => State::Skipped("its settings do not allow it (allow-upgrade = false)".to_owned()),
-                Some(_) => State::Outdated,
-                None => State::Blocked(format!(
+                Some(target) if *target == facts.digest => UpgradeState::Current,
+                _ if facts.refuses => UpgradeState::Skipped("its settings do not allow it (allow-upgrade = false)".to_owned()),
+                Some(_) => UpgradeState::Outdated,
+                None => UpgradeState::Blocked(format!(
                     "it is {}, and none of the given programs is: add --to with the one for this architecture",
                     facts.architecture
                 )),
             },
-            ProgramReport::Unsupported => State::Blocked(
+            ProgramReport::Unsupported => UpgradeState::Blocked(
                 "its version of Skep can't be replaced by this command: install the new one there yourself, this one time".to_owned(),
             ),
-            ProgramReport::None(error) if self.role == Role::Worker => State::Skipped(error.clone()),
-            ProgramReport::None(error) => State::Blocked(error.clone()),
+            ProgramReport::None(error) if self.role == Role::Worker => UpgradeState::Skipped(error.clone()),
+            ProgramReport::None(error) => UpgradeState::Blocked(error.clone()),
         }
     }
 
@@ -86,20 +86,20 @@ impl Member {
 }
 
 /// The next step, from the current state of all nodes. `chosen`: whether the user wants to upgrade a node.
-pub(super) fn next(members: &[Member], targets: &Targets, chosen: impl Fn(&Member) -> bool) -> Next {
-    let mut ordered: Vec<&Member> = members.iter().filter(|member| chosen(member)).collect();
+pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&UpgradeNode) -> bool) -> Next {
+    let mut ordered: Vec<&UpgradeNode> = members.iter().filter(|member| chosen(member)).collect();
     ordered.sort_by_key(|member| (member.role, &member.name));
     for member in ordered {
         match member.state(targets) {
-            State::Current | State::Skipped(_) => {}
+            UpgradeState::Current | UpgradeState::Skipped(_) => {}
             // The manager may be restarting.
-            State::Blocked(reason) if matches!(member.answer, ProgramReport::None(_)) => {
+            UpgradeState::Blocked(reason) if matches!(member.answer, ProgramReport::None(_)) => {
                 return Next::Wait(format!("{}, a manager, does not answer: {reason}", member.name));
             }
-            State::Blocked(reason) => return Next::Stop(format!("{}: {reason}", member.name)),
-            State::Outdated => {
+            UpgradeState::Blocked(reason) => return Next::Stop(format!("{}: {reason}", member.name)),
+            UpgradeState::Outdated => {
                 let is_behind =
-                    |other: &&Member| other.role != Role::Worker && other.id != member.id && !other.is_in_step();
+                    |other: &&UpgradeNode| other.role != Role::Worker && other.id != member.id && !other.is_in_step();
                 return match members.iter().find(is_behind) {
                     // With two managers away, the others may have no quorum.
                     Some(other) if member.role != Role::Worker => Next::Wait(format!(
@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    fn member(name: &str, role: Role, digest: &str) -> Member {
+    fn member(name: &str, role: Role, digest: &str) -> UpgradeNode {
         let manager = (role != Role::Worker).then_some(ManagerFacts { cluster_wire_version: 1, in_step: true });
         let facts = ProgramFacts {
             digest: digest.to_owned(),
@@ -128,10 +128,10 @@ mod tests {
             manager,
             ..ProgramFacts::default()
         };
-        Member { id: name.to_owned(), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
+        UpgradeNode { id: name.to_owned(), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
     }
 
-    fn with(mut member: Member, change: impl Fn(&mut ProgramFacts)) -> Member {
+    fn with(mut member: UpgradeNode, change: impl Fn(&mut ProgramFacts)) -> UpgradeNode {
         if let ProgramReport::Facts(facts) = &mut member.answer {
             change(facts);
         }
@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn a_node_that_can_not_be_replaced_is_skipped_or_stops_the_upgrade() {
         let targets = Targets::from([("x86_64".to_owned(), "new".to_owned())]);
-        let silent = |role| Member { answer: ProgramReport::None("no answer".to_owned()), ..member("a", role, "old") };
+        let silent =
+            |role| UpgradeNode { answer: ProgramReport::None("no answer".to_owned()), ..member("a", role, "old") };
         let worker = || member("a", Role::Worker, "old");
         let manager = || member("b", Role::Manager, "old");
         let behind = || with(member("a", Role::Leader, "new"), |facts| facts.manager = Some(ManagerFacts::default()));
@@ -175,7 +176,7 @@ mod tests {
                 vec![with(worker(), |facts| facts.architecture = "aarch64".to_owned()), manager()],
                 "stop: a: it is aarch64",
             ),
-            (vec![Member { answer: ProgramReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
+            (vec![UpgradeNode { answer: ProgramReport::Unsupported, ..worker() }, manager()], "stop: a: its version"),
             (vec![behind(), manager()], "wait: b can't restart while the manager a is not in step"),
             (vec![behind(), worker()], "replace a"),
         ] {

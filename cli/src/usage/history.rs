@@ -27,7 +27,7 @@ const NUMBERS: usize = 3 * 12;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// A line of the table.
-struct Line {
+struct HistoryRow {
     name: String,
     least: f64,
     average: f64,
@@ -45,7 +45,8 @@ pub(super) fn table(entries: &Value, view: View, metric: Metric, now: i64, width
     }
     let longest = groups.keys().map(|name| name.chars().count()).max().unwrap_or(0).max(7) + 3;
     let columns = width.saturating_sub(longest + NUMBERS).clamp(*GRAPH.start(), *GRAPH.end());
-    let mut lines: Vec<Line> = groups.into_iter().map(|(name, of)| line(name, &of, metric, now, columns)).collect();
+    let mut lines: Vec<HistoryRow> =
+        groups.into_iter().map(|(name, of)| line(name, &of, metric, now, columns)).collect();
     if view.sort != Order::Name {
         lines.sort_by(|a, b| b.average.total_cmp(&a.average));
     }
@@ -73,7 +74,7 @@ pub(super) fn table(entries: &Value, view: View, metric: Metric, now: i64, width
 }
 
 /// Adds up containers. Each column of the graph has the average of its time.
-fn line(name: String, containers: &[&Value], metric: Metric, now: i64, columns: usize) -> Line {
+fn line(name: String, containers: &[&Value], metric: Metric, now: i64, columns: usize) -> HistoryRow {
     let mut sums: Vec<Option<f64>> = vec![None; columns];
     for container in containers {
         let mut own: Vec<(f64, u32)> = vec![(0.0, 0); columns];
@@ -93,7 +94,7 @@ fn line(name: String, containers: &[&Value], metric: Metric, now: i64, columns: 
     #[expect(clippy::cast_precision_loss, reason = "at most 60 values")]
     let average = known.iter().fold(0.0, |sum, value| sum + value) / known.len().max(1) as f64;
     let graph = sums.iter().map(|sum| sum.map_or(' ', |sum| bar(sum, most))).collect::<String>();
-    Line { name, least: if known.is_empty() { 0.0 } else { least }, average, most, graph }
+    HistoryRow { name, least: if known.is_empty() { 0.0 } else { least }, average, most, graph }
 }
 
 fn bar(value: f64, most: f64) -> char {

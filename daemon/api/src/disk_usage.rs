@@ -9,7 +9,7 @@ pub(super) type Layers = BTreeMap<String, Vec<Layer>>;
 
 /// Disk usage of images in bytes.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Usage {
+pub(super) struct ImageSizes {
     /// Size of all layers.
     pub(super) total: u64,
     /// Size of the layers that only unused images need.
@@ -19,7 +19,7 @@ pub(super) struct Usage {
 }
 
 /// Computes the disk usage. `used`: whether a container uses the image with this id.
-pub(super) fn images(images: &Layers, used: impl Fn(&str) -> bool) -> Usage {
+pub(super) fn images(images: &Layers, used: impl Fn(&str) -> bool) -> ImageSizes {
     let mut holders: BTreeMap<&str, usize> = BTreeMap::new();
     for layer in images.values().flatten() {
         *holders.entry(&layer.chain_id).or_default() += 1;
@@ -28,7 +28,7 @@ pub(super) fn images(images: &Layers, used: impl Fn(&str) -> bool) -> Usage {
     let shared = |layers: &[Layer]| layers.iter().filter(is_shared).map(|layer| layer.size).sum();
     let in_use = images.iter().filter(|(id, _)| used(id)).flat_map(|(_, layers)| layers);
     let total = total_size(images.values().flatten());
-    Usage {
+    ImageSizes {
         total,
         reclaimable: total - total_size(in_use),
         shared: images.iter().map(|(id, layers)| (id.clone(), shared(layers))).collect(),
@@ -75,7 +75,7 @@ mod tests {
             assert_eq!((usage.total, usage.reclaimable), (137, reclaimable), "{used:?}");
             assert_eq!(usage.shared, [("a", 100), ("b", 100), ("c", 0)].map(|(id, size)| (id.to_owned(), size)).into());
         }
-        assert_eq!(images(&Layers::new(), |_| true), Usage::default());
+        assert_eq!(images(&Layers::new(), |_| true), ImageSizes::default());
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(super) fn read<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -
     let found = match &value {
         Value::Object(_) | Value::Null => {
             let failed = OnceCell::new();
-            let reader = Reader { value, path: String::new(), ignored, failed: &failed };
+            let reader = ValueDeserializer { value, path: String::new(), ignored, failed: &failed };
             return T::deserialize(reader).map_err(|error| with_path(failed.get(), &error));
         }
         Value::Bool(_) => "a boolean",
@@ -78,7 +78,7 @@ fn member_path(path: &str, name: &str) -> String {
 }
 
 /// A JSON value and its path; implements `Deserializer`.
-struct Reader<'a> {
+struct ValueDeserializer<'a> {
     value: Value,
     path: String,
     ignored: &'a UnknownFields,
@@ -86,7 +86,7 @@ struct Reader<'a> {
     failed: &'a OnceCell<String>,
 }
 
-impl Reader<'_> {
+impl ValueDeserializer<'_> {
     /// Replaces `null` with `empty`.
     fn null_as(mut self, empty: Value) -> Self {
         if self.value.is_null() {
@@ -134,7 +134,7 @@ impl Reader<'_> {
 }
 
 // These methods are compiled for each type of the API, so they leave all other work to the methods above.
-impl<'de> Deserializer<'de> for Reader<'_> {
+impl<'de> Deserializer<'de> for ValueDeserializer<'_> {
     type Error = serde_json::Error;
 
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Self::Error> {
@@ -193,7 +193,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 }
 
-impl<'de> IntoDeserializer<'de, serde_json::Error> for Reader<'_> {
+impl<'de> IntoDeserializer<'de, serde_json::Error> for ValueDeserializer<'_> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {

@@ -11,7 +11,7 @@ use axum::{Json, Router};
 use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
 use http::{StatusCode, header};
 use serde_json::{Value, json};
-use skep_engine::{Condition, ContainerInfo, Engine};
+use skep_engine::{ContainerInfo, Engine, WaitCondition};
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::body::{self, JsonBody};
@@ -269,9 +269,9 @@ async fn prune(
 /// the container.
 async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let condition = match params.text("condition") {
-        "" | "not-running" => Condition::NotRunning,
-        "next-exit" => Condition::NextExit,
-        "removed" => Condition::Removed,
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
         other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
     };
     // Check the name first: after the response headers, an error can't be reported.

@@ -15,7 +15,7 @@ use futures::stream;
 use http::{StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_backup::{Backups, Choice, Plan, Run, Secrets, Snapshot, Summary, Work};
+use skep_backup::{BackupPlan, Backups, Choice, Run, Secrets, Snapshot, Summary, Work};
 use skep_engine::{Engine, Error};
 use skep_proto::v1::LocalVolume;
 
@@ -37,7 +37,7 @@ pub(super) fn routes(engine: Engine, backups: Backups) -> Router {
 /// The body of all requests. Without a target, the volume's labels say how it is backed up.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Request {
+struct BackupRequest {
     target: String,
     /// Passwords and credentials by the names of environment variables. Without them, the node reads its own file.
     secrets: Option<BTreeMap<String, String>>,
@@ -56,14 +56,14 @@ struct Request {
     force: bool,
 }
 
-impl Request {
-    fn plan(&self, engine: &Engine, volume: &str) -> Result<Plan, ApiError> {
+impl BackupRequest {
+    fn plan(&self, engine: &Engine, volume: &str) -> Result<BackupPlan, ApiError> {
         if self.target.is_empty() {
-            let plan = Plan::of(&engine.volume(volume)?.labels).map_err(ApiError::bad_request)?;
+            let plan = BackupPlan::of(&engine.volume(volume)?.labels).map_err(ApiError::bad_request)?;
             let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
             return plan.ok_or_else(|| ApiError::bad_request(missing));
         }
-        let plan = Plan {
+        let plan = BackupPlan {
             target: self.target.clone(),
             keep: self.keep,
             before: self.before.clone(),
@@ -102,7 +102,7 @@ async fn back_up(
     State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
-    JsonBody(request): JsonBody<Request>,
+    JsonBody(request): JsonBody<BackupRequest>,
 ) -> Result<Response, ApiError> {
     check_node(&params)?;
     engine.volume(&name).map_err(explain)?;
@@ -119,7 +119,7 @@ async fn back_up(
 async fn remove_plan(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
     check_node(&params)?;
     let mut labels = engine.volume(&name).map_err(explain)?.labels.clone();
-    Plan::default().write(&mut labels);
+    BackupPlan::default().write(&mut labels);
     engine.set_volume_labels(&name, labels).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -128,7 +128,7 @@ async fn list(
     State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
-    JsonBody(request): JsonBody<Request>,
+    JsonBody(request): JsonBody<BackupRequest>,
 ) -> Result<Json<Value>, ApiError> {
     check_node(&params)?;
     let plan = request.plan(&engine, &name)?;
@@ -140,11 +140,11 @@ async fn restore(
     State((engine, backups)): State<(Engine, Backups)>,
     Path(name): Path,
     params: Params,
-    JsonBody(request): JsonBody<Request>,
+    JsonBody(request): JsonBody<BackupRequest>,
 ) -> Result<Response, ApiError> {
     check_node(&params)?;
     let plan = request.plan(&engine, &name)?;
-    let Request { secrets, snapshot, from, force, .. } = request;
+    let BackupRequest { secrets, snapshot, from, force, .. } = request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { name.clone() } else { from } };
     let work = backups.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
     Ok(respond(work, |restored| {
@@ -189,7 +189,7 @@ fn run_out(run: &Run) -> Value {
 /// The `Status` of a volume that is backed up; `None`: it never was, and has no schedule.
 pub(super) fn status(backups: &Backups, volume: &LocalVolume) -> Option<Value> {
     let history = backups.history(&volume.name);
-    let plan = Plan::of(&volume.labels);
+    let plan = BackupPlan::of(&volume.labels);
     if history.is_none() && plan == Ok(None) {
         return None;
     }

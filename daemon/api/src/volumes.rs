@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use bollard_stubs::models::VolumeCreateRequest;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skep_backup::{Backups, Plan};
+use skep_backup::{BackupPlan, Backups};
 use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
 use skep_proto::v1::LocalVolume;
 
@@ -104,7 +104,7 @@ async fn create(
         options: map_in(body.driver_opts),
         labels: map_in(body.labels),
     };
-    Plan::of(&volume.labels).map_err(ApiError::bad_request)?;
+    BackupPlan::of(&volume.labels).map_err(ApiError::bad_request)?;
     let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
     Ok((StatusCode::CREATED, Json(describe(&volume))))
 }

@@ -18,13 +18,13 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::connection_slots::{ConnectionSlot, ConnectionSlots, Limits};
+use super::connection_slots::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The limits of concurrent handshakes. Each needs about 40 KiB. After a restart of a manager, all nodes may connect at once;
 /// nodes above the limit try again.
-const HANDSHAKES: Limits = Limits { total: 1024, per_address: 256 };
+const HANDSHAKES: ConnectionLimits = ConnectionLimits { total: 1024, per_address: 256 };
 
 /// The capacity of the queue of accepted connections.
 pub(crate) const ACCEPT_QUEUE: usize = 64;

@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 
 /// The most connections, in total and from one address.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ConnectionLimits {
     pub(super) total: usize,
     pub(super) per_address: usize,
 }
 
 /// The slots of a port. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct ConnectionSlots(Arc<Mutex<Table>>);
+pub(super) struct ConnectionSlots(Arc<Mutex<SlotTable>>);
 
 /// The slot of a connection. It is free again when this is dropped.
 #[derive(Debug)]
@@ -30,15 +30,15 @@ pub(super) struct ConnectionSlot {
 }
 
 #[derive(Debug)]
-struct Table {
-    limits: Limits,
+struct SlotTable {
+    limits: ConnectionLimits,
     /// By id: the oldest comes first.
-    connections: BTreeMap<u64, Connection>,
+    connections: BTreeMap<u64, SlotEntry>,
     next_id: u64,
 }
 
 #[derive(Debug)]
-struct Connection {
+struct SlotEntry {
     origin: IpAddr,
     /// The client has sent data.
     is_active: bool,
@@ -46,14 +46,14 @@ struct Connection {
 }
 
 impl ConnectionSlots {
-    pub(super) fn new(limits: Limits) -> Self {
-        Self(Arc::new(Mutex::new(Table { limits, connections: BTreeMap::new(), next_id: 0 })))
+    pub(super) fn new(limits: ConnectionLimits) -> Self {
+        Self(Arc::new(Mutex::new(SlotTable { limits, connections: BTreeMap::new(), next_id: 0 })))
     }
 
     /// Takes a slot for a new connection from this address. Above a limit, another connection loses its slot.
     pub(super) fn take(&self, address: IpAddr) -> ConnectionSlot {
         let evicted = CancellationToken::new();
-        let connection = Connection { origin: origin(address), is_active: false, evicted: evicted.clone() };
+        let connection = SlotEntry { origin: origin(address), is_active: false, evicted: evicted.clone() };
         let id = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(connection);
         ConnectionSlot { slots: self.clone(), id, evicted }
     }
@@ -80,8 +80,8 @@ impl Drop for ConnectionSlot {
     }
 }
 
-impl Table {
-    fn insert(&mut self, new: Connection) -> u64 {
+impl SlotTable {
+    fn insert(&mut self, new: SlotEntry) -> u64 {
         if let Some(id) = self.connection_to_evict(new.origin)
             && let Some(connection) = self.connections.remove(&id)
         {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn slots() -> ConnectionSlots {
-        ConnectionSlots::new(Limits { total: 6, per_address: 3 })
+        ConnectionSlots::new(ConnectionLimits { total: 6, per_address: 3 })
     }
 
     fn take(slots: &ConnectionSlots, address: &str) -> ConnectionSlot {

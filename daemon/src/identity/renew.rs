@@ -27,7 +27,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum RenewalFailure {
     #[error("this node knows the address of no manager")]
     NoManagerKnown,
     #[error("manager {address} did not renew the certificate: {reason}")]
@@ -99,7 +99,9 @@ async fn run(
                 min_pause = pause_after_renewal(identity.not_after, holder.clock().now());
                 fraction = rand::rng().random_range(0.5..0.8);
             }
-            Err(error @ (Failure::Removed { .. } | Failure::UnknownCa { .. })) => return error.to_string(),
+            Err(error @ (RenewalFailure::Removed { .. } | RenewalFailure::UnknownCa { .. })) => {
+                return error.to_string();
+            }
             Err(error) => {
                 failures = failures.saturating_add(1);
                 report(holder, &error, holder.clock().now());
@@ -108,7 +110,7 @@ async fn run(
     }
 }
 
-fn report(holder: &Holder, error: &Failure, now: SystemTime) {
+fn report(holder: &Holder, error: &RenewalFailure, now: SystemTime) {
     let identity = holder.current();
     let (id, until) = (identity.subject.node_id.as_str(), super::clock::text(identity.not_after));
     if identity.check(now).is_err() {
@@ -131,14 +133,14 @@ fn backoff(failures: u32, spread: f64) -> Duration {
 }
 
 /// Requests a certificate for a new key from one manager after the other, and makes it the current one.
-async fn request_from_any(holder: &Holder, managers: &[String]) -> Result<std::sync::Arc<Identity>, Failure> {
-    let (mut last, mut unknown_ca) = (Failure::NoManagerKnown, None);
+async fn request_from_any(holder: &Holder, managers: &[String]) -> Result<std::sync::Arc<Identity>, RenewalFailure> {
+    let (mut last, mut unknown_ca) = (RenewalFailure::NoManagerKnown, None);
     for address in managers {
         match request_from(holder, address).await {
             Ok(identity) => return replace_identity(holder, identity).await,
             // A quorum has confirmed this, so the other managers would give the same answer.
-            Err(error @ Failure::Removed { .. }) => return Err(error),
-            Err(error @ Failure::UnknownCa { .. }) => unknown_ca = Some(error),
+            Err(error @ RenewalFailure::Removed { .. }) => return Err(error),
+            Err(error @ RenewalFailure::UnknownCa { .. }) => unknown_ca = Some(error),
             Err(error) => last = error,
         }
     }
@@ -146,20 +148,23 @@ async fn request_from_any(holder: &Holder, managers: &[String]) -> Result<std::s
 }
 
 /// Signs a new certificate for this node.
-async fn self_sign(holder: &Holder, (issuer, lifetime): &Authority) -> Result<std::sync::Arc<Identity>, Failure> {
+async fn self_sign(
+    holder: &Holder,
+    (issuer, lifetime): &Authority,
+) -> Result<std::sync::Arc<Identity>, RenewalFailure> {
     let identity = Identity::issue(issuer, &holder.current().subject, *lifetime, holder.clock())?;
     replace_identity(holder, identity).await
 }
 
-async fn replace_identity(holder: &Holder, identity: Identity) -> Result<std::sync::Arc<Identity>, Failure> {
+async fn replace_identity(holder: &Holder, identity: Identity) -> Result<std::sync::Arc<Identity>, RenewalFailure> {
     let blocking = holder.clone();
     let replaced = tokio::task::spawn_blocking(move || blocking.replace(identity)).await;
     replaced.unwrap_or(Err(Error::Mismatch { reason: "writing it to disk was interrupted" }))?;
     Ok(holder.current())
 }
 
-async fn request_from(holder: &Holder, address: &str) -> Result<Identity, Failure> {
-    let refused = |reason: String| Failure::Refused { address: address.to_owned(), reason };
+async fn request_from(holder: &Holder, address: &str) -> Result<Identity, RenewalFailure> {
+    let refused = |reason: String| RenewalFailure::Refused { address: address.to_owned(), reason };
     holder.current().check(holder.clock().now())?;
     let channel = Dialer::new(holder.clone()).channel(address, CONNECT_DEADLINE).map_err(|e| refused(e.to_string()))?;
     let (key_pem, csr) = certificate::request().map_err(Error::from)?;
@@ -174,9 +179,9 @@ async fn request_from(holder: &Holder, address: &str) -> Result<Identity, Failur
         .map_err(|_| refused(format!("no answer within {ISSUE_DEADLINE:?}")))?
         .map_err(|status| match (Reason::of(&status), dial::explain(&status)) {
             (Some(Reason::NodeRemoved), _) => {
-                Failure::Removed { address: address.to_owned(), reason: status.message().to_owned() }
+                RenewalFailure::Removed { address: address.to_owned(), reason: status.message().to_owned() }
             }
-            _ if dial::is_unknown_to_manager(&status) => Failure::UnknownCa { address: address.to_owned() },
+            _ if dial::is_unknown_to_manager(&status) => RenewalFailure::UnknownCa { address: address.to_owned() },
             (_, explained) => refused(explained.unwrap_or_else(|| status.message().to_owned())),
         })?
         .into_inner();

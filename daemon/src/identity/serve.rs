@@ -25,12 +25,12 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::accept::{ACCEPT_QUEUE, Accepted, accept};
-use super::connection_slots::{ConnectionSlots, Limits};
+use super::connection_slots::{ConnectionLimits, ConnectionSlots};
 use super::guard::{Caller, GuardLayer, PeerCheck};
 use super::{Error, Holder};
 
 /// The limits of connections without a certificate. This is also the number of nodes that can join at the same moment.
-const UNAUTHENTICATED_LIMITS: Limits = Limits { total: 128, per_address: 64 };
+const UNAUTHENTICATED_LIMITS: ConnectionLimits = ConnectionLimits { total: 128, per_address: 64 };
 
 /// Connections without a certificate are closed after this time. A join needs two calls.
 const UNAUTHENTICATED_DEADLINE: Duration = Duration::from_secs(30);

@@ -36,7 +36,7 @@ pub(super) struct PendingJoin {
 
 /// The parameters of a join. The addresses were checked. Stored until the join has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Plan {
+struct JoinParameters {
     token: String,
     /// [`Availability`] as a number.
     availability: i32,
@@ -65,7 +65,8 @@ impl Node {
             return Err(ApiError::bad_request("give the address of a manager to join"));
         }
         let remotes: Vec<String> = request.remotes.iter().map(|r| addresses::with_port(r)).collect();
-        let plan = Plan { token: request.token, availability: request.availability.into(), addresses, remotes };
+        let plan =
+            JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;
         let cancel = CancellationToken::new();
         self.set_pending(Some(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
@@ -103,15 +104,16 @@ impl Node {
     /// Continues the join that was pending when the last daemon stopped.
     pub(crate) fn resume_join(self: &Arc<Self>) {
         let path = self.join_path();
-        let plan: Plan = match record::read(&path, |text| serde_json::from_slice(text).map_err(|e| e.to_string())) {
-            Ok(Some(plan)) if self.require_no_swarm().is_ok() => plan,
-            Ok(Some(_)) => return self.forget_join(),
-            Ok(None) => return,
-            Err(error) => {
-                let file = path.display();
-                return tracing::error!(%file, %error, "the pending join is lost; use \"swarm join\" again");
-            }
-        };
+        let plan: JoinParameters =
+            match record::read(&path, |text| serde_json::from_slice(text).map_err(|e| e.to_string())) {
+                Ok(Some(plan)) if self.require_no_swarm().is_ok() => plan,
+                Ok(Some(_)) => return self.forget_join(),
+                Ok(None) => return,
+                Err(error) => {
+                    let file = path.display();
+                    return tracing::error!(%file, %error, "the pending join is lost; use \"swarm join\" again");
+                }
+            };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
         let cancel = CancellationToken::new();
         self.set_pending(Some(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
@@ -122,7 +124,7 @@ impl Node {
         self.config.data_dir.join("join.json")
     }
 
-    fn store_join(&self, plan: &Plan) -> io::Result<()> {
+    fn store_join(&self, plan: &JoinParameters) -> io::Result<()> {
         record::write_durably(&self.join_path(), None, &serde_json::to_vec(plan)?)
     }
 
@@ -141,7 +143,7 @@ impl Node {
     }
 
     /// Continues in the background until a manager answers or the node leaves.
-    async fn join_later(self: Arc<Self>, plan: Plan, cancel: CancellationToken) {
+    async fn join_later(self: Arc<Self>, plan: JoinParameters, cancel: CancellationToken) {
         while cancel.run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL)).await.is_some() {
             let _guard = self.changes.exclusive.lock().await;
             if cancel.is_cancelled() {
@@ -174,7 +176,7 @@ impl Node {
         }
     }
 
-    async fn try_join(&self, plan: &Plan, cancel: &CancellationToken) -> Result<(), JoinFailure> {
+    async fn try_join(&self, plan: &JoinParameters, cancel: &CancellationToken) -> Result<(), JoinFailure> {
         // Bind the port before requesting a certificate: with a certificate, the swarm lists the node, even if it can't
         // listen. A worker checks the port too, because it may be promoted later.
         let listener = member::listen(plan.addresses.listen).await.map_err(|e| JoinFailure::Final(internal(e)))?;
@@ -197,7 +199,7 @@ impl Node {
     }
 
     /// Requests a certificate from one manager after the other.
-    async fn request_identity(&self, plan: &Plan) -> Result<Identity, JoinFailure> {
+    async fn request_identity(&self, plan: &JoinParameters) -> Result<Identity, JoinFailure> {
         let mut last = JoinFailure::NoManager("no address of a manager was given".to_owned());
         let node = identity::JoiningNode {
             hostname: self.host_info.hostname.clone(),
@@ -261,7 +263,7 @@ impl Node {
     }
 }
 
-impl Plan {
+impl JoinParameters {
     fn facts(&self) -> SwarmFacts {
         SwarmFacts {
             state: SwarmState::Pending,

@@ -113,12 +113,12 @@ fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Vec<Sockets>> {
 /// State that the threads share.
 #[derive(Default)]
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<ServerState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct ServerState {
     stopping: bool,
     /// Local addresses of connections that this process opened to wake its listeners. They are last in the accept queue, so
     /// all earlier connections are still served.
@@ -138,7 +138,7 @@ struct Connection {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ServerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -20,7 +20,7 @@ use skep_state::{Difference, State};
 use crate::dirty::DirtyObjects;
 use crate::draft::Draft;
 use crate::reserved::Reserved;
-pub(crate) use network::{Error as NetworkError, Plan as NetworkPlan, can_join, plan as plan_network};
+pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
 pub(crate) use pools::{Pools, reserved as reserved_addresses};
 
 /// Range of published ports for services that do not choose one.

@@ -7,7 +7,7 @@ use skep_state::subnet::{parse_address, parse_subnet};
 
 /// The node property that a constraint compares.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
+enum NodeProperty {
     Id,
     Hostname,
     Ip,
@@ -26,7 +26,7 @@ const UNKNOWN_KEY: &str = "has an unknown key: use node.id, node.hostname, node.
 /// A constraint such as `node.labels.zone == a`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Constraint {
-    key: Key,
+    key: NodeProperty,
     equal: bool,
     value: String,
 }
@@ -57,18 +57,19 @@ impl Constraint {
         let is_word = key.len() > 1
             && key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
             && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-        let key = Key::parse(key).or(is_word.then_some(Key::Unknown)).ok_or_else(|| wrong(UNKNOWN_KEY))?;
+        let key =
+            NodeProperty::parse(key).or(is_word.then_some(NodeProperty::Unknown)).ok_or_else(|| wrong(UNKNOWN_KEY))?;
         Ok(Self { key, equal, value: value.to_owned() })
     }
 
     /// Why no node ever has this property or value. `text`: the constraint as the user wrote it.
     pub(crate) fn concern(&self, text: &str) -> Option<ParseError> {
         let why = match &self.key {
-            Key::Unknown => UNKNOWN_KEY,
-            Key::Role if !["manager", "worker"].iter().any(|r| self.value.eq_ignore_ascii_case(r)) => {
+            NodeProperty::Unknown => UNKNOWN_KEY,
+            NodeProperty::Role if !["manager", "worker"].iter().any(|r| self.value.eq_ignore_ascii_case(r)) => {
                 "has an unknown role: use manager or worker"
             }
-            Key::Ip if !self.is_address() => "has an invalid address: use an IPv4 address or subnet",
+            NodeProperty::Ip if !self.is_address() => "has an invalid address: use an IPv4 address or subnet",
             _ => return None,
         };
         Some(ParseError { text: text.to_owned(), why })
@@ -84,7 +85,7 @@ impl Constraint {
         let plain = |name: &str| name.chars().all(|c| c.is_alphanumeric() || "-_./".contains(c));
         match &self.key {
             _ if self.value.starts_with('=') => wrong("has an unknown operator: use == or !="),
-            Key::NodeLabel(name) | Key::EngineLabel(name) if !plain(name) => {
+            NodeProperty::NodeLabel(name) | NodeProperty::EngineLabel(name) if !plain(name) => {
                 wrong("has an invalid label name or an unknown operator: use letters, digits and -_./ in the name")
             }
             _ => Ok(()),
@@ -92,7 +93,7 @@ impl Constraint {
     }
 
     fn allows(&self, node: &Node) -> bool {
-        let comparable = self.key != Key::Unknown && (self.key != Key::Ip || self.is_address());
+        let comparable = self.key != NodeProperty::Unknown && (self.key != NodeProperty::Ip || self.is_address());
         comparable && self.matches(node) == self.equal
     }
 
@@ -102,18 +103,18 @@ impl Constraint {
         let description = node.description();
         let platform = description.platform();
         match &self.key {
-            Key::Id => same(&node.id),
-            Key::Hostname => same(&description.hostname),
-            Key::Ip => self.matches_address(&node.status().address),
-            Key::Role => same(match node.spec().role() {
+            NodeProperty::Id => same(&node.id),
+            NodeProperty::Hostname => same(&description.hostname),
+            NodeProperty::Ip => self.matches_address(&node.status().address),
+            NodeProperty::Role => same(match node.spec().role() {
                 Role::Worker => "worker",
                 Role::Manager => "manager",
             }),
-            Key::Os => same(&platform.os),
-            Key::Arch => architecture(&platform.architecture) == architecture(&self.value),
-            Key::NodeLabel(name) => node.spec().annotations().labels.get(name).is_some_and(|v| same(v)),
-            Key::EngineLabel(name) => description.engine_labels.get(name).is_some_and(|v| same(v)),
-            Key::Unknown => false,
+            NodeProperty::Os => same(&platform.os),
+            NodeProperty::Arch => architecture(&platform.architecture) == architecture(&self.value),
+            NodeProperty::NodeLabel(name) => node.spec().annotations().labels.get(name).is_some_and(|v| same(v)),
+            NodeProperty::EngineLabel(name) => description.engine_labels.get(name).is_some_and(|v| same(v)),
+            NodeProperty::Unknown => false,
         }
     }
 
@@ -126,7 +127,7 @@ impl Constraint {
     }
 }
 
-impl Key {
+impl NodeProperty {
     fn parse(text: &str) -> Option<Self> {
         let label = |prefix: &str| {
             let name = text.get(prefix.len()..)?;
@@ -206,11 +207,11 @@ fn architecture(name: &str) -> String {
 
 /// The value of a node for a placement preference such as `node.labels.zone`. Empty if the node has no such label.
 pub(crate) fn spread_value<'a>(node: &'a Node, descriptor: &str) -> &'a str {
-    let value = match Key::parse(descriptor) {
-        Some(Key::NodeLabel(name)) => node.spec().annotations().labels.get(&name),
-        Some(Key::EngineLabel(name)) => node.description().engine_labels.get(&name),
-        Some(Key::Hostname) => Some(&node.description().hostname),
-        Some(Key::Id) => Some(&node.id),
+    let value = match NodeProperty::parse(descriptor) {
+        Some(NodeProperty::NodeLabel(name)) => node.spec().annotations().labels.get(&name),
+        Some(NodeProperty::EngineLabel(name)) => node.description().engine_labels.get(&name),
+        Some(NodeProperty::Hostname) => Some(&node.description().hostname),
+        Some(NodeProperty::Id) => Some(&node.id),
         _ => None,
     };
     value.map_or("", String::as_str)
@@ -218,7 +219,10 @@ pub(crate) fn spread_value<'a>(node: &'a Node, descriptor: &str) -> &'a str {
 
 /// Whether a placement preference has a known key.
 pub(crate) fn is_spread(descriptor: &str) -> bool {
-    matches!(Key::parse(descriptor), Some(Key::NodeLabel(_) | Key::EngineLabel(_) | Key::Hostname | Key::Id))
+    matches!(
+        NodeProperty::parse(descriptor),
+        Some(NodeProperty::NodeLabel(_) | NodeProperty::EngineLabel(_) | NodeProperty::Hostname | NodeProperty::Id)
+    )
 }
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ struct Timeouts {
 
 /// The condition of a node that has connected before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Condition {
+enum NodeCondition {
     Ready,
     Slow,
     Disconnected,
@@ -103,18 +103,18 @@ enum Condition {
 
 /// The condition of a node, `silence` nanoseconds after its last heartbeat. Also returns the silence after which the condition
 /// changes, if the managers receive no heartbeat and no other answer from its host.
-fn condition(silence: i64, answer: PortAnswer, timeouts: Timeouts) -> (Condition, Option<i64>) {
+fn condition(silence: i64, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondition, Option<i64>) {
     let probed = timeouts.heartbeat.saturating_add(PROBE_TIMEOUT);
     match answer {
-        _ if silence <= timeouts.heartbeat => (Condition::Ready, Some(timeouts.heartbeat)),
-        PortAnswer::Unknown if silence <= probed => (Condition::Unknown, Some(probed)),
-        PortAnswer::Unknown | PortAnswer::None => (Condition::Down("heartbeat failure"), None),
+        _ if silence <= timeouts.heartbeat => (NodeCondition::Ready, Some(timeouts.heartbeat)),
+        PortAnswer::Unknown if silence <= probed => (NodeCondition::Unknown, Some(probed)),
+        PortAnswer::Unknown | PortAnswer::None => (NodeCondition::Down("heartbeat failure"), None),
         PortAnswer::Refused if silence <= timeouts.disconnected => {
-            (Condition::Disconnected, Some(timeouts.disconnected))
+            (NodeCondition::Disconnected, Some(timeouts.disconnected))
         }
-        PortAnswer::Refused => (Condition::Down("its daemon does not run"), None),
-        PortAnswer::Accepted if silence <= timeouts.slow => (Condition::Unknown, Some(timeouts.slow)),
-        PortAnswer::Accepted => (Condition::Slow, None),
+        PortAnswer::Refused => (NodeCondition::Down("its daemon does not run"), None),
+        PortAnswer::Accepted if silence <= timeouts.slow => (NodeCondition::Unknown, Some(timeouts.slow)),
+        PortAnswer::Accepted => (NodeCondition::Slow, None),
     }
 }
 
@@ -166,7 +166,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         NodeState::Ready | NodeState::Disconnected => {
             let (condition, until) = match condition(silence, answer, timeouts) {
                 // A new leader without heartbeats does not replace what the last leader knew.
-                (Condition::Ready, until) if heartbeat.is_none() => (Condition::Unknown, until),
+                (NodeCondition::Ready, until) if heartbeat.is_none() => (NodeCondition::Unknown, until),
                 known => known,
             };
             if set_condition(draft, node, condition, timeouts) {
@@ -198,22 +198,22 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
 }
 
 /// Stores the condition of a node. Returns whether its state changed.
-fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: Condition, timeouts: Timeouts) -> bool {
+fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, timeouts: Timeouts) -> bool {
     let seconds = |ns: i64| ns / defaults::SECOND;
     let (state, message, machine_answers) = match condition {
-        Condition::Unknown => return false,
-        Condition::Ready => (NodeState::Ready, String::new(), false),
-        Condition::Slow => {
+        NodeCondition::Unknown => return false,
+        NodeCondition::Ready => (NodeState::Ready, String::new(), false),
+        NodeCondition::Slow => {
             let message =
                 format!("slow: no heartbeat for more than {} s, but its daemon is there", seconds(timeouts.slow));
             (NodeState::Ready, message, true)
         }
-        Condition::Disconnected => {
+        NodeCondition::Disconnected => {
             let after = seconds(timeouts.disconnected);
             let message = format!("its daemon does not run; its tasks run on, and are replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
-        Condition::Down(why) => (NodeState::Down, why.to_owned(), machine_answers(node)),
+        NodeCondition::Down(why) => (NodeState::Down, why.to_owned(), machine_answers(node)),
     };
     let old = node.status();
     let changed = (old.state(), old.machine_answers) != (state, machine_answers);
@@ -328,18 +328,18 @@ mod tests {
         use PortAnswer::{Accepted, None as Silent, Refused, Unknown};
         let timeouts = Timeouts { heartbeat: 3 * SECOND, slow: 10 * SECOND, disconnected: 60 * SECOND };
         for (seconds, answer, expected, again) in [
-            (1, Unknown, Condition::Ready, Some(3)),
-            (3, Silent, Condition::Ready, Some(3)),
-            (4, Unknown, Condition::Unknown, Some(33)),
-            (20, Unknown, Condition::Unknown, Some(33)),
-            (34, Unknown, Condition::Down("heartbeat failure"), None),
-            (4, Silent, Condition::Down("heartbeat failure"), None),
-            (4, Refused, Condition::Disconnected, Some(60)),
-            (60, Refused, Condition::Disconnected, Some(60)),
-            (61, Refused, Condition::Down("its daemon does not run"), None),
-            (4, Accepted, Condition::Unknown, Some(10)),
-            (11, Accepted, Condition::Slow, None),
-            (86_400, Accepted, Condition::Slow, None),
+            (1, Unknown, NodeCondition::Ready, Some(3)),
+            (3, Silent, NodeCondition::Ready, Some(3)),
+            (4, Unknown, NodeCondition::Unknown, Some(33)),
+            (20, Unknown, NodeCondition::Unknown, Some(33)),
+            (34, Unknown, NodeCondition::Down("heartbeat failure"), None),
+            (4, Silent, NodeCondition::Down("heartbeat failure"), None),
+            (4, Refused, NodeCondition::Disconnected, Some(60)),
+            (60, Refused, NodeCondition::Disconnected, Some(60)),
+            (61, Refused, NodeCondition::Down("its daemon does not run"), None),
+            (4, Accepted, NodeCondition::Unknown, Some(10)),
+            (11, Accepted, NodeCondition::Slow, None),
+            (86_400, Accepted, NodeCondition::Slow, None),
         ] {
             let found = condition(seconds * SECOND, answer, timeouts);
             assert_eq!(found, (expected, again.map(|seconds: i64| seconds * SECOND)), "{seconds} s, {answer:?}");

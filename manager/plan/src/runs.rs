@@ -43,7 +43,7 @@ pub fn is_paused(service: &Service) -> bool {
 
 /// The input of the decision about new runs.
 #[derive(Debug, Clone, Copy)]
-struct Request {
+struct RunInput {
     now_ns: i64,
     /// When the service was changed last. A new schedule counts from then on.
     changed_ns: i64,
@@ -90,7 +90,7 @@ pub(crate) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Servi
             }
         }
     }
-    let request = Request {
+    let request = RunInput {
         now_ns: draft.now_ns,
         changed_ns: service.meta().updated_ns.min(draft.now_ns),
         forced: service.spec().task().force_update,
@@ -182,7 +182,7 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
 }
 
 /// Adds the runs that are due, and computes when the next one is.
-fn decide(runs: &mut JobRuns, schedule: &Schedule, request: Request) {
+fn decide(runs: &mut JobRuns, schedule: &Schedule, request: RunInput) {
     let now_ns = request.now_ns;
     if runs.schedule != schedule.text || runs.decided_ns > now_ns.saturating_add(WRONG_CLOCK) {
         let since_ns = if runs.schedule == schedule.text { now_ns } else { request.changed_ns };
@@ -211,7 +211,7 @@ fn decide(runs: &mut JobRuns, schedule: &Schedule, request: Request) {
 }
 
 /// Starts a run, unless another one prevents it. `due_ns`: 0 if a user requested it.
-fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: Request) {
+fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: RunInput) {
     if request.paused {
         return;
     }
@@ -244,7 +244,7 @@ fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: Request) {
 }
 
 /// Records a run that does not start. Consecutive ones share an entry.
-fn leave_out(runs: &mut JobRuns, state: JobRunState, due_ns: i64, why: &str, request: Request) {
+fn leave_out(runs: &mut JobRuns, state: JobRunState, due_ns: i64, why: &str, request: RunInput) {
     let same = runs.runs.first().filter(|last| last.state() == state && last.due_ns != 0 && due_ns != 0);
     let count = same.map_or(0, |last| last.count) + 1;
     if count > 1 {
@@ -276,8 +276,8 @@ mod tests {
         Schedule::of(&labels.into()).unwrap().unwrap()
     }
 
-    fn request(now_ns: i64, forced: u64) -> Request {
-        Request { now_ns, changed_ns: 0, forced, revision: 1, paused: false }
+    fn request(now_ns: i64, forced: u64) -> RunInput {
+        RunInput { now_ns, changed_ns: 0, forced, revision: 1, paused: false }
     }
 
     /// The runs, the newest first: number, due minute, state.
@@ -327,14 +327,14 @@ mod tests {
         decide(&mut runs, &schedule, request(3 * SECOND, 2));
         assert_eq!(runs.runs[0].state(), JobRunState::Skipped);
         // A paused job has no runs.
-        decide(&mut runs, &schedule, Request { paused: true, ..request(MINUTE, 3) });
+        decide(&mut runs, &schedule, RunInput { paused: true, ..request(MINUTE, 3) });
         assert_eq!((runs.runs.len(), runs.next_ns), (2, 2 * MINUTE));
     }
 
     #[test]
     fn a_wrong_clock_has_no_lasting_effect() {
         let (mut runs, schedule) = (JobRuns::default(), schedule("skip"));
-        decide(&mut runs, &schedule, Request { changed_ns: i64::MAX / 2, ..request(i64::MAX / 2, 0) });
+        decide(&mut runs, &schedule, RunInput { changed_ns: i64::MAX / 2, ..request(i64::MAX / 2, 0) });
         decide(&mut runs, &schedule, request(MINUTE, 0));
         assert_eq!(runs.next_ns, 2 * MINUTE);
         // The next leader's clock may be behind.

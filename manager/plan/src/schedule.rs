@@ -24,7 +24,7 @@ use crate::constraint::Class;
 use crate::draft::Draft;
 use crate::drain::stop;
 pub(crate) use rebalance::moves;
-use table::Table;
+use table::NodeTable;
 
 /// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
 const MAX_VOLUMES: usize = 10_000;
@@ -52,7 +52,7 @@ struct Group<'a> {
 
 /// The nodes and their load in this round.
 struct Round<'v> {
-    table: Table<'v>,
+    table: NodeTable<'v>,
     classes: BTreeMap<Class, place::ClassHeap>,
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
     if groups.is_empty() {
         return;
     }
-    let mut round = Round { table: Table::of(&view), classes: BTreeMap::new() };
+    let mut round = Round { table: NodeTable::of(&view), classes: BTreeMap::new() };
     for group in groups.into_values() {
         // On a network without a free address, only nodes that already have an address are suitable.
         let full: Vec<&str> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();

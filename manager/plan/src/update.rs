@@ -41,7 +41,7 @@ pub(crate) fn moves_start_first(service: &Service) -> bool {
 
 /// The progress of an update.
 #[derive(Debug, Default)]
-struct Progress {
+struct UpdateProgress {
     /// Number of slots that the service should have.
     total: u64,
     /// Indexes of outdated slots. Slots without a ready task come first.
@@ -104,8 +104,8 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     }
 }
 
-fn progress(draft: &Draft<'_>, service: &Service, config: &UpdateConfig, list: &[&mut Slot<'_>]) -> Progress {
-    let mut progress = Progress { total: list.len() as u64, ..Progress::default() };
+fn progress(draft: &Draft<'_>, service: &Service, config: &UpdateConfig, list: &[&mut Slot<'_>]) -> UpdateProgress {
+    let mut progress = UpdateProgress { total: list.len() as u64, ..UpdateProgress::default() };
     let view = draft.state.clone();
     let mut target = Target::new(&view, service);
     let (mut idle, mut busy) = (Vec::new(), Vec::new());
@@ -172,7 +172,7 @@ pub(crate) fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> boo
 }
 
 /// Whether more tasks failed than the configuration allows.
-fn has_failed(progress: &Progress, config: &UpdateConfig) -> bool {
+fn has_failed(progress: &UpdateProgress, config: &UpdateConfig) -> bool {
     #[expect(clippy::cast_precision_loss, reason = "a ratio of counts far below 2^52")]
     let ratio = progress.failed as f64 / progress.total.max(1) as f64;
     ratio > config.max_failure_ratio
@@ -182,7 +182,7 @@ fn has_failed(progress: &Progress, config: &UpdateConfig) -> bool {
 fn handle_failure(
     draft: &mut Draft<'_>,
     service: &Arc<Service>,
-    progress: &Progress,
+    progress: &UpdateProgress,
     config: &UpdateConfig,
     rollback: bool,
 ) -> bool {
@@ -229,7 +229,13 @@ fn handle_failure(
 }
 
 /// Completes the update when the last new task has run for the monitoring period.
-fn complete(draft: &mut Draft<'_>, service: &Arc<Service>, progress: &Progress, config: &UpdateConfig, rollback: bool) {
+fn complete(
+    draft: &mut Draft<'_>,
+    service: &Arc<Service>,
+    progress: &UpdateProgress,
+    config: &UpdateConfig,
+    rollback: bool,
+) {
     let period = if config.failure_action() == FailureAction::Continue { 0 } else { config.monitor_ns };
     let end = progress.last_ready_ns.saturating_add(period);
     if end > draft.now_ns {

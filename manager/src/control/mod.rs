@@ -218,7 +218,7 @@ macro_rules! control_calls {
                     request: Request<skep_proto::v1::$l_request>,
                 ) -> Result<Response<skep_proto::v1::$l_response>, Status> {
                     route::authorise(self, &request)?;
-                    let (message, route) = route::Route::of(request);
+                    let (message, route) = route::CallMetadata::of(request);
                     let mut router = route::Router::new(self, &route);
                     loop {
                         let answer = match router.next().await? {
@@ -244,7 +244,7 @@ macro_rules! control_calls {
                 ) -> Result<Response<skep_proto::v1::$response>, Status> {
                     route::authorise(self, &request)?;
                     #[allow(unused_mut, reason = "only messages that create an object have an id")]
-                    let (mut message, mut route) = route::Route::of(request);
+                    let (mut message, mut route) = route::CallMetadata::of(request);
                     $(route.set_object_id(&mut message.$id);)?
                     let mut router = route::Router::new(self, &route);
                     loop {

@@ -41,7 +41,7 @@ pub(super) fn authorise<T>(control: &Control, request: &Request<T>) -> Result<()
 }
 
 /// The metadata of a call between managers.
-pub(super) struct Route {
+pub(super) struct CallMetadata {
     /// The number of times that the call was forwarded.
     hops: u32,
     /// The call's id. The first manager chooses it.
@@ -50,7 +50,7 @@ pub(super) struct Route {
     pub(super) author: String,
 }
 
-impl Route {
+impl CallMetadata {
     /// Splits a request into its message and its metadata.
     pub(super) fn of<T>(request: Request<T>) -> (T, Self) {
         let text = |key| request.metadata().get(key).and_then(|v| v.to_str().ok());
@@ -101,7 +101,7 @@ pub(super) struct Router<'a> {
 }
 
 impl<'a> Router<'a> {
-    pub(super) fn new(control: &'a Control, route: &Route) -> Self {
+    pub(super) fn new(control: &'a Control, route: &CallMetadata) -> Self {
         let started = Instant::now();
         Self { control, hops: route.hops, started, until: started + CALL_DEADLINE, last_error: None }
     }

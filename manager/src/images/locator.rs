@@ -40,11 +40,11 @@ pub(super) enum LocatorReply {
 #[derive(Debug, Default)]
 pub(super) struct ImageLocator {
     /// The images by digest.
-    images: BTreeMap<String, Image>,
+    images: BTreeMap<String, ImageLocation>,
 }
 
 #[derive(Debug)]
-struct Image {
+struct ImageLocation {
     /// Nodes that have the image.
     holders: Vec<String>,
     /// The node that pulls the image from the registry, and when its lease ends.
@@ -129,13 +129,13 @@ impl ImageLocator {
         }
     }
 
-    fn image(&mut self, now: Instant, digest: &str) -> &mut Image {
+    fn image(&mut self, now: Instant, digest: &str) -> &mut ImageLocation {
         self.images.retain(|_, image| now.duration_since(image.last_used) < IMAGE_TTL);
         if self.images.len() >= MAX_IMAGES && !self.images.contains_key(digest) {
             let oldest = self.images.iter().min_by_key(|(_, image)| image.last_used).map(|(digest, _)| digest.clone());
             oldest.map(|oldest| self.images.remove(&oldest));
         }
-        let new = || Image {
+        let new = || ImageLocation {
             holders: Vec::new(),
             puller: None,
             asked: None,

@@ -166,7 +166,7 @@ type Role = openraft::metrics::RaftServerMetrics<TypeConfig>;
 
 /// The next action of a follower's failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum DetectorAction {
     /// Wait for this time, or until the leader's activity changes.
     Wait(Duration),
     /// Probe the leader's port.
@@ -201,7 +201,7 @@ impl Suspicion {
     }
 
     /// The next step. `rank`: the number of managers that become candidates before this one.
-    pub(crate) fn next(&mut self, now: Instant, activity: LeaderActivity, rank: u32) -> Step {
+    pub(crate) fn next(&mut self, now: Instant, activity: LeaderActivity, rank: u32) -> DetectorAction {
         let last_message = activity.last_message.max(self.since);
         if self.last_probe.is_some_and(|last_probe| last_message > Some(last_probe)) {
             // The leader works.
@@ -209,7 +209,7 @@ impl Suspicion {
         }
         if let Some(due) = self.next_election {
             let due = if self.elections == 0 { due + ELECTION_STAGGER * rank } else { due };
-            return if now >= due { Step::Elect } else { Step::Wait(due - now) };
+            return if now >= due { DetectorAction::Elect } else { DetectorAction::Wait(due - now) };
         }
         let suspected_at = match (last_message, activity.call_ended) {
             (last_message, Some(call_ended)) if Some(call_ended) >= last_message => call_ended,
@@ -217,13 +217,13 @@ impl Suspicion {
             (None, _) => now,
         };
         if now < suspected_at {
-            return Step::Wait(suspected_at - now);
+            return DetectorAction::Wait(suspected_at - now);
         }
         match (self.last_probe, self.next_probe) {
-            (last_probe, _) if last_probe < activity.call_ended => Step::Probe,
-            (Some(_), None) => Step::Ask,
-            (Some(_), Some(next_probe)) if now < next_probe => Step::Wait(next_probe - now),
-            _ => Step::Probe,
+            (last_probe, _) if last_probe < activity.call_ended => DetectorAction::Probe,
+            (Some(_), None) => DetectorAction::Ask,
+            (Some(_), Some(next_probe)) if now < next_probe => DetectorAction::Wait(next_probe - now),
+            _ => DetectorAction::Probe,
         }
     }
 
@@ -313,7 +313,7 @@ impl Inner {
             let Some((_, suspicion)) = &mut suspicion else { continue };
             let current_activity = *activity.borrow_and_update();
             match suspicion.next(Instant::now(), current_activity, leader.rank) {
-                Step::Wait(time) => {
+                DetectorAction::Wait(time) => {
                     if call.is_none() && !suspicion.has_failed() {
                         let delay = called.map_or(Duration::ZERO, |at| PROBE_INTERVAL.saturating_sub(at.elapsed()));
                         (call, called) = (Some(self.call_while_leading(&leader, delay)), Some(Instant::now()));
@@ -334,7 +334,7 @@ impl Inner {
                         () = sleep(time) => {}
                     }
                 }
-                Step::Probe => {
+                DetectorAction::Probe => {
                     let started = Instant::now();
                     let port = self.pool.port(&leader.address).await;
                     self.detector.record_port(leader.id, port);
@@ -346,13 +346,13 @@ impl Inner {
                         self.abandon_leader(&leader, reason).await;
                     }
                 }
-                Step::Ask => {
+                DetectorAction::Ask => {
                     let leads = self.ask_whether_leading(&leader).await;
                     if suspicion.asked(Instant::now(), leads) {
                         self.abandon_leader(&leader, "it answers that it does not lead").await;
                     }
                 }
-                Step::Elect => {
+                DetectorAction::Elect => {
                     if self.request_votes(leader.vote).await.is_err() {
                         return;
                     }
@@ -451,7 +451,7 @@ mod tests {
 
     /// An event in the table, at a number of milliseconds.
     #[derive(Clone, Copy)]
-    enum Event {
+    enum TimedEvent {
         Message,
         CallEnded,
         Probed(PortState),
@@ -461,12 +461,12 @@ mod tests {
 
     #[test]
     fn a_failed_leader_is_replaced_and_a_slow_one_is_kept() {
-        use Event::{Asked, CallEnded, Message, Probed, RequestedVotes};
+        use DetectorAction::{Ask, Elect, Probe};
         use PortState::{Closed, NoAnswer, Open};
-        use Step::{Ask, Elect, Probe};
-        let wait = |ms| Step::Wait(Duration::from_millis(ms));
+        use TimedEvent::{Asked, CallEnded, Message, Probed, RequestedVotes};
+        let wait = |ms| DetectorAction::Wait(Duration::from_millis(ms));
         // Name, rank, events, time of the decision, expected step.
-        type Row<'a> = (&'a str, u32, &'a [(u64, Event)], u64, Step);
+        type Row<'a> = (&'a str, u32, &'a [(u64, TimedEvent)], u64, DetectorAction);
         let table: [Row<'_>; 21] = [
             ("a new leader", 0, &[], 0, wait(700)),
             ("a leader that sends messages", 0, &[(500, Message)], 600, wait(600)),
@@ -521,14 +521,14 @@ mod tests {
         let mut suspicion = Suspicion::new(None, Duration::from_millis(500));
         assert_eq!(
             suspicion.next(now, LeaderActivity::default(), 3),
-            Step::Probe,
+            DetectorAction::Probe,
             "a leader known from before the start"
         );
         suspicion.probed(now, now, PortState::NoAnswer);
         let pauses = [(); 5].map(|()| {
             suspicion.requested_votes(now);
             match suspicion.next(now, LeaderActivity::default(), 3) {
-                Step::Wait(pause) => pause.as_millis(),
+                DetectorAction::Wait(pause) => pause.as_millis(),
                 other => panic!("{other:?}"),
             }
         });

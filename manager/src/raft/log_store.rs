@@ -22,7 +22,7 @@ use super::crypt::Cipher;
 use super::disk::{DiskError, Loaded};
 use super::disk_storage::DiskStorage;
 use super::log_state::{SharedLog, SharedLogState};
-use super::log_writer::{Job, Writer};
+use super::log_writer::{BatchWriter, Job};
 use super::offload::offload;
 use super::storage::Storage;
 use super::types::{Entry, LogId, TypeConfig, Vote, entry_bytes};
@@ -64,7 +64,7 @@ impl LogStore {
     }
 
     /// Creates the log, and its writer, which the caller must run.
-    pub(crate) fn with_writer(storage: Arc<dyn Storage>, loaded: Loaded) -> (Self, Writer) {
+    pub(crate) fn with_writer(storage: Arc<dyn Storage>, loaded: Loaded) -> (Self, BatchWriter) {
         let Loaded { vote, committed, purged, first, last } = loaded;
         let state = SharedLogState {
             vote,
@@ -83,7 +83,7 @@ impl LogStore {
             closing: AtomicBool::new(false),
         });
         let (jobs, receiver) = mpsc::channel(MAX_JOBS);
-        let writer = Writer { storage, shared: Arc::clone(&shared), jobs: receiver, deferred: None };
+        let writer = BatchWriter { storage, shared: Arc::clone(&shared), jobs: receiver, deferred: None };
         (Self { shared, jobs, unsynced: Arc::new(Semaphore::new(MAX_UNSYNCED_BYTES as usize)) }, writer)
     }
 

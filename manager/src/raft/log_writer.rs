@@ -56,7 +56,7 @@ pub(crate) enum Job {
     Close,
 }
 
-pub(crate) struct Writer {
+pub(crate) struct BatchWriter {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) shared: Arc<SharedLog>,
     pub(crate) jobs: mpsc::Receiver<Job>,
@@ -79,7 +79,7 @@ pub(crate) struct Batch {
     votes: Vec<Done>,
 }
 
-impl Writer {
+impl BatchWriter {
     /// Runs on its own thread until [`Job::Close`], or until all senders are dropped.
     pub(crate) fn run(mut self) {
         while let Some(job) = self.deferred.take().or_else(|| self.jobs.blocking_recv()) {

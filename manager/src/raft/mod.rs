@@ -57,7 +57,7 @@ use tonic::transport::Channel;
 pub use config::{Config, Timing};
 pub use error::{Error, Result};
 pub use failure_detector::PortState;
-pub use service::Service;
+pub use service::RaftService;
 #[cfg(test)]
 pub(crate) use types::Runtime;
 
@@ -67,7 +67,7 @@ use failure_detector::FailureDetector;
 use log_store::{Closer, LogStore};
 use member_status::MemberStatus;
 use monitor::{Leaderless, Transfer};
-use network::{Connect, Network, Pool};
+use network::{ClientFactory, Connect, ConnectionPool};
 use progress::ReplicationProgress;
 use propose::Deadline;
 use snapshot::SnapshotStore;
@@ -200,7 +200,7 @@ pub(crate) struct Inner {
     pub(crate) core: Core,
     pub(crate) log: LogStore,
     pub(crate) snapshots: Arc<SnapshotStore>,
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) in_flight: Semaphore,
     pub(crate) in_flight_bytes: Semaphore,
@@ -247,7 +247,7 @@ type Core = openraft::Raft<TypeConfig, StateMachineAdapter>;
 fn start_core(
     id: u64,
     engine: Arc<openraft::Config>,
-    network: Network,
+    network: ClientFactory,
     log: LogStore,
     machine: StateMachineAdapter,
 ) -> BoxFuture<'static, Result<Core, Fatal<TypeConfig>>> {
@@ -305,8 +305,8 @@ impl Raft {
             close(parts.closer).await.ok();
             return Err(error);
         }
-        let pool = Arc::new(Pool::new(parts.connect));
-        let network = Network { me: config.node, pool: Arc::clone(&pool), log: parts.log.clone() };
+        let pool = Arc::new(ConnectionPool::new(parts.connect));
+        let network = ClientFactory { me: config.node, pool: Arc::clone(&pool), log: parts.log.clone() };
         let machine = StateMachineAdapter::new(machine, Arc::clone(&parts.snapshots));
         let core = match start_core(config.node, Arc::new(engine), network, parts.log.clone(), machine).await {
             Ok(core) => core,
@@ -338,7 +338,7 @@ impl Raft {
         log: LogStore,
         closer: Option<Closer>,
         snapshots: Arc<SnapshotStore>,
-        pool: Arc<Pool>,
+        pool: Arc<ConnectionPool>,
     ) -> Self {
         let inner = Arc::new(Inner {
             core,
@@ -534,8 +534,8 @@ impl Raft {
     }
 
     /// The gRPC service for the other managers.
-    pub fn service(&self, authorizer: Arc<dyn Authorizer>) -> RaftServer<Service> {
-        RaftServer::new(Service { inner: Arc::clone(&self.inner), authorizer })
+    pub fn service(&self, authorizer: Arc<dyn Authorizer>) -> RaftServer<RaftService> {
+        RaftServer::new(RaftService { inner: Arc::clone(&self.inner), authorizer })
             .max_decoding_message_size(config::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(config::MAX_MESSAGE_BYTES)
     }

@@ -30,7 +30,7 @@ use skep_proto::v1::raft_client::RaftClient;
 
 use self::chunks::chunks;
 use self::connections::CALL_DEADLINE;
-pub(crate) use self::connections::{Connect, Connection, Health, Pool, Purpose, connect_with};
+pub(crate) use self::connections::{Connect, Connection, ConnectionPool, Health, Purpose, connect_with};
 use self::heartbeats::HeartbeatStream;
 use super::codec;
 use super::log_store::LogStore;
@@ -52,27 +52,27 @@ const SNAPSHOT_DEADLINE_PER_MIB: Duration = Duration::from_secs(1);
 pub(crate) const SUPERSEDED_KEY: &str = "skep-superseded";
 
 /// Creates the clients for the library.
-pub(crate) struct Network {
+pub(crate) struct ClientFactory {
     pub(crate) me: u64,
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) log: LogStore,
 }
 
 /// The client of another manager.
-pub(crate) struct Peer {
+pub(crate) struct PeerClient {
     me: u64,
     target: u64,
     address: String,
     purpose: Purpose,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
     log: LogStore,
     heartbeats: HeartbeatStream,
 }
 
-impl Network {
-    fn peer(&self, target: u64, node: &Node, purpose: Purpose) -> Peer {
+impl ClientFactory {
+    fn peer(&self, target: u64, node: &Node, purpose: Purpose) -> PeerClient {
         let (address, pool) = (node.addr.clone(), Arc::clone(&self.pool));
-        Peer {
+        PeerClient {
             me: self.me,
             target,
             address,
@@ -84,23 +84,23 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Peer;
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Node) -> Peer {
+    async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
         self.peer(target, node, Purpose::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Peer {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> PeerClient {
         self.peer(target, node, Purpose::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Node) -> Peer {
+    async fn new_snapshot_client(&mut self, target: u64, node: &Node) -> PeerClient {
         self.peer(target, node, Purpose::Snapshot)
     }
 }
 
-impl Peer {
+impl PeerClient {
     fn client(&self, purpose: Purpose) -> RpcResult<(RaftClient<Connection>, Arc<Health>)> {
         self.pool.client(&self.address, purpose).map_err(|e| Unreachable::new(&e).into())
     }
@@ -188,7 +188,7 @@ fn check_gapless(request: &AppendEntriesRequest<TypeConfig>) -> RpcResult<()> {
     codec::check_gapless(request.prev_log_id.as_ref().map(|id| id.index), &request.entries).map_err(|e| invalid(&e))
 }
 
-impl RaftNetworkV2<TypeConfig> for Peer {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -347,7 +347,7 @@ fn requests<S: Stream<Item = AppendEntriesRequest<TypeConfig>>>(
 
 /// The answers of an append stream.
 struct Replies<'a> {
-    peer: &'a Peer,
+    peer: &'a PeerClient,
     responses: tonic::Streaming<v1::RaftAppendResponse>,
     health: Arc<Health>,
     sent: Arc<AtomicU64>,

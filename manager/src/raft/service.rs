@@ -38,7 +38,7 @@ const REMOVE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The implementation of the `Raft` service. Created by [`super::Raft::service`].
 #[derive(Clone)]
-pub struct Service {
+pub struct RaftService {
     pub(crate) inner: Arc<Inner>,
     pub(crate) authorizer: Arc<dyn Authorizer>,
 }
@@ -46,7 +46,7 @@ pub struct Service {
 type GrpcResult<T> = Result<Response<T>, Status>;
 type AppendReplies = Pin<Box<dyn Stream<Item = Result<v1::RaftAppendResponse, Status>> + Send>>;
 
-impl Service {
+impl RaftService {
     /// Refuses a request for another manager, which may have had the same address.
     fn check_target(&self, to: u64) -> Result<(), Status> {
         if self.inner.ending.is_cancelled() {
@@ -170,7 +170,7 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 }
 
 #[tonic::async_trait]
-impl raft_server::Raft for Service {
+impl raft_server::Raft for RaftService {
     type AppendStreamStream = AppendReplies;
     type HeartbeatsStream = AppendReplies;
 
@@ -318,7 +318,7 @@ impl raft_server::Raft for Service {
     }
 }
 
-impl Service {
+impl RaftService {
     /// Decodes and checks a request of an append stream.
     fn check_streamed(
         &self,
@@ -445,7 +445,7 @@ mod tests {
         let parts = Parts { log, closer: Some(closer), snapshots, connect: network::connect_with(Arc::new(Nothing)) };
         let engine = config.engine().unwrap();
         let raft = Runtime::scope(1, Raft::start(config, engine, Arc::new(Nothing), parts)).await.unwrap();
-        let service = Service { inner: Arc::clone(&raft.inner), authorizer: Arc::new(Nothing) };
+        let service = RaftService { inner: Arc::clone(&raft.inner), authorizer: Arc::new(Nothing) };
         let send = |term, prev: Option<LogId>, new: Option<LogId>| {
             let entries = new.map(|log_id| Entry { log_id, payload: Payload::Blank }).into_iter().collect();
             let vote = Vote::new_committed(term, LEADER);

@@ -50,7 +50,7 @@ struct Description {
     image: String,
     config: Map<String, Value>,
     #[serde(default)]
-    state: State,
+    state: DockerState,
     #[serde(default)]
     has_been_manually_stopped: bool,
     #[serde(default)]
@@ -71,7 +71,7 @@ struct MountPoint {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct State {
+struct DockerState {
     running: bool,
 }
 

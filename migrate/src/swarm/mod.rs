@@ -11,7 +11,7 @@ mod request;
 mod spec;
 
 pub use objects::Store;
-pub use request::{Hold, Note, NoteKind, Request, request, started};
+pub use request::{Hold, ImportRequest, Note, NoteKind, request, started};
 
 #[cfg(test)]
 mod tests;

@@ -38,7 +38,7 @@ impl std::fmt::Debug for Store {
 
 /// The manager's identity at the start of its log.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Member {
+struct ManagerIdentity {
     #[prost(string, tag = "2")]
     node_id: String,
 }
@@ -74,7 +74,7 @@ impl Store {
         if store.cluster.id.is_empty() {
             return Err(Error::damaged(directory, "it has no swarm"));
         }
-        store.manager = Member::decode(metadata.as_slice()).map(|member| member.node_id).unwrap_or_default();
+        store.manager = ManagerIdentity::decode(metadata.as_slice()).map(|member| member.node_id).unwrap_or_default();
         Ok(store)
     }
 

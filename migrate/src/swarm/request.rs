@@ -62,14 +62,14 @@ pub struct Note {
 }
 
 /// The request for a new swarm, and what will be different in it. The body contains secrets.
-pub struct Request {
+pub struct ImportRequest {
     /// The body of `POST /swarm/import`, without addresses.
     pub body: Value,
     /// What will be different in the new swarm.
     pub notes: Vec<Note>,
 }
 
-impl std::fmt::Debug for Request {
+impl std::fmt::Debug for ImportRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Request").field("notes", &self.notes).finish_non_exhaustive()
     }
@@ -92,7 +92,7 @@ impl Notes {
 /// Creates the request. `hostname`: of the machine that becomes the first manager. Without it, this is the manager whose files
 /// `store` was read from.
 #[must_use]
-pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> Request {
+pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> ImportRequest {
     let mut notes = Notes::default();
     let spec = store.cluster.spec.clone().unwrap_or_default();
     let log_driver = spec.task_defaults.and_then(|defaults| defaults.log_driver);
@@ -126,7 +126,7 @@ pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> Request {
         "Configs": configs.collect::<Vec<_>>(),
         "Services": services,
     });
-    Request { body, notes: notes.0 }
+    ImportRequest { body, notes: notes.0 }
 }
 
 /// The node of the Docker Swarm that this machine is.

@@ -49,7 +49,7 @@ fn compare(path: &str, docker: &Value, ours: &Value) {
 #[test]
 fn services_are_those_that_docker_shows() {
     let store = Store::read(&sample("swarm"), None).unwrap();
-    let Request { body, notes } = request(&store, None, Hold::CompletedJobs);
+    let ImportRequest { body, notes } = request(&store, None, Hold::CompletedJobs);
     let expected: Value = serde_json::from_slice(&fs::read(sample("services.json")).unwrap()).unwrap();
     let services = body["Services"].as_array().unwrap();
     assert_eq!(expected.as_array().unwrap().len(), services.len());

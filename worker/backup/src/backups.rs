@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::command;
 use crate::history::{Histories, History, Run};
-use crate::plan::{DEFAULT_ENV_FILE, Plan, parse_env};
+use crate::plan::{BackupPlan, DEFAULT_ENV_FILE, parse_env};
 use crate::repository::{Id, Location, Repository, Snapshot, Summary};
 
 /// Maximum time between two checks of the schedules. New volumes are found within this time.
@@ -139,7 +139,7 @@ impl Backups {
     ///
     /// # Errors
     /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
-    pub fn back_up(&self, volume: &str, plan: Plan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
+    pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
         self.0.engine.volume(volume)?;
         let location = location(&plan, secrets)?;
         let (busy, this) = (self.start(volume)?, self.clone());
@@ -163,7 +163,7 @@ impl Backups {
     pub fn restore(
         &self,
         volume: &str,
-        plan: &Plan,
+        plan: &BackupPlan,
         secrets: Option<Secrets>,
         choice: Choice,
         force: bool,
@@ -186,7 +186,12 @@ impl Backups {
     ///
     /// # Errors
     /// The repository can't be read.
-    pub async fn snapshots(&self, volume: &str, plan: &Plan, secrets: Option<Secrets>) -> Result<Vec<(Id, Snapshot)>> {
+    pub async fn snapshots(
+        &self,
+        volume: &str,
+        plan: &BackupPlan,
+        secrets: Option<Secrets>,
+    ) -> Result<Vec<(Id, Snapshot)>> {
         let (location, hostname, stop) = (location(plan, secrets)?, self.0.hostname.clone(), self.0.stop.child_token());
         let list = move || Repository::open(&location, &hostname, false, stop)?.snapshots();
         let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
@@ -224,7 +229,7 @@ impl Backups {
         self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
         let mut pause = INTERVAL;
         for volume in volumes {
-            let plan = match Plan::of(&volume.labels) {
+            let plan = match BackupPlan::of(&volume.labels) {
                 Ok(Some(plan)) => plan,
                 Ok(None) => continue,
                 Err(error) => {
@@ -287,14 +292,14 @@ impl Backups {
     }
 
     /// Makes a backup, and notes its result.
-    async fn record(&self, volume: &str, plan: &Plan, location: Location, context: Context) -> Result<Run> {
+    async fn record(&self, volume: &str, plan: &BackupPlan, location: Location, context: Context) -> Result<Run> {
         let started_ns = now_ns();
         let result = self.run_with_commands(volume, plan, location, context).await;
         self.note(volume, plan, started_ns, result)
     }
 
     /// Notes the result of a backup in the volume's history and in the log.
-    fn note(&self, volume: &str, plan: &Plan, started_ns: i64, result: Result<Run>) -> Result<Run> {
+    fn note(&self, volume: &str, plan: &BackupPlan, started_ns: i64, result: Result<Run>) -> Result<Run> {
         let run = result.unwrap_or_else(|error| Run { error: error.to_string(), ..Run::default() });
         let run = Run { started_ns, ended_ns: now_ns(), target: plan.target.clone(), ..run };
         let Run { snapshot, size, added, error, .. } = &run;
@@ -311,7 +316,13 @@ impl Backups {
     }
 
     /// Makes a backup between its two commands. The second one always runs.
-    async fn run_with_commands(&self, volume: &str, plan: &Plan, location: Location, context: Context) -> Result<Run> {
+    async fn run_with_commands(
+        &self,
+        volume: &str,
+        plan: &BackupPlan,
+        location: Location,
+        context: Context,
+    ) -> Result<Run> {
         let container = command::container(&self.0.engine, volume, plan)?;
         let run = async |command: &str| match &container {
             Some(container) if !command.is_empty() => command::run(&self.0.engine, container, command).await,
@@ -333,7 +344,7 @@ impl Backups {
         }
     }
 
-    async fn read_volume(&self, volume: &str, plan: &Plan, location: Location, context: Context) -> Result<Run> {
+    async fn read_volume(&self, volume: &str, plan: &BackupPlan, location: Location, context: Context) -> Result<Run> {
         let content = self.0.engine.volume_content(volume).await?;
         if is_within(Path::new(&location.target), content.path()) {
             return Err(Error::Invalid(format!(
@@ -401,7 +412,7 @@ fn failed(error: &std::io::Error) -> Error {
 }
 
 /// Where a repository is, with its secrets: those of the request, else those in the plan's file.
-fn location(plan: &Plan, secrets: Option<Secrets>) -> Result<Location> {
+fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     if plan.target.is_empty() {
         return Err(Error::Invalid("the target of the backup is missing: a directory, or s3://BUCKET/PATH".to_owned()));
     }

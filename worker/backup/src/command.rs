@@ -6,7 +6,7 @@ use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, Result};
 use skep_runtime::ExecSpec;
 use tokio::io::AsyncReadExt as _;
 
-use crate::plan::Plan;
+use crate::plan::BackupPlan;
 
 /// Maximum time of a command: the dump of a large database takes hours.
 const TIMEOUT: Duration = Duration::from_secs(12 * 3600);
@@ -16,7 +16,7 @@ const MAX_OUTPUT: usize = 2000;
 const SERVICE_LABELS: [&str; 2] = ["com.docker.swarm.service.name", "com.docker.compose.service"];
 
 /// The container for the commands of a backup. `None`: there are no commands.
-pub(crate) fn container(engine: &Engine, volume: &str, plan: &Plan) -> Result<Option<String>> {
+pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Result<Option<String>> {
     if plan.before.is_empty() && plan.after.is_empty() {
         return Ok(None);
     }

@@ -12,5 +12,5 @@ mod repository;
 
 pub use backups::{Backups, Choice, Restored, Secrets, Work};
 pub use history::{History, Run};
-pub use plan::{DEFAULT_ENV_FILE, Plan};
+pub use plan::{BackupPlan, DEFAULT_ENV_FILE};
 pub use repository::{Id, Snapshot, Summary};

@@ -32,7 +32,7 @@ const SECOND: i64 = 1_000_000_000;
 
 /// How a volume is backed up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct BackupPlan {
     /// The directory or `s3://` address of the repository.
     pub target: String,
     /// How many snapshots are kept; `None`: all.
@@ -51,7 +51,7 @@ pub struct Plan {
     pub time_zone: String,
 }
 
-impl Plan {
+impl BackupPlan {
     /// Reads the labels of a volume. `None`: it has none about backups.
     ///
     /// # Errors
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn labels_are_read_and_written() {
-        assert_eq!(Plan::of(&labels(&[("a", "b")])), Ok(None));
+        assert_eq!(BackupPlan::of(&labels(&[("a", "b")])), Ok(None));
         let all = labels(&[
             ("a", "b"),
             (SCHEDULE, "0 3 * * *"),
@@ -175,7 +175,7 @@ mod tests {
             (KEEP, "7"),
             (BEFORE, "pg_dump"),
         ]);
-        let plan = Plan::of(&all).unwrap().unwrap();
+        let plan = BackupPlan::of(&all).unwrap().unwrap();
         assert_eq!((plan.keep, plan.before.as_str()), (Some(7), "pg_dump"));
         let mut written = labels(&[("a", "b"), (AFTER, "old")]);
         plan.write(&mut written);
@@ -189,7 +189,7 @@ mod tests {
             (&[(TARGET, "/b"), (SCHEDULE, "0 3 * * *"), (TIME_ZONE, "Berlin")], "use a name such as"),
             (&[(TARGET, "/b"), ("skep.backup.every", "1d")], "unknown label skep.backup.every"),
         ] {
-            let error = Plan::of(&labels(wrong)).unwrap_err();
+            let error = BackupPlan::of(&labels(wrong)).unwrap_err();
             assert!(error.contains(part), "{wrong:?}: {error}");
         }
     }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn missed_backups_are_made_up_for_once() {
         let at = |time: &str| time.parse::<Timestamp>().unwrap().as_second() * SECOND;
-        let plan = Plan { schedule: "0 3 * * *".into(), ..Plan::default() };
+        let plan = BackupPlan { schedule: "0 3 * * *".into(), ..BackupPlan::default() };
         for (since, now, due) in [
             ("2026-05-01T03:00:00Z", "2026-05-01T12:00:00Z", "2026-05-02T03:00:00Z"),
             ("2026-05-01T02:59:59Z", "2026-05-01T12:00:00Z", "2026-05-01T03:00:00Z"),
@@ -208,7 +208,7 @@ mod tests {
         ] {
             assert_eq!(plan.due(at(since), at(now)), Some(at(due)), "{since} {now}");
         }
-        assert_eq!(Plan::default().due(0, 0), None);
+        assert_eq!(BackupPlan::default().due(0, 0), None);
     }
 
     #[test]

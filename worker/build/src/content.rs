@@ -17,9 +17,9 @@ use skep_tree::root::{self, Root};
 use skep_tree::{MAX_DEPTH, attributes};
 
 /// Collects the inputs of a step.
-pub(crate) struct Key(Sha256);
+pub(crate) struct CacheKey(Sha256);
 
-impl Key {
+impl CacheKey {
     /// `version`: must change when the meaning of the fields changes.
     pub(crate) fn new(version: &str) -> Self {
         let mut key = Self(Sha256::new());
@@ -70,7 +70,7 @@ impl Key {
 }
 
 struct Walk<'a> {
-    key: &'a mut Key,
+    key: &'a mut CacheKey,
     excluded: &'a Excluded,
     owner: Option<Owner>,
     buffer: Vec<u8>,

@@ -9,7 +9,7 @@ use skep_image::{Limits, Workspace};
 
 use skep_tree::{Owner, user};
 
-use crate::content::Key;
+use crate::content::CacheKey;
 use crate::dockerfile::Copy;
 use crate::files::CopyRules;
 use crate::mode::ModeChange;
@@ -84,7 +84,7 @@ impl Task {
     /// Adds the sources and the options to the cache key.
     pub(crate) fn digest(
         &self,
-        key: &mut Key,
+        key: &mut CacheKey,
         from: &Root,
         found: &[SourceFile],
         owner: Option<Owner>,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
 
-use crate::{Network, Output, Repository};
+use crate::{Output, Repository, StepNetwork};
 
 /// A bind mount from another file system: a stage, an image or a context.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct Execution {
     /// User.
     pub user: String,
     /// Network.
-    pub network: Network,
+    pub network: StepNetwork,
     /// Lines of `/etc/hosts`.
     pub hosts: Vec<(String, Vec<String>)>,
     /// Bind mounts from other file systems.

@@ -63,8 +63,8 @@ pub struct Options {
     /// Look up base images in their registry, also if the node has them.
     pub pull: bool,
     /// Default network of `RUN` instructions.
-    pub network: Network,
-    /// Whether `RUN --network=host` is allowed. It always is if `network` is [`Network::Host`].
+    pub network: StepNetwork,
+    /// Whether `RUN --network=host` is allowed. It always is if `network` is [`StepNetwork::Host`].
     pub allow_host_network: bool,
     /// Entries for `/etc/hosts`: address and names.
     pub hosts: Vec<(String, Vec<String>)>,
@@ -124,7 +124,7 @@ pub struct Ulimit {
 
 /// Network of a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Network {
+pub enum StepNetwork {
     /// The default one.
     #[default]
     Default,

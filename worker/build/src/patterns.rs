@@ -2,10 +2,10 @@
 
 /// A pattern with `*`, `?`, `[a-z]` and escapes. `**` matches any number of directories, if it is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pattern(Vec<Token>);
+pub struct Pattern(Vec<PatternToken>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Token {
+enum PatternToken {
     /// This character.
     One(char),
     /// `?`: any character except a slash.
@@ -32,15 +32,15 @@ impl Pattern {
                     match (directories, chars.peek()) {
                         (true, Some('/')) => {
                             chars.next();
-                            if chars.peek().is_none() { Token::Rest } else { Token::Directories }
+                            if chars.peek().is_none() { PatternToken::Rest } else { PatternToken::Directories }
                         }
-                        (true, _) => Token::Rest,
-                        (false, _) => Token::Star,
+                        (true, _) => PatternToken::Rest,
+                        (false, _) => PatternToken::Star,
                     }
                 }
-                '*' => Token::Star,
-                '?' => Token::Any,
-                '\\' => Token::One(chars.next()?),
+                '*' => PatternToken::Star,
+                '?' => PatternToken::Any,
+                '\\' => PatternToken::One(chars.next()?),
                 '[' => {
                     let negated = chars.next_if(|c| *c == '^' || *c == '!').is_some();
                     let mut ranges = Vec::new();
@@ -56,9 +56,9 @@ impl Pattern {
                         let high = if chars.next_if_eq(&'-').is_some() { chars.next()? } else { low };
                         ranges.push((low, high));
                     }
-                    Token::Class(ranges, negated)
+                    PatternToken::Class(ranges, negated)
                 }
-                c => Token::One(c),
+                c => PatternToken::One(c),
             });
         }
         Some(Self(tokens))
@@ -67,7 +67,10 @@ impl Pattern {
     /// Whether the complete path matches. The time is proportional to the product of both lengths.
     pub fn matches(&self, path: &str) -> bool {
         // Patterns come from clients. This check limits the work for a pattern that is much longer than the path.
-        let single = self.0.iter().filter(|token| matches!(token, Token::One(_) | Token::Any | Token::Class(..)));
+        let single = self
+            .0
+            .iter()
+            .filter(|token| matches!(token, PatternToken::One(_) | PatternToken::Any | PatternToken::Class(..)));
         if single.count() > path.len() {
             return false;
         }
@@ -78,23 +81,23 @@ impl Pattern {
             let mut next = vec![false; last + 1];
             for (index, token) in self.0.iter().enumerate().filter(|(index, _)| at[*index]) {
                 let passed = match token {
-                    Token::One(one) => *one == c,
-                    Token::Any => c != '/',
-                    Token::Star if c != '/' => {
+                    PatternToken::One(one) => *one == c,
+                    PatternToken::Any => c != '/',
+                    PatternToken::Star if c != '/' => {
                         self.enter(&mut next, index);
                         false
                     }
-                    Token::Star => false,
-                    Token::Rest => {
+                    PatternToken::Star => false,
+                    PatternToken::Rest => {
                         self.enter(&mut next, index);
                         false
                     }
-                    Token::Directories => {
+                    PatternToken::Directories => {
                         // Inside of a directory name until the next slash.
                         next[index] = true;
                         c == '/'
                     }
-                    Token::Class(ranges, negated) => {
+                    PatternToken::Class(ranges, negated) => {
                         let within = ranges.iter().any(|(low, high)| (*low..=*high).contains(&c));
                         within != *negated && c != '/'
                     }
@@ -111,7 +114,7 @@ impl Pattern {
     /// Marks a token as possible next one, and the following ones as long as tokens can match nothing.
     fn enter(&self, at: &mut [bool], mut index: usize) {
         at[index] = true;
-        while let Some(Token::Star | Token::Rest | Token::Directories) = self.0.get(index) {
+        while let Some(PatternToken::Star | PatternToken::Rest | PatternToken::Directories) = self.0.get(index) {
             index += 1;
             at[index] = true;
         }

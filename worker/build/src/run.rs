@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use skep_image::{CacheMount, Workspace};
 
-use crate::content::Key;
+use crate::content::CacheKey;
 use crate::dockerfile::{Mount, MountKind, Run, RunNetwork, Sharing};
 use crate::facilities::{Directory, LayerMount, Memory, SecretFile};
 use crate::image::Image;
 use crate::patterns::Excluded;
 use crate::plan::Origin;
 use crate::solve::{Context, Files, blocking};
-use crate::{Execution, Network, Options, dockerfile::CommandLine};
+use crate::{Execution, Options, StepNetwork, dockerfile::CommandLine};
 use skep_tree::root::{Root, clean};
 
 /// Directory in the container for scripts of here-documents.
@@ -48,7 +48,12 @@ pub(crate) fn shown(run: &Run, image: &Image, args: &[String]) -> String {
 }
 
 /// Adds the inputs of an instruction to the cache key, including mounted files.
-pub(crate) fn digest(key: &mut Key, run: &Run, network: &Network, mounted: &[Option<Files>]) -> Result<(), String> {
+pub(crate) fn digest(
+    key: &mut CacheKey,
+    run: &Run,
+    network: &StepNetwork,
+    mounted: &[Option<Files>],
+) -> Result<(), String> {
     key.add(format!("{:?} {network:?} {}", run.script, run.insecure).as_bytes());
     for (mount, files) in run.mounts.iter().zip(mounted) {
         // The content of secrets and caches is not an input, only their existence.
@@ -63,11 +68,11 @@ pub(crate) fn digest(key: &mut Key, run: &Run, network: &Network, mounted: &[Opt
 }
 
 /// Network of an instruction. A Dockerfile alone does not get the node's own network: the client has to allow it.
-pub(crate) fn network(wanted: RunNetwork, options: &Options) -> Result<Network, String> {
+pub(crate) fn network(wanted: RunNetwork, options: &Options) -> Result<StepNetwork, String> {
     match wanted {
         RunNetwork::Default => Ok(options.network.clone()),
-        RunNetwork::None => Ok(Network::None),
-        RunNetwork::Host if options.allow_host_network || options.network == Network::Host => Ok(Network::Host),
+        RunNetwork::None => Ok(StepNetwork::None),
+        RunNetwork::Host if options.allow_host_network || options.network == StepNetwork::Host => Ok(StepNetwork::Host),
         RunNetwork::Host => Err("RUN --network=host: network.host is not allowed; build with --allow network.host, \
                                  or with --network host"
             .to_owned()),
@@ -284,13 +289,13 @@ mod tests {
 
     #[test]
     fn a_dockerfile_gets_the_network_of_the_node_only_if_the_client_allows_it() {
-        let bridge = Network::Bridge("net".to_owned());
+        let bridge = StepNetwork::Bridge("net".to_owned());
         for (wanted, network, allowed, expected) in [
             (RunNetwork::Default, &bridge, false, Some(&bridge)),
-            (RunNetwork::None, &Network::Host, true, Some(&Network::None)),
-            (RunNetwork::Host, &Network::Default, false, None),
-            (RunNetwork::Host, &Network::Default, true, Some(&Network::Host)),
-            (RunNetwork::Host, &Network::Host, false, Some(&Network::Host)),
+            (RunNetwork::None, &StepNetwork::Host, true, Some(&StepNetwork::None)),
+            (RunNetwork::Host, &StepNetwork::Default, false, None),
+            (RunNetwork::Host, &StepNetwork::Default, true, Some(&StepNetwork::Host)),
+            (RunNetwork::Host, &StepNetwork::Host, false, Some(&StepNetwork::Host)),
         ] {
             let options = Options { network: network.clone(), allow_host_network: allowed, ..Options::default() };
             assert_eq!(super::network(wanted, &options).ok().as_ref(), expected, "{wanted:?} {network:?} {allowed}");

@@ -57,11 +57,11 @@ pub(crate) struct Context {
     pub(crate) commands: Semaphore,
 }
 
-type Stage = Shared<BoxFuture<'static, Result<Arc<State>, Error>>>;
+type Stage = Shared<BoxFuture<'static, Result<Arc<StageState>, Error>>>;
 
 /// The state of a stage after its last step.
 #[derive(Clone)]
-pub(crate) struct State {
+pub(crate) struct StageState {
     pub(crate) image: Image,
     pub(crate) files: Snapshot,
     pub(crate) args: HashMap<String, String>,
@@ -71,7 +71,7 @@ pub(crate) struct State {
     pub(crate) steps: Vec<CachedStep>,
 }
 
-impl State {
+impl StageState {
     /// Applies the result of a step.
     pub(crate) fn advance(&mut self, key: Digest, shown: String, entry: CacheEntry) {
         self.image.add_step(shown, entry.created, entry.snapshot.diff_ids() != self.files.diff_ids());
@@ -216,7 +216,7 @@ fn remember(workspace: &Workspace, results: &[(Digest, CacheEntry)]) {
 }
 
 /// Builds a stage in a separate task, because nested stages in one task could overflow its stack.
-async fn stage_result(context: Arc<Context>, index: usize) -> Result<Arc<State>, Error> {
+async fn stage_result(context: Arc<Context>, index: usize) -> Result<Arc<StageState>, Error> {
     let stage = AbortOnDropHandle::new(tokio::spawn(async move { context.stage(index).await.map(Arc::new) }));
     stage.await.unwrap_or_else(|error| Err(Error::Invalid(format!("a stage was aborted: {error}"))))
 }
@@ -235,7 +235,7 @@ impl Context {
         std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn finish(&self, target: Result<Arc<State>, Error>) -> Result<Built, Error> {
+    fn finish(&self, target: Result<Arc<StageState>, Error>) -> Result<Built, Error> {
         remember(&self.workspace, &self.take_results());
         let state = target?;
         let mut image = state.image.clone();
@@ -319,7 +319,7 @@ impl Context {
         found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
     }
 
-    async fn stage(self: &Arc<Self>, index: usize) -> Result<State, Error> {
+    async fn stage(self: &Arc<Self>, index: usize) -> Result<StageState, Error> {
         let planned = &self.plan.stages[index];
         let first = planned.first;
         self.progress.event(first, Event::Started);
@@ -350,7 +350,7 @@ impl Context {
         error
     }
 
-    async fn begin(&self, index: usize, origin: &Origin) -> Result<State, Error> {
+    async fn begin(&self, index: usize, origin: &Origin) -> Result<StageState, Error> {
         let (mut steps, mut args, mut declared) = (Vec::new(), HashMap::new(), Vec::new());
         let (mut image, files) = match origin {
             Origin::Scratch => {
@@ -378,7 +378,7 @@ impl Context {
             }
         };
         image.begin_stage();
-        Ok(State { image, files, args, declared, steps })
+        Ok(StageState { image, files, args, declared, steps })
     }
 
     /// Executes a step. Returns whether the result is from the cache.
@@ -387,7 +387,7 @@ impl Context {
         stage: usize,
         number: usize,
         step: &Step,
-        state: &mut State,
+        state: &mut StageState,
     ) -> Result<bool, Error> {
         let lookup = |name: &str| state.image.env(name).or_else(|| state.args.get(name).cloned());
         let instruction = step.instruction.expand(self.plan.file.escape, &lookup);
@@ -409,7 +409,7 @@ impl Context {
     }
 
     /// Sets variables for `ARG`: the value from the build options, the default, or the value of a global `ARG`.
-    fn declare(&self, args: Vec<Arg>, state: &mut State) -> Result<(), Error> {
+    fn declare(&self, args: Vec<Arg>, state: &mut StageState) -> Result<(), Error> {
         let mut declared = Vec::new();
         for arg in args {
             let given = self.options.args.get(&arg.name).cloned().or(arg.default);
@@ -425,7 +425,7 @@ impl Context {
     }
 
     /// Checks the total size of the variables.
-    fn check_variables(state: &State) -> Result<(), Error> {
+    fn check_variables(state: &StageState) -> Result<(), Error> {
         let args: usize = state.args.values().map(String::len).sum();
         let env: usize = state.image.config.env.iter().map(String::len).sum();
         if args + env > MAX_VARIABLES {

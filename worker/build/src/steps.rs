@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use skep_image::Snapshot;
 
-use crate::content::Key;
+use crate::content::CacheKey;
 use crate::dockerfile::{Copy, Run};
 use crate::image::Image;
 use crate::plan::Origin;
 use crate::progress::Event;
-use crate::solve::{Context, Files, State, VERSION, blocking, merge};
+use crate::solve::{Context, Files, StageState, VERSION, blocking, merge};
 use crate::{Error, Execution, Repository, copy, files, run, variables};
 use skep_tree::root::{Root, clean};
 
@@ -30,7 +30,7 @@ impl Context {
         stage: usize,
         number: usize,
         run: &Run,
-        state: &mut State,
+        state: &mut StageState,
     ) -> Result<bool, Error> {
         if run.insecure {
             return Err(Error::Invalid(
@@ -46,7 +46,7 @@ impl Context {
         let of_args: Vec<String> =
             of_args.filter_map(|name| Some(format!("{name}={}", state.args.get(name)?))).collect();
         env.extend(of_args.iter().cloned());
-        let mut key = Key::new(VERSION);
+        let mut key = CacheKey::new(VERSION);
         key.add(b"run");
         key.add(chain(&state.files).as_bytes());
         key.add_all(&args);
@@ -113,7 +113,7 @@ impl Context {
         stage: usize,
         copy: Copy,
         is_add: bool,
-        state: &mut State,
+        state: &mut StageState,
     ) -> Result<bool, Error> {
         let name = if is_add { "ADD" } else { "COPY" };
         let destination = destination(&state.image, &copy.destination);
@@ -131,7 +131,7 @@ impl Context {
         let link = copy.link && copy.chown.as_deref().is_none_or(|owner| !owner.contains(|c: char| c.is_alphabetic()));
         let below = if link { Snapshot::default() } else { state.files.clone() };
         let task = Arc::new(copy::Task::new(copy, destination, is_add).map_err(Error::Invalid)?);
-        let mut key = Key::new(VERSION);
+        let mut key = CacheKey::new(VERSION);
         key.add(b"copy");
         key.add(chain(&below).as_bytes());
         let (of_task, of_source) = (Arc::clone(&task), source.clone());
@@ -232,11 +232,16 @@ impl Context {
         .await
     }
 
-    pub(crate) async fn workdir(self: &Arc<Self>, stage: usize, path: &str, state: &mut State) -> Result<bool, Error> {
+    pub(crate) async fn workdir(
+        self: &Arc<Self>,
+        stage: usize,
+        path: &str,
+        state: &mut StageState,
+    ) -> Result<bool, Error> {
         let path = state.image.absolute(path);
         state.image.set_working_dir(&path);
         let shown = format!("WORKDIR {path}");
-        let mut key = Key::new(VERSION);
+        let mut key = CacheKey::new(VERSION);
         key.add_all([b"workdir", chain(&state.files).as_bytes(), path.as_bytes(), state.image.config.user.as_bytes()]);
         let (workspace, facilities) = (Arc::clone(&self.workspace), Arc::clone(&self.facilities));
         let (below, user) = (state.files.clone(), state.image.config.user.clone());

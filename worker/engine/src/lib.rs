@@ -26,7 +26,7 @@ pub use container::processors::parse_set as parse_cpu_set;
 pub use container::state::{ContainerInfo, RunState};
 pub use container::streams::Attachment;
 pub use container::update::Update;
-pub use container::{Condition, spec};
+pub use container::{WaitCondition, spec};
 pub use engine::{Config, Engine, NodeDns};
 pub use error::{Error, Result};
 pub use events::{Action, Event, NetworkAction, Observer, VolumeAction};

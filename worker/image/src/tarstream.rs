@@ -18,7 +18,7 @@ const TYPE_OFFSET: usize = 156;
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     File,
     Directory,
     Symlink,
@@ -31,7 +31,7 @@ pub(crate) enum Kind {
 /// An entry of an archive, without its content.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
     /// The path in the archive. Not validated: it can be absolute or contain `..`.
     pub(crate) path: Vec<u8>,
     pub(crate) link: Vec<u8>,
@@ -208,7 +208,7 @@ impl<R: Read> TarReader<R> {
         let number = |field: io::Result<u64>| field.map_err(|e| self.damaged(e.to_string()));
         let id = |value: u64| u32::try_from(value).map_err(|_| self.damaged("an owner's id is out of range"));
         let mut entry = Entry {
-            kind: Kind::File,
+            kind: EntryKind::File,
             path,
             link: link.unwrap_or_default(),
             mode: header.mode().map_err(|e| self.damaged(e.to_string()))? & 0o7777,
@@ -225,26 +225,26 @@ impl<R: Read> TarReader<R> {
         let flag = header.as_bytes()[TYPE_OFFSET];
         entry.kind = match flag {
             // In the v7 format, a directory is a file whose name ends with a slash.
-            0 if entry.path.ends_with(b"/") => Kind::Directory,
-            0 | b'0' | b'7' => Kind::File,
-            b'1' => Kind::Hardlink,
-            b'2' => Kind::Symlink,
-            b'3' => Kind::CharDevice,
-            b'4' => Kind::BlockDevice,
-            b'5' => Kind::Directory,
-            b'6' => Kind::Fifo,
+            0 if entry.path.ends_with(b"/") => EntryKind::Directory,
+            0 | b'0' | b'7' => EntryKind::File,
+            b'1' => EntryKind::Hardlink,
+            b'2' => EntryKind::Symlink,
+            b'3' => EntryKind::CharDevice,
+            b'4' => EntryKind::BlockDevice,
+            b'5' => EntryKind::Directory,
+            b'6' => EntryKind::Fifo,
             other => {
                 let path = String::from_utf8_lossy(&entry.path).into_owned();
                 return Err(Error::Unsupported { path, kind: char::from(other) });
             }
         };
-        if matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
+        if matches!(entry.kind, EntryKind::CharDevice | EntryKind::BlockDevice) {
             let part = |field: io::Result<Option<u32>>| {
                 field.map(Option::unwrap_or_default).map_err(|e| self.damaged(e.to_string()))
             };
             entry.device = (part(header.device_major())?, part(header.device_minor())?);
         }
-        if entry.kind != Kind::File {
+        if entry.kind != EntryKind::File {
             entry.size = 0;
         }
         if entry.path.contains(&0) || entry.link.contains(&0) {

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use crate::codec::limit_of;
 use crate::limits::{Budget, LimitExceeded, Limits};
-use crate::tarstream::{self, Entry, Kind, TarReader};
+use crate::tarstream::{self, Entry, EntryKind, TarReader};
 
 mod attributes;
 mod link;
@@ -26,7 +26,7 @@ pub(crate) mod tree;
 use attributes::{attributes, node_attributes, set_owner, set_times};
 use parents::Parents;
 use path::{EntryPath, NameKind, PathError};
-use tree::Tree;
+use tree::LayerTree;
 
 /// Devices that give no access to the machine, by (major, minor): null, zero, full, random, urandom, tty, console,
 /// ptmx. Some images need them in a chroot.
@@ -146,7 +146,7 @@ fn tar_error(error: tarstream::Error) -> Error {
 }
 
 struct Unpacker<'a> {
-    tree: Tree,
+    tree: LayerTree,
     parents: Parents,
     limits: &'a Limits,
     budgets: &'a mut Budgets,
@@ -169,7 +169,7 @@ struct Unpacker<'a> {
 impl<'a> Unpacker<'a> {
     fn new(target: OwnedFd, parents: Vec<OwnedFd>, limits: &'a Limits, budgets: &'a mut Budgets) -> Self {
         Self {
-            tree: Tree::new(target),
+            tree: LayerTree::new(target),
             parents: Parents::new(parents),
             limits,
             budgets,
@@ -215,7 +215,7 @@ impl<'a> Unpacker<'a> {
     }
 
     fn root(&mut self, entry: &Entry) -> Result<(), Error> {
-        if entry.kind != Kind::Directory {
+        if entry.kind != EntryKind::Directory {
             return Err(refused(&entry.path, "only a directory can be the root of a layer"));
         }
         attributes(self.tree.root(), entry)?;
@@ -272,7 +272,7 @@ impl<'a> Unpacker<'a> {
     ) -> Result<(), Error> {
         let whole = path.joined();
         match entry.kind {
-            Kind::Directory => {
+            EntryKind::Directory => {
                 let fd = match self.remove_existing(parent, &path.name, &whole, true)? {
                     Existing::Keep => open_directory(parent, &path.name, &whole)?,
                     Existing::Free { hidden } => {
@@ -292,26 +292,26 @@ impl<'a> Unpacker<'a> {
                 self.directories.push((whole, entry.mtime));
                 Ok(())
             }
-            Kind::File => {
+            EntryKind::File => {
                 self.budgets.bytes.could_spend(entry.size)?;
                 self.remove_existing(parent, &path.name, &whole, false)?;
                 self.file(parent, &path.name, &whole, entry, payload)
             }
-            Kind::Symlink => {
+            EntryKind::Symlink => {
                 LimitExceeded::check("bytes of a link", entry.link.len() as u64, 4095)?;
                 self.remove_existing(parent, &path.name, &whole, false)?;
                 symlinkat(entry.link.as_slice(), parent, path.name.as_slice())
                     .map_err(io_error("create the link", &whole))?;
                 node_attributes(parent, &path.name, entry, false)
             }
-            Kind::Hardlink => self.hardlink(parent, path, &whole, entry),
-            Kind::CharDevice | Kind::BlockDevice => self.device(parent, path, &whole, entry),
-            Kind::Fifo => self.special(parent, path, &whole, entry, FileType::Fifo),
+            EntryKind::Hardlink => self.hardlink(parent, path, &whole, entry),
+            EntryKind::CharDevice | EntryKind::BlockDevice => self.device(parent, path, &whole, entry),
+            EntryKind::Fifo => self.special(parent, path, &whole, entry, FileType::Fifo),
         }
     }
 
     fn device(&mut self, parent: BorrowedFd<'_>, path: &EntryPath, whole: &[u8], entry: &Entry) -> Result<(), Error> {
-        if entry.kind == Kind::CharDevice && HARMLESS_DEVICES.contains(&entry.device) {
+        if entry.kind == EntryKind::CharDevice && HARMLESS_DEVICES.contains(&entry.device) {
             return self.special(parent, path, whole, entry, FileType::CharacterDevice);
         }
         // Containers get their own /dev, so the device is not needed.

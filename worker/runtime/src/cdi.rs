@@ -70,16 +70,16 @@ struct Described {
 #[serde(rename_all = "camelCase", default)]
 struct Edits {
     env: Vec<String>,
-    device_nodes: Vec<Node>,
+    device_nodes: Vec<CdiDeviceNode>,
     mounts: Vec<Mounted>,
-    hooks: Vec<Program>,
+    hooks: Vec<CdiHook>,
     #[serde(rename = "additionalGids")]
     groups: Vec<u32>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Node {
+struct CdiDeviceNode {
     path: PathBuf,
     host_path: Option<PathBuf>,
     permissions: Option<String>,
@@ -95,7 +95,7 @@ struct Mounted {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Program {
+struct CdiHook {
     hook_name: String,
     path: PathBuf,
     args: Vec<String>,

@@ -23,7 +23,7 @@ const BPF_F_ALLOW_MULTI: u32 = 2;
 
 /// Allows access to a set of devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct DeviceRule {
     devices: DeviceSet,
     /// Bits of `BPF_DEVCG_ACC_*`.
     access: u32,
@@ -38,7 +38,7 @@ struct DeviceSet {
     minor: Option<u32>,
 }
 
-impl Rule {
+impl DeviceRule {
     /// Parses the form `c 189:* rwm`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let words: Vec<&str> = text.split(' ').collect();
@@ -53,7 +53,7 @@ impl Rule {
         let number = |text: &str| (text != "*").then(|| text.parse()).transpose().ok();
         let devices = DeviceSet { kind, major: number(major)?, minor: number(minor)? };
         let access = access.chars().try_fold(0, |bits, letter| Some(bits | 1 << "mrw".find(letter)?))?;
-        (access != 0).then_some(Rule { devices, access })
+        (access != 0).then_some(DeviceRule { devices, access })
     }
 }
 
@@ -87,7 +87,8 @@ pub(crate) fn is_supported() -> bool {
 /// Denies each access that no rule allows, in the cgroup with this directory and its children. The kernel removes the filter
 /// together with the cgroup.
 pub(crate) fn attach(cgroup: &Path, rules: &[String]) -> io::Result<()> {
-    let parse = |rule: &String| Rule::parse(rule).ok_or_else(|| io::Error::other(format!("invalid rule {rule:?}")));
+    let parse =
+        |rule: &String| DeviceRule::parse(rule).ok_or_else(|| io::Error::other(format!("invalid rule {rule:?}")));
     let program = load(&compile(&rules.iter().map(parse).collect::<io::Result<Vec<_>>>()?))?;
     let cgroup = File::open(cgroup)?;
     // With this flag, a child cgroup can add a filter, but can't replace this filter.
@@ -98,7 +99,7 @@ pub(crate) fn attach(cgroup: &Path, rules: &[String]) -> io::Result<()> {
 }
 
 /// Compiles a program that returns 1 if a rule allows the access, and 0 otherwise.
-fn compile(rules: &[Rule]) -> Vec<Instruction> {
+fn compile(rules: &[DeviceRule]) -> Vec<Instruction> {
     const RESULT: u8 = 0;
     const ARGUMENT: u8 = 1;
     const FIELD: u8 = 2;
@@ -174,7 +175,7 @@ mod tests {
 
     #[test]
     fn rules_are_parsed() {
-        let rule = |kind, major, minor, access| Some(Rule { devices: DeviceSet { kind, major, minor }, access });
+        let rule = |kind, major, minor, access| Some(DeviceRule { devices: DeviceSet { kind, major, minor }, access });
         for (text, expected) in [
             ("c 189:* rwm", rule(Some(2), Some(189), None, 7)),
             ("b 8:16 r", rule(Some(1), Some(8), Some(16), 2)),
@@ -186,7 +187,7 @@ mod tests {
             ("c -1:3 r", None),
             ("c 1:4294967296 r", None),
         ] {
-            assert_eq!(Rule::parse(text), expected, "{text}");
+            assert_eq!(DeviceRule::parse(text), expected, "{text}");
         }
     }
 
@@ -196,7 +197,8 @@ mod tests {
             println!("UNTESTED: filters for devices, this process can't load eBPF programs");
             return Ok(());
         }
-        let rules: Vec<Rule> = (0..5000).filter_map(|n| Rule::parse(&format!("c {}:{n} rw", n % 50))).collect();
+        let rules: Vec<DeviceRule> =
+            (0..5000).filter_map(|n| DeviceRule::parse(&format!("c {}:{n} rw", n % 50))).collect();
         load(&compile(&rules)).map(drop)
     }
 }

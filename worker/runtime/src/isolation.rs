@@ -77,20 +77,20 @@ pub(crate) struct PreparedFile {
 }
 
 /// A device node in `/dev`.
-pub(crate) struct Node {
+pub(crate) struct DeviceFile {
     pub(crate) name: &'static str,
     pub(crate) major: u32,
     pub(crate) minor: u32,
 }
 
 /// The standard devices, which every container has.
-pub(crate) const NODES: [Node; 6] = [
-    Node { name: "null", major: 1, minor: 3 },
-    Node { name: "zero", major: 1, minor: 5 },
-    Node { name: "full", major: 1, minor: 7 },
-    Node { name: "random", major: 1, minor: 8 },
-    Node { name: "urandom", major: 1, minor: 9 },
-    Node { name: "tty", major: 5, minor: 0 },
+pub(crate) const NODES: [DeviceFile; 6] = [
+    DeviceFile { name: "null", major: 1, minor: 3 },
+    DeviceFile { name: "zero", major: 1, minor: 5 },
+    DeviceFile { name: "full", major: 1, minor: 7 },
+    DeviceFile { name: "random", major: 1, minor: 8 },
+    DeviceFile { name: "urandom", major: 1, minor: 9 },
+    DeviceFile { name: "tty", major: 5, minor: 0 },
 ];
 /// Symbolic links in `/dev`.
 pub(crate) const LINKS: [(&str, &str); 5] = [

@@ -52,7 +52,7 @@ pub struct LogLine {
 
 /// A record of the log files.
 #[derive(Deserialize)]
-struct Record {
+struct LogRecord {
     log: String,
     stream: Stream,
     #[serde(with = "crate::state::time")]
@@ -332,7 +332,7 @@ fn skip_lines(file: &mut File, mut lines: usize) -> io::Result<()> {
 
 /// Parses a record; `None` if it is damaged, for example after a crash.
 fn parse(line: &[u8]) -> Option<LogLine> {
-    let record: Record = serde_json::from_slice(line).ok()?;
+    let record: LogRecord = serde_json::from_slice(line).ok()?;
     let mut bytes = record.log.into_bytes();
     let partial = bytes.pop_if(|byte| *byte == b'\n').is_none();
     Some(LogLine { stream: record.stream, time: record.time, bytes, partial })

@@ -173,7 +173,7 @@ pub enum Error {
 
 /// A system call that does not simply fail with EPERM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Rule {
+struct SyscallRule {
     name: &'static str,
     action: ScmpAction,
     /// A comparison with the call's first argument.
@@ -181,10 +181,10 @@ struct Rule {
 }
 
 /// The rules for a container with these capabilities. All other system calls fail with EPERM.
-fn rules(caps: &[&str]) -> Vec<Rule> {
-    let allow = |name: &&'static str| Rule { name, action: ScmpAction::Allow, condition: None };
-    let allow_if = |name, op, value| Rule { name, action: ScmpAction::Allow, condition: Some((op, value)) };
-    let mut rules: Vec<Rule> = ALWAYS.iter().chain(ARCH).map(allow).collect();
+fn rules(caps: &[&str]) -> Vec<SyscallRule> {
+    let allow = |name: &&'static str| SyscallRule { name, action: ScmpAction::Allow, condition: None };
+    let allow_if = |name, op, value| SyscallRule { name, action: ScmpAction::Allow, condition: Some((op, value)) };
+    let mut rules: Vec<SyscallRule> = ALWAYS.iter().chain(ARCH).map(allow).collect();
     for (cap, names) in BY_CAPABILITY {
         if caps.contains(cap) {
             rules.extend(names.iter().map(allow));
@@ -195,7 +195,7 @@ fn rules(caps: &[&str]) -> Vec<Rule> {
     if !caps.contains(&"CAP_SYS_ADMIN") {
         rules.push(allow_if("clone", ScmpCompareOp::MaskedEqual(CLONE_NAMESPACES), 0));
         // Its flags are behind a pointer, which a filter can't read. Libraries fall back to clone(2) only after ENOSYS.
-        rules.push(Rule { name: "clone3", action: ScmpAction::Errno(libc::ENOSYS), condition: None });
+        rules.push(SyscallRule { name: "clone3", action: ScmpAction::Errno(libc::ENOSYS), condition: None });
     }
     rules
 }
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
     use crate::caps;
 
-    fn allows(rules: &[Rule], name: &str) -> bool {
+    fn allows(rules: &[SyscallRule], name: &str) -> bool {
         rules.iter().any(|rule| rule.name == name && rule.action == ScmpAction::Allow && rule.condition.is_none())
     }
 

@@ -6,6 +6,7 @@ mod docs;
 mod licences;
 mod places;
 mod purity;
+mod type_names;
 mod unsafety;
 mod words;
 
@@ -31,6 +32,7 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(licences::check(world));
     errors.extend(places::check(world));
     errors.extend(words::check(world));
+    errors.extend(type_names::check(world));
     Findings { errors, warnings: docs::too_long(world) }
 }
 

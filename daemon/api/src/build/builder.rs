@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_build::{
-    Built, Execution, Facilities, Network, Options, Outgoing, Output, Plan, Printer, Progress, Repository, context,
+    Built, Execution, Facilities, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
 };
 use skep_engine::{BuildStep, StepLimits, spec};
 use skep_image::{Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
@@ -17,7 +17,7 @@ use skep_runtime::{InjectedFile, Mount, Resources, Stream, Tree};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use super::client::Client;
+use super::client::BuildClient;
 use super::download::download;
 use super::git;
 use crate::buildkit::ActiveBuilds;
@@ -86,7 +86,7 @@ impl Builder {
         &self,
         url: &str,
         dockerfile: String,
-        client: &dyn Client,
+        client: &dyn BuildClient,
     ) -> Result<BuildContext, ApiError> {
         let workspace = self.workspace().await?;
         let (directory, is_whole) = fetch_files(&workspace, url, client).await?;
@@ -108,7 +108,7 @@ impl Builder {
         plan: Plan,
         options: Options,
         progress: Arc<dyn Progress>,
-        client: Arc<dyn Client>,
+        client: Arc<dyn BuildClient>,
     ) -> Result<Built, skep_build::Error> {
         let BuildContext { workspace, directory, .. } = received;
         let (images, limits) = (self.images.clone(), step_limits(&options.limits));
@@ -174,7 +174,7 @@ const GIT_TOKEN: &str = "GIT_AUTH_TOKEN";
 pub(crate) async fn fetch_files(
     workspace: &Arc<Workspace>,
     url: &str,
-    client: &dyn Client,
+    client: &dyn BuildClient,
 ) -> Result<(PathBuf, bool), ApiError> {
     let directory = workspace.directory()?;
     if let Some(repository) = Repository::parse(url) {
@@ -195,7 +195,7 @@ pub(crate) async fn fetch_files(
 async fn checkout(
     workspace: &Workspace,
     repository: &Repository,
-    client: &dyn Client,
+    client: &dyn BuildClient,
     to: &Path,
 ) -> Result<String, String> {
     let token = client.secret(GIT_TOKEN).await?.and_then(|token| String::from_utf8(token).ok());
@@ -206,7 +206,7 @@ async fn checkout(
 /// The node's facilities for builds.
 struct Sandbox {
     images: Images,
-    client: Arc<dyn Client>,
+    client: Arc<dyn BuildClient>,
     workspace: Arc<Workspace>,
     /// The resource limits of each command.
     limits: StepLimits,
@@ -304,10 +304,10 @@ impl Facilities for Sandbox {
 /// Converts a command of the builder to the engine's form.
 fn step(command: Execution) -> BuildStep {
     let (network, bridge) = match command.network {
-        Network::Default => (LocalNetworkMode::Bridge, String::new()),
-        Network::Bridge(name) => (LocalNetworkMode::Bridge, name),
-        Network::Host => (LocalNetworkMode::Host, String::new()),
-        Network::None => (LocalNetworkMode::None, String::new()),
+        StepNetwork::Default => (LocalNetworkMode::Bridge, String::new()),
+        StepNetwork::Bridge(name) => (LocalNetworkMode::Bridge, name),
+        StepNetwork::Host => (LocalNetworkMode::Host, String::new()),
+        StepNetwork::None => (LocalNetworkMode::None, String::new()),
     };
     let directories = command.directories.into_iter();
     let directories = directories.map(|directory| Mount::bind(directory.source, directory.target, directory.read_only));

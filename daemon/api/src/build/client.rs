@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use skep_registry::Credentials;
 
 /// The client of a build: a BuildKit session, or the request itself.
-pub(crate) trait Client: Send + Sync + 'static {
+pub(crate) trait BuildClient: Send + Sync + 'static {
     /// Returns a secret; `None`: the client has no secret with that id.
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>>;
 
@@ -24,7 +24,7 @@ pub(crate) struct StoredCredentials(pub(crate) BTreeMap<String, Credentials>);
 /// Keys under which clients store credentials for Docker Hub.
 const DOCKER_HUB_KEYS: [&str; 3] = ["https://index.docker.io/v1/", "index.docker.io", "docker.io"];
 
-impl Client for StoredCredentials {
+impl BuildClient for StoredCredentials {
     fn credentials<'a>(&'a self, registry: &'a str) -> BoxFuture<'a, Credentials> {
         let found = if registry == "docker.io" {
             DOCKER_HUB_KEYS.iter().find_map(|name| self.0.get(*name))

@@ -31,7 +31,7 @@ use super::images::SharedBody;
 use super::params::Params;
 use super::{ApiError, clock, events};
 pub(crate) use builder::{BuildContext, Builder, fetch_files};
-use client::{Client, StoredCredentials};
+use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
 
 pub(super) fn routes(builder: Builder) -> Router {
@@ -143,7 +143,7 @@ async fn build(State(builder): State<Builder>, params: Params, request: Request)
 }
 
 /// The build's client: over its BuildKit session if it has one, else the credentials in the request.
-async fn client(builder: &Builder, params: &Params, headers: &HeaderMap) -> Result<Arc<dyn Client>, ApiError> {
+async fn client(builder: &Builder, params: &Params, headers: &HeaderMap) -> Result<Arc<dyn BuildClient>, ApiError> {
     let session = params.text("session");
     if !session.is_empty() {
         return builder.active.client(session).await;

@@ -1,6 +1,6 @@
 //! The query parameters of `POST /build`. Pure.
 
-use skep_build::{CacheOptions, Limits, Network, Options, Ulimit};
+use skep_build::{CacheOptions, Limits, Options, StepNetwork, Ulimit};
 use skep_image::{Platform, Reference};
 
 use super::{list, object};
@@ -73,15 +73,15 @@ fn ulimits(text: Option<&str>) -> Result<Vec<Ulimit>, ApiError> {
 }
 
 /// Parses the network mode of `RUN` commands.
-pub(crate) fn network(mode: &str) -> Result<Network, ApiError> {
+pub(crate) fn network(mode: &str) -> Result<StepNetwork, ApiError> {
     match mode {
-        "" | "default" | "bridge" => Ok(Network::Default),
-        "host" => Ok(Network::Host),
-        "none" => Ok(Network::None),
+        "" | "default" | "bridge" => Ok(StepNetwork::Default),
+        "host" => Ok(StepNetwork::Host),
+        "none" => Ok(StepNetwork::None),
         mode if mode.starts_with("container:") => {
             Err(ApiError::unsupported("a build can't use the network of a container: name a network"))
         }
-        name => Ok(Network::Bridge(name.to_owned())),
+        name => Ok(StepNetwork::Bridge(name.to_owned())),
     }
 }
 

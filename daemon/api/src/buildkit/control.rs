@@ -30,7 +30,7 @@ const SESSION_BUFFER: usize = 64 << 10;
 
 /// Implements BuildKit's gRPC services for one connection.
 #[derive(Clone)]
-pub(super) struct Service {
+pub(super) struct ControlService {
     pub(super) builder: Builder,
 }
 
@@ -101,7 +101,7 @@ fn record(item: &skep_image::CacheItem) -> UsageRecord {
 }
 
 #[tonic::async_trait]
-impl Control for Service {
+impl Control for ControlService {
     type PruneStream = BoxStream<Result<UsageRecord, Status>>;
     type StatusStream = BoxStream<Result<StatusResponse, Status>>;
     type SessionStream = BoxStream<Result<BytesMessage, Status>>;

@@ -12,7 +12,7 @@ use bollard_buildkit_proto::moby::buildkit::v1::frontend::{
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::control::{Service, worker};
+use super::control::{ControlService, worker};
 use super::solve::Build;
 use super::{definition, describe};
 use crate::facilities::BoxStream;
@@ -30,7 +30,7 @@ const CAPABILITIES: [&str; 7] = [
     "frontend.inputs",
 ];
 
-impl Service {
+impl ControlService {
     async fn build_of<T>(&self, request: &Request<T>) -> Result<Arc<Build>, Status> {
         self.builder.active.build(id_of(request)?).await
     }
@@ -53,7 +53,7 @@ fn without_code(code: Code, message: &str) -> Status {
 }
 
 #[tonic::async_trait]
-impl LlbBridge for Service {
+impl LlbBridge for ControlService {
     type ExecProcessStream = BoxStream<Result<ExecMessage, Status>>;
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PongResponse>, Status> {

@@ -22,14 +22,14 @@ const MAX_RECORDS: usize = 50;
 const CLIENT_BUFFER: usize = 256;
 
 /// The latest builds, oldest first.
-pub(super) struct History {
+pub(super) struct BuildHistory {
     records: VecDeque<BuildHistoryRecord>,
     /// The progress messages of ended builds, by the id of the build.
     messages: HashMap<String, Arc<[StatusResponse]>>,
     changes: broadcast::Sender<BuildHistoryEvent>,
 }
 
-impl Default for History {
+impl Default for BuildHistory {
     fn default() -> Self {
         Self { records: VecDeque::new(), messages: HashMap::new(), changes: broadcast::channel(CLIENT_BUFFER).0 }
     }
@@ -45,7 +45,7 @@ fn shown(record: &BuildHistoryRecord) -> BuildHistoryEvent {
     event(if has_ended { BuildHistoryEventType::Complete } else { BuildHistoryEventType::Started }, record.clone())
 }
 
-impl History {
+impl BuildHistory {
     fn add(&mut self, record: BuildHistoryRecord) {
         if self.records.len() == MAX_RECORDS
             && let Some(oldest) = self.records.pop_front()

@@ -37,10 +37,10 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::build::Builder;
-use super::build::client::Client;
+use super::build::client::BuildClient;
 use super::facilities::Upload;
 use super::{ApiError, body};
-use history::History;
+use history::BuildHistory;
 use session::Session;
 use solve::Build;
 
@@ -70,7 +70,7 @@ struct Maps {
     sessions: HashMap<String, Session>,
     /// Builds that wait for a build context from another request.
     uploads: HashMap<String, oneshot::Sender<Upload>>,
-    history: History,
+    history: BuildHistory,
 }
 
 impl ActiveBuilds {
@@ -98,7 +98,7 @@ impl ActiveBuilds {
     }
 
     /// Returns the client of an open session, for requests of secrets and credentials.
-    pub(super) async fn client(&self, id: &str) -> Result<Arc<dyn Client>, ApiError> {
+    pub(super) async fn client(&self, id: &str) -> Result<Arc<dyn BuildClient>, ApiError> {
         let session = self.session(id).await;
         Ok(Arc::new(session.map_err(|status| ApiError::not_found(status.message().to_owned()))?))
     }
@@ -122,7 +122,7 @@ async fn upgrade(mut request: Request) -> Result<(OnUpgrade, Response), ApiError
 async fn grpc(State(builder): State<Builder>, request: Request) -> Result<Response, ApiError> {
     let (upgrade, answer) = upgrade(request).await?;
     let ending = builder.ending.clone();
-    let service = control::Service { builder };
+    let service = control::ControlService { builder };
     let control = ControlServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE);
     let gateway = LlbBridgeServer::new(service).max_decoding_message_size(MAX_MESSAGE);
     let routes = tonic::service::Routes::new(control).add_service(gateway).into_axum_router();

@@ -135,13 +135,13 @@ fn attributes(params: &Params) -> Result<HashMap<String, String>, ApiError> {
 fn exporters(params: &Params) -> Result<Vec<Exporter>, ApiError> {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Output {
+    struct OutputOption {
         r#type: String,
         #[serde(default)]
         attrs: Option<HashMap<String, String>>,
     }
     let text = params.get("outputs").filter(|text| !text.is_empty()).unwrap_or("null");
-    let outputs: Option<Vec<Output>> =
+    let outputs: Option<Vec<OutputOption>> =
         serde_json::from_str(text).map_err(|error| ApiError::bad_request(format!("invalid outputs: {error}")))?;
     let outputs = outputs.unwrap_or_default().into_iter();
     let mut exporters: Vec<Exporter> =

@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Response, Status};
 
 use super::{ActiveBuilds, MAX_MESSAGE};
-use crate::build::client::Client;
+use crate::build::client::BuildClient;
 
 /// Capacity of message channels, in each direction.
 const CHANNEL_CAPACITY: usize = 16;
@@ -105,7 +105,7 @@ fn is_missing(status: &Status) -> bool {
         || status.message().contains("unset ssh forward key")
 }
 
-impl Client for Session {
+impl BuildClient for Session {
     fn credentials<'a>(&'a self, registry: &'a str) -> BoxFuture<'a, Credentials> {
         Box::pin(async move {
             // The name of Docker Hub in the clients' credential store.

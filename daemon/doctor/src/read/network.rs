@@ -15,17 +15,17 @@ const OWN: &str = "skep";
 const MANAGER_PORT: u16 = 2377;
 
 #[derive(Debug, Default)]
-pub(super) struct Network {
+pub(super) struct NetworkFacts {
     pub(super) uplink: Option<Uplink>,
     pub(super) routes: Vec<Route>,
     pub(super) firewall: Option<Firewall>,
 }
 
-pub(super) fn read(is_root: bool) -> Network {
+pub(super) fn read(is_root: bool) -> NetworkFacts {
     // A thread of its own: the caller may run in an async runtime.
     let (uplink, routes) = std::thread::scope(|scope| scope.spawn(routes).join()).unwrap_or_default();
     let firewall = if is_root { firewall().ok() } else { None };
-    Network { uplink, routes, firewall }
+    NetworkFacts { uplink, routes, firewall }
 }
 
 fn is_own(link: &Link) -> bool {

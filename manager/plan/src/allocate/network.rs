@@ -19,7 +19,7 @@ const DEFAULT_SIZE: u8 = 24;
 
 /// The properties of a network that are fixed when it is created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Plan {
+pub(crate) struct FixedProperties {
     pub(crate) vni: u32,
     pub(crate) subnet: Ipv4Net,
     pub(crate) gateway: String,
@@ -67,7 +67,7 @@ pub(crate) enum Error {
 
 /// Chooses the properties that `config` does not set. `more`: the configurations of further subnets. The caller has validated
 /// both.
-pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<Plan, Error> {
+pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> Result<FixedProperties, Error> {
     let used: Vec<(Ipv4Net, &Network)> =
         state.networks().flat_map(|n| subnets_of(n).map(|subnet| (subnet, n.as_ref()))).collect();
     let subnet = match parse_subnet(&config.subnet) {
@@ -103,7 +103,7 @@ pub(crate) fn plan(state: &State, config: &IpamConfig, more: &[IpamConfig]) -> R
         let gateway = config.gateway.parse().unwrap_or_else(|_| wanted.host());
         further.push(Ipv4Net::new_assert(gateway, wanted.prefix_len()));
     }
-    Ok(Plan { vni, subnet, gateway, more: further })
+    Ok(FixedProperties { vni, subnet, gateway, more: further })
 }
 
 /// Checks that no network and no node has addresses in a subnet.

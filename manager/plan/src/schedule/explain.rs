@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::v1::Task;
 
 use super::Group;
-use super::table::{FAILURE_WINDOW, FAILURES, Refusal, Table};
+use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
 use crate::defaults::{SECOND, TASKS_PER_NODE};
 
@@ -25,7 +25,7 @@ enum Reason {
 
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
-    table: &Table<'_>,
+    table: &NodeTable<'_>,
     node: Option<usize>,
     group: &Group<'_>,
     full: &[&str],
@@ -58,7 +58,7 @@ pub(super) fn bound(
 }
 
 /// Why no node is suitable for the tasks of a group.
-pub(super) fn unbound(table: &Table<'_>, group: &Group<'_>, full: &[&str]) -> String {
+pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&str]) -> String {
     let mut counts: BTreeMap<Reason, usize> = BTreeMap::new();
     for at in 0..table.len() {
         *counts.entry(reason(table, at, group, full)).or_default() += 1;
@@ -67,7 +67,7 @@ pub(super) fn unbound(table: &Table<'_>, group: &Group<'_>, full: &[&str]) -> St
 }
 
 /// Names the nodes that were avoided because the service fails there repeatedly.
-pub(super) fn avoided(table: &Table<'_>, failing: &[usize]) -> Option<String> {
+pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String> {
     let nodes = failing.iter().map(|at| hostname(table, *at)).collect::<Vec<_>>().join(", ");
     let minutes = FAILURE_WINDOW / (60 * SECOND);
     (!failing.is_empty()).then(|| {
@@ -76,14 +76,14 @@ pub(super) fn avoided(table: &Table<'_>, failing: &[usize]) -> Option<String> {
 }
 
 /// The host name of a node, or its id.
-fn hostname(table: &Table<'_>, at: usize) -> String {
+fn hostname(table: &NodeTable<'_>, at: usize) -> String {
     let node = table.node(at);
     let hostname = node.description().hostname.as_str();
     if hostname.is_empty() { node.id.clone() } else { hostname.to_owned() }
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
-fn reason(table: &Table<'_>, at: usize, group: &Group<'_>, full: &[&str]) -> Reason {
+fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&str]) -> Reason {
     let refusal = table.refusal(at, group, full);
     if refusal == Some(Refusal::NotReady) {
         return Reason::NotReady;

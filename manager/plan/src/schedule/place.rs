@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use skep_state::State;
 
 use super::Group;
-use super::table::Table;
+use super::table::NodeTable;
 use crate::constraint::Class;
 
 /// The nodes of one class.
@@ -22,7 +22,7 @@ pub(super) struct ClassHeap {
 }
 
 impl ClassHeap {
-    pub(super) fn of(table: &Table<'_>, class: &Class) -> Self {
+    pub(super) fn of(table: &NodeTable<'_>, class: &Class) -> Self {
         let members: Vec<usize> = (0..table.len()).filter(|at| class.check(table.node(*at)).is_ok()).collect();
         let heap = members.iter().map(|at| Reverse((table.load(*at), *at))).collect();
         Self { members, heap }
@@ -36,7 +36,7 @@ impl ClassHeap {
     /// Chooses a node for each unbound task of the group, as long as suitable nodes are left, and updates the load of the nodes.
     pub(super) fn place(
         &mut self,
-        table: &mut Table<'_>,
+        table: &mut NodeTable<'_>,
         view: &State,
         group: &Group<'_>,
         full: &[&str],
@@ -72,7 +72,7 @@ impl ClassHeap {
     /// The node with the lowest load that has no task of the service. Adds all popped nodes to `popped`, for the next group.
     fn next_without_tasks(
         &mut self,
-        table: &Table<'_>,
+        table: &NodeTable<'_>,
         group: &Group<'_>,
         full: &[&str],
         ranked: &BTreeMap<usize, bool>,
@@ -96,7 +96,7 @@ impl ClassHeap {
 /// it.
 fn next_ranked(
     heap: &mut BinaryHeap<Reverse<(bool, u32, u32, usize)>>,
-    table: &Table<'_>,
+    table: &NodeTable<'_>,
     group: &Group<'_>,
     full: &[&str],
 ) -> Option<usize> {

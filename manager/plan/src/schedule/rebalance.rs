@@ -6,13 +6,13 @@ use std::sync::Arc;
 use skep_proto::v1::{Service, Task, TaskMove};
 use skep_state::State;
 
-use super::table::Table;
+use super::table::NodeTable;
 use super::{Group, group_of};
 use crate::constraint::spread_value;
 
 /// The nodes of a service with the number of its tasks on each.
 struct Load<'a, 'v> {
-    table: Table<'v>,
+    table: NodeTable<'v>,
     group: &'a Group<'v>,
     /// By index of the node.
     tasks: Vec<u32>,
@@ -24,7 +24,7 @@ struct Load<'a, 'v> {
 /// between those of the next one, and at last between nodes. `tasks`: the tasks of the service, one for each slot.
 pub(crate) fn moves(view: &State, service: &Service, tasks: &[&Arc<Task>], now_ns: i64) -> Vec<TaskMove> {
     let Some(group) = tasks.first().and_then(|task| group_of(view, task)) else { return Vec::new() };
-    let mut table = Table::of(view);
+    let mut table = NodeTable::of(view);
     table.count_service(view, &group, now_ns);
     let nodes: Vec<usize> = (0..table.len()).filter(|at| group.class.check(table.node(*at)).is_ok()).collect();
     let failing = table.failing(view, &service.id, now_ns);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skep_state::State;
 
 use super::Group;
-use super::table::Table;
+use super::table::NodeTable;
 use crate::constraint::spread_value;
 
 /// The nodes with the same value of a label. The next preference divides them further.
@@ -24,7 +24,7 @@ enum Children {
 
 /// Chooses a node for each unbound task of the group, as long as suitable nodes are left, and updates the load of the nodes.
 pub(super) fn place(
-    table: &mut Table<'_>,
+    table: &mut NodeTable<'_>,
     members: &[usize],
     view: &State,
     group: &Group<'_>,
@@ -43,7 +43,7 @@ pub(super) fn place(
     chosen
 }
 
-fn build(table: &Table<'_>, nodes: Vec<usize>, spread: &[String]) -> Branch {
+fn build(table: &NodeTable<'_>, nodes: Vec<usize>, spread: &[String]) -> Branch {
     let tasks = nodes.iter().map(|at| table.of_service(*at)).sum();
     let children = match spread.split_first() {
         None => Children::Nodes(nodes),
@@ -62,7 +62,7 @@ impl Branch {
     /// Chooses a node in the branch with the fewest tasks of the service.
     fn take(
         &mut self,
-        table: &mut Table<'_>,
+        table: &mut NodeTable<'_>,
         group: &Group<'_>,
         full: &[&str],
         bad: &BTreeMap<usize, bool>,

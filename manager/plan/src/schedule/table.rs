@@ -42,7 +42,7 @@ struct Row<'v> {
 
 /// All nodes by index, in the order of their ids.
 #[derive(Debug)]
-pub(super) struct Table<'v> {
+pub(super) struct NodeTable<'v> {
     rows: Vec<Row<'v>>,
     index: BTreeMap<&'v str, usize>,
     /// Rows in which `replicas` is not zero.
@@ -55,7 +55,7 @@ pub(super) fn reservation(spec: &TaskSpec) -> Resources {
     spec.resources.as_ref().and_then(|r| r.reservations).unwrap_or_default()
 }
 
-impl<'v> Table<'v> {
+impl<'v> NodeTable<'v> {
     pub(super) fn of(view: &'v State) -> Self {
         let mut rows = Vec::new();
         let mut index = BTreeMap::new();
@@ -99,7 +99,7 @@ impl<'v> Table<'v> {
         self.rows[at].tasks
     }
 
-    /// The number of tasks on the node that belong to the service of the last [`Table::count_service`].
+    /// The number of tasks on the node that belong to the service of the last [`NodeTable::count_service`].
     pub(super) fn of_service(&self, at: usize) -> u32 {
         self.rows[at].of_service
     }

@@ -108,7 +108,7 @@ impl Health {
 type ConnectionKey = (String, Purpose);
 
 /// The connections to all other managers.
-pub(crate) struct Pool {
+pub(crate) struct ConnectionPool {
     connect: Connect,
     open: Mutex<HashMap<ConnectionKey, (Connection, Arc<Health>)>>,
     /// Unfinished calls. They are aborted when the pool is dropped.
@@ -132,7 +132,7 @@ const SUPERSEDED: u8 = 2;
 const SUPERSEDE_IGNORED: u8 = 3;
 const SUPERSEDE_ANNOUNCED: u8 = 4;
 
-impl Pool {
+impl ConnectionPool {
     pub(crate) fn new(connect: Connect) -> Self {
         Self {
             connect,

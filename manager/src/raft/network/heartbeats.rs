@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use super::{CALL_DEADLINE, Connection, Health, Pool, RaftClient};
+use super::{CALL_DEADLINE, Connection, ConnectionPool, Health, RaftClient};
 
 /// The stream to one manager.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(super) enum HeartbeatStream {
 
 impl HeartbeatStream {
     /// Opens the stream in the background, unless that was done already.
-    pub(super) fn open(&mut self, pool: &Pool, client: (RaftClient<Connection>, Arc<Health>)) {
+    pub(super) fn open(&mut self, pool: &ConnectionPool, client: (RaftClient<Connection>, Arc<Health>)) {
         if !matches!(self, Self::Closed) {
             return;
         }

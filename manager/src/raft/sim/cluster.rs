@@ -15,7 +15,7 @@ use tonic::{Extensions, Status};
 
 use super::disk::{self, Disk};
 use super::invariants::Invariants;
-use super::net::{Net, Process};
+use super::net::{ManagerProcess, Net};
 use super::reads;
 use crate::raft::crypt::Cipher;
 use crate::raft::log_store::LogStore;
@@ -81,7 +81,7 @@ impl Authorizer for AllowAll {
 #[derive(Clone)]
 pub(super) struct Running {
     pub(super) raft: Arc<Raft>,
-    pub(super) process: Process,
+    pub(super) process: ManagerProcess,
     /// The number of this start, among those of all managers.
     run: u64,
     machine: Arc<SimulatedStateMachine>,
@@ -274,7 +274,7 @@ impl Cluster {
     async fn open(&mut self, node: usize) -> Result<(), Error> {
         self.runs += 1;
         let manager = &self.managers[node];
-        let process = Process { node, crashed: CancellationToken::new() };
+        let process = ManagerProcess { node, crashed: CancellationToken::new() };
         let loaded = manager.disk.load().map_err(|error| Error::Damaged { reason: error.to_string() })?;
         let (log, writer) = LogStore::with_writer(Arc::clone(&manager.disk) as _, loaded);
         tokio::spawn(disk::run_writer(writer, Arc::clone(&manager.disk), process.crashed.clone()));

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::disk::Loaded;
-use crate::raft::log_writer::{FULL_DISK_RETRY_DELAY, Writer};
+use crate::raft::log_writer::{BatchWriter, FULL_DISK_RETRY_DELAY};
 use crate::raft::storage::{Changes, Storage};
 use crate::raft::types::{Entry, LogId, Vote, entry_bytes};
 
@@ -146,7 +146,7 @@ impl Storage for Disk {
 }
 
 /// Runs the log's writer until its manager crashes. In the product, this is `Writer::run` on a thread.
-pub(super) async fn run_writer(mut writer: Writer, disk: Arc<Disk>, crashed: CancellationToken) {
+pub(super) async fn run_writer(mut writer: BatchWriter, disk: Arc<Disk>, crashed: CancellationToken) {
     let writing = async {
         loop {
             let job = match writer.deferred.take() {

@@ -24,7 +24,7 @@ use tower::Service as _;
 
 use crate::raft::network::{Connect, Connection};
 use crate::raft::types::Runtime;
-use crate::raft::{PortState, Service};
+use crate::raft::{PortState, RaftService};
 
 /// The delay of messages in a healthy network.
 pub(super) const HEALTHY: Delay =
@@ -45,7 +45,7 @@ type Response = http::Response<Body>;
 
 /// A manager's process. A restarted manager has a new one.
 #[derive(Clone)]
-pub(super) struct Process {
+pub(super) struct ManagerProcess {
     /// The number of the manager in the cluster.
     pub(super) node: usize,
     pub(super) crashed: CancellationToken,
@@ -59,11 +59,11 @@ pub(super) struct Delay {
     pub(super) rare_max: Duration,
 }
 
-pub(super) struct Net(Mutex<State>);
+pub(super) struct Net(Mutex<NetworkState>);
 
-struct State {
+struct NetworkState {
     rng: StdRng,
-    servers: BTreeMap<String, (Process, RaftServer<Service>)>,
+    servers: BTreeMap<String, (ManagerProcess, RaftServer<RaftService>)>,
     /// Failed links: sender and receiver.
     cut: HashSet<(usize, usize)>,
     delay: Delay,
@@ -72,14 +72,14 @@ struct State {
 impl Net {
     pub(super) fn new(seed: u64) -> Arc<Self> {
         let rng = StdRng::seed_from_u64(seed);
-        Arc::new(Self(Mutex::new(State { rng, servers: BTreeMap::new(), cut: HashSet::new(), delay: HEALTHY })))
+        Arc::new(Self(Mutex::new(NetworkState { rng, servers: BTreeMap::new(), cut: HashSet::new(), delay: HEALTHY })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.0.lock().unwrap()
     }
 
-    pub(super) fn serve(&self, address: &str, process: &Process, server: RaftServer<Service>) {
+    pub(super) fn serve(&self, address: &str, process: &ManagerProcess, server: RaftServer<RaftService>) {
         self.state().servers.insert(address.into(), (process.clone(), server));
     }
 
@@ -106,7 +106,7 @@ impl Net {
     }
 
     /// How the process `from` connects to other managers.
-    pub(super) fn connect(self: &Arc<Self>, from: &Process) -> Connect {
+    pub(super) fn connect(self: &Arc<Self>, from: &ManagerProcess) -> Connect {
         let (net, process) = (Arc::clone(self), from.clone());
         let open = move |address: &str| {
             let (net, from, address) = (Arc::clone(&net), process.clone(), address.to_owned());
@@ -123,11 +123,12 @@ impl Net {
     }
 
     /// The state of a manager's port. The kernel answers fast, even if the manager is slow.
-    async fn port(&self, from: &Process, address: &str) -> PortState {
+    async fn port(&self, from: &ManagerProcess, address: &str) -> PortState {
         let found = self.state().servers.get(address).map(|(to, _)| to.clone());
         let Some(to) = found else { return PortState::NoAnswer };
-        let is_cut =
-            |state: &State| state.cut.contains(&(from.node, to.node)) || state.cut.contains(&(to.node, from.node));
+        let is_cut = |state: &NetworkState| {
+            state.cut.contains(&(from.node, to.node)) || state.cut.contains(&(to.node, from.node))
+        };
         if is_cut(&self.state()) {
             sleep(CONNECT_TIMEOUT).await;
             return PortState::NoAnswer;
@@ -145,7 +146,7 @@ impl Net {
     }
 
     /// Waits until a message arrives. If the link has failed, returns an error when the connection is closed.
-    async fn arrive(&self, from: &Process, to: &Process, at: Instant) -> Result<(), Status> {
+    async fn arrive(&self, from: &ManagerProcess, to: &ManagerProcess, at: Instant) -> Result<(), Status> {
         sleep_until(at).await;
         if from.crashed.is_cancelled() || to.crashed.is_cancelled() {
             std::future::pending::<()>().await;
@@ -157,7 +158,12 @@ impl Net {
         Ok(())
     }
 
-    async fn call(self: Arc<Self>, from: Process, address: String, request: Request) -> Result<Response, Status> {
+    async fn call(
+        self: Arc<Self>,
+        from: ManagerProcess,
+        address: String,
+        request: Request,
+    ) -> Result<Response, Status> {
         let found = self.state().servers.get(&address).cloned();
         let (to, mut server) = found.ok_or_else(|| Status::unavailable("no manager has this address"))?;
         let at = Instant::now() + self.delay();
@@ -195,8 +201,8 @@ impl Net {
     fn transfer(
         self: &Arc<Self>,
         body: Body,
-        from: &Process,
-        to: &Process,
+        from: &ManagerProcess,
+        to: &ManagerProcess,
         head: Instant,
         until: CancellationToken,
         guard: Option<DropGuard>,

@@ -15,8 +15,8 @@ use skep_tree::{MAX_DEPTH, Root, attributes, root};
 
 use super::chunk::Chunker;
 use super::format::{BlobKind, ExtendedAttribute, Id, Node, NodeKind, Snapshot, Tree, mode_out};
-use super::pack::Writer;
-use super::store::Kind;
+use super::pack::PackWriter;
+use super::store::FileKind;
 use super::text::Name;
 use super::{Repository, invalid, key};
 
@@ -37,7 +37,7 @@ pub struct Summary {
 /// The state of a backup.
 struct Archiver<'a> {
     repository: &'a mut Repository,
-    writer: Writer,
+    writer: PackWriter,
     chunker: Chunker,
     summary: Summary,
     progress: &'a mut dyn FnMut(Summary),
@@ -63,7 +63,7 @@ impl Repository {
             let before = before.into_iter().flatten().find(|node| is_top(node, name));
             let chunker = Chunker::new(repository.polynomial()?);
             let mut archiver =
-                Archiver { repository, writer: Writer::default(), chunker, summary: Summary::default(), progress };
+                Archiver { repository, writer: PackWriter::default(), chunker, summary: Summary::default(), progress };
             let stat = fstat(&directory)?;
             let top = archiver.directory(directory.as_fd(), OsStr::new(name), &stat, before.as_ref(), 0);
             // After an error, the next attempt continues with the blobs that are written.
@@ -80,7 +80,7 @@ impl Repository {
                 username: "root".to_owned(),
                 tags: vec![TAG.to_owned()],
             };
-            Ok((repository.write_file(Kind::Snapshot, &snapshot)?, summary))
+            Ok((repository.write_file(FileKind::Snapshot, &snapshot)?, summary))
         })
     }
 

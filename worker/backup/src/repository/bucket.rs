@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use super::format::Id;
-use super::store::{Kind, MAX_FILE, Store};
+use super::store::{FileKind, FileStore, MAX_FILE};
 use super::{cancelled, invalid, with_context};
 
 /// Timeout of a connection, including the TLS handshake.
@@ -188,7 +188,7 @@ fn elements<'a>(xml: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
     })
 }
 
-impl Store for Bucket {
+impl FileStore for Bucket {
     fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
         self.request(path, &Action::Get { range: None })
     }
@@ -210,7 +210,7 @@ impl Store for Bucket {
         self.request(path, &Action::Delete).map(drop)
     }
 
-    fn list(&self, kind: Kind) -> io::Result<Vec<Id>> {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<Id>> {
         let (mut found, mut continuation) = (Vec::new(), None);
         loop {
             let action = Action::List { prefix: kind.prefix(), continuation };

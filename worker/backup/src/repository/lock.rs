@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 
 use super::format::{Id, Lock};
-use super::store::Kind;
+use super::store::FileKind;
 use super::{Repository, cancelled};
 
 /// Time after which other programs remove a lock, because its owner has ended without doing so.
@@ -54,7 +54,7 @@ impl Repository {
                     username: "root".to_owned(),
                     pid: std::process::id(),
                 };
-                let id = self.write_file(Kind::Lock, &content)?;
+                let id = self.write_file(FileKind::Lock, &content)?;
                 self.lock = Some(OwnLock { id, content, written: Instant::now() });
                 // Another program may have locked the repository at the same time.
                 match self.conflicting_lock(exclusive) {
@@ -82,7 +82,7 @@ impl Repository {
 
     fn release(&mut self) {
         if let Some(lock) = self.lock.take()
-            && let Err(error) = self.store.remove(&Kind::Lock.path(&lock.id))
+            && let Err(error) = self.store.remove(&FileKind::Lock.path(&lock.id))
         {
             tracing::warn!(%error, "the lock of the repository can't be removed; it expires after 30 minutes");
         }
@@ -91,13 +91,13 @@ impl Repository {
     /// Finds a lock of another program that excludes ours. Removes locks whose owners have ended.
     fn conflicting_lock(&self, exclusive: bool) -> io::Result<Option<Lock>> {
         let own = self.lock.as_ref().map(|lock| lock.id);
-        for id in self.store.list(Kind::Lock)?.into_iter().filter(|id| Some(*id) != own) {
+        for id in self.store.list(FileKind::Lock)?.into_iter().filter(|id| Some(*id) != own) {
             // Its owner may remove it at this moment.
-            let Some(lock) = self.file::<Lock>(Kind::Lock, &id)? else { continue };
+            let Some(lock) = self.file::<Lock>(FileKind::Lock, &id)? else { continue };
             // The owner was killed, or its machine is off.
             let has_ended = lock.hostname == self.hostname && !Path::new(&format!("/proc/{}", lock.pid)).exists();
             if has_ended || Timestamp::now().duration_since(lock.time) > STALE {
-                self.store.remove(&Kind::Lock.path(&id))?;
+                self.store.remove(&FileKind::Lock.path(&id))?;
             } else if exclusive || lock.exclusive {
                 return Ok(Some(lock));
             }
@@ -112,8 +112,8 @@ impl Repository {
         }
         let Some(lock) = self.lock.take_if(|lock| lock.written.elapsed() > RENEW) else { return Ok(()) };
         let content = Lock { time: Timestamp::now(), ..lock.content };
-        let id = self.write_file(Kind::Lock, &content)?;
+        let id = self.write_file(FileKind::Lock, &content)?;
         self.lock = Some(OwnLock { id, content, written: Instant::now() });
-        self.store.remove(&Kind::Lock.path(&lock.id))
+        self.store.remove(&FileKind::Lock.path(&lock.id))
     }
 }

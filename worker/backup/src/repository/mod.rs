@@ -34,7 +34,7 @@ use bucket::Bucket;
 use format::{BlobKind, Config, Index, KeyFile, VERSION};
 use key::Key;
 use lock::OwnLock;
-use store::{CONFIG, Directory, Kind, Store};
+use store::{CONFIG, Directory, FileKind, FileStore};
 
 /// Compression level, as restic's default.
 const LEVEL: i32 = 3;
@@ -82,7 +82,7 @@ struct BlobPlace {
 
 /// An open repository.
 pub(crate) struct Repository {
-    store: Box<dyn Store>,
+    store: Box<dyn FileStore>,
     key: Key,
     config: Config,
     packs: Vec<Id>,
@@ -112,7 +112,7 @@ impl Repository {
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
         }
-        let store: Box<dyn Store> = match target.strip_prefix("s3://") {
+        let store: Box<dyn FileStore> = match target.strip_prefix("s3://") {
             Some(name) => Box::new(Bucket::new(name, settings, Handle::current(), stop.clone())?),
             None if Path::new(target).is_absolute() => Box::new(Directory(target.into())),
             None => {
@@ -163,9 +163,9 @@ impl Repository {
     /// All snapshots, oldest first.
     pub(crate) fn snapshots(&self) -> io::Result<Vec<(Id, Snapshot)>> {
         let mut found = Vec::new();
-        for id in self.store.list(Kind::Snapshot)? {
+        for id in self.store.list(FileKind::Snapshot)? {
             // Another program may remove it at this moment.
-            if let Some(snapshot) = self.file(Kind::Snapshot, &id)? {
+            if let Some(snapshot) = self.file(FileKind::Snapshot, &id)? {
                 found.push((id, snapshot));
             }
         }
@@ -177,12 +177,12 @@ impl Repository {
     fn load_index(&mut self) -> io::Result<()> {
         (self.packs, self.blobs) = (Vec::new(), HashMap::new());
         self.cache.clear();
-        let indexes = self.store.list(Kind::Index)?;
+        let indexes = self.store.list(FileKind::Index)?;
         // Read later than the list of indexes: a pack file is written before its index.
-        let present: HashSet<Id> = self.store.list(Kind::Pack)?.into_iter().collect();
+        let present: HashSet<Id> = self.store.list(FileKind::Pack)?.into_iter().collect();
         for id in indexes {
             self.check_stop()?;
-            let index: Index = self.file(Kind::Index, &id)?.unwrap_or_default();
+            let index: Index = self.file(FileKind::Index, &id)?.unwrap_or_default();
             for pack in index.packs {
                 if present.contains(&pack.id) {
                     self.add_pack(&pack)?;
@@ -212,7 +212,7 @@ impl Repository {
         let damaged = || invalid(format!("blob {id} in file {pack} is damaged"));
         let (offset, length) = (place.offset as usize, place.length as usize);
         let sealed = if length >= LARGE_BLOB {
-            self.store.read_part(&Kind::Pack.path(&pack), place.offset.into(), length)?
+            self.store.read_part(&FileKind::Pack.path(&pack), place.offset.into(), length)?
         } else {
             self.pack(place.pack, &pack)?.get(offset..offset + length).ok_or_else(damaged)?.to_vec()
         };
@@ -229,7 +229,7 @@ impl Repository {
             self.cache.swap(0, position);
         } else {
             let missing = || invalid(format!("file {id} is missing in the repository"));
-            let content = self.store.read(&Kind::Pack.path(id))?.ok_or_else(missing)?;
+            let content = self.store.read(&FileKind::Pack.path(id))?.ok_or_else(missing)?;
             self.cache.truncate(CACHED_PACKS - 1);
             self.cache.push_front((number, content));
         }
@@ -237,7 +237,7 @@ impl Repository {
     }
 
     /// Reads a JSON file. `None`: it does not exist.
-    fn file<T: DeserializeOwned>(&self, kind: Kind, id: &Id) -> io::Result<Option<T>> {
+    fn file<T: DeserializeOwned>(&self, kind: FileKind, id: &Id) -> io::Result<Option<T>> {
         let path = kind.path(id);
         let Some(sealed) = self.store.read(&path)? else { return Ok(None) };
         let content = self.key.open(&sealed).ok_or_else(|| invalid(format!("{path} is damaged")))?;
@@ -249,7 +249,7 @@ impl Repository {
     }
 
     /// Writes a JSON file.
-    fn write_file(&self, kind: Kind, content: &impl Serialize) -> io::Result<Id> {
+    fn write_file(&self, kind: FileKind, content: &impl Serialize) -> io::Result<Id> {
         let mut content = serde_json::to_vec(content)?;
         if self.config.version >= 2 {
             let compressed = zstd::bulk::compress(&content, LEVEL)?;
@@ -268,9 +268,9 @@ impl Repository {
 }
 
 /// Finds the key that a password gives access to.
-fn unlock(store: &dyn Store, target: &str, password: &str) -> io::Result<Key> {
-    for id in store.list(Kind::Key)?.iter().take(MAX_KEYS) {
-        let Some(file) = store.read(&Kind::Key.path(id))? else { continue };
+fn unlock(store: &dyn FileStore, target: &str, password: &str) -> io::Result<Key> {
+    for id in store.list(FileKind::Key)?.iter().take(MAX_KEYS) {
+        let Some(file) = store.read(&FileKind::Key.path(id))? else { continue };
         let file: KeyFile = serde_json::from_slice(&file)?;
         if let Some(key) = Key::unlock(&file, password)? {
             return Ok(key);
@@ -284,8 +284,8 @@ fn unlock(store: &dyn Store, target: &str, password: &str) -> io::Result<Key> {
 ///
 /// Of two programs, at least the one that writes its key later sees the key of the other one, and gives up. So there is never a
 /// second configuration, with another key for the content.
-fn initialize(store: &dyn Store, password: &str, hostname: &str) -> io::Result<Option<(Key, Config)>> {
-    if !store.list(Kind::Key)?.is_empty() || !store.list(Kind::Snapshot)?.is_empty() {
+fn initialize(store: &dyn FileStore, password: &str, hostname: &str) -> io::Result<Option<(Key, Config)>> {
+    if !store.list(FileKind::Key)?.is_empty() || !store.list(FileKind::Snapshot)?.is_empty() {
         return Ok(None);
     }
     let key = Key::random();
@@ -296,9 +296,9 @@ fn initialize(store: &dyn Store, password: &str, hostname: &str) -> io::Result<O
     };
     let file = serde_json::to_vec(&key.protect(password, hostname)?)?;
     let id = Id::of(&file);
-    store.write(&Kind::Key.path(&id), file)?;
-    if store.list(Kind::Key)?.iter().any(|other| *other != id) {
-        store.remove(&Kind::Key.path(&id))?;
+    store.write(&FileKind::Key.path(&id), file)?;
+    if store.list(FileKind::Key)?.iter().any(|other| *other != id) {
+        store.remove(&FileKind::Key.path(&id))?;
         return Ok(None);
     }
     store.write(CONFIG, key.seal(&serde_json::to_vec(&config)?)?)?;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io;
 
 use super::format::{BlobKind, Id, Index, IndexBlob, IndexPack};
-use super::store::Kind;
+use super::store::FileKind;
 use super::{LEVEL, Repository, invalid};
 
 /// Size from which a pack file is written, in bytes. restic's default.
@@ -20,9 +20,9 @@ struct OpenPack {
     ids: HashSet<Id>,
 }
 
-/// Adds blobs to a repository. [`Writer::finish`] writes the last ones.
+/// Adds blobs to a repository. [`PackWriter::finish`] writes the last ones.
 #[derive(Debug, Default)]
-pub(super) struct Writer {
+pub(super) struct PackWriter {
     data: OpenPack,
     trees: OpenPack,
     /// Written packs that no index file has yet.
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     pub(super) added: u64,
 }
 
-impl Writer {
+impl PackWriter {
     /// Stores a blob, unless the repository has it.
     pub(super) fn add(&mut self, repository: &mut Repository, kind: BlobKind, content: &[u8]) -> io::Result<Id> {
         repository.check_stop()?;
@@ -91,7 +91,7 @@ impl Writer {
         content.extend_from_slice(&length(header.len())?.to_le_bytes());
         self.added += content.len() as u64;
         let pack = IndexPack { id: Id::of(&content), blobs };
-        repository.store.write(&Kind::Pack.path(&pack.id), content)?;
+        repository.store.write(&FileKind::Pack.path(&pack.id), content)?;
         repository.add_pack(&pack)?;
         self.new_packs.push(pack.id);
         self.written.push(pack);
@@ -101,7 +101,7 @@ impl Writer {
     fn write_index(&mut self, repository: &Repository) -> io::Result<()> {
         if !self.written.is_empty() {
             let index = Index { packs: std::mem::take(&mut self.written) };
-            repository.write_file(Kind::Index, &index)?;
+            repository.write_file(FileKind::Index, &index)?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 
 use super::format::{BlobKind, Id, Index, IndexBlob, IndexPack, NodeKind};
-use super::pack::Writer;
-use super::store::Kind;
+use super::pack::PackWriter;
+use super::store::FileKind;
 use super::{Repository, invalid};
 
 /// Blobs in one index file. restic's default.
@@ -47,7 +47,7 @@ impl Repository {
             return Ok(0);
         }
         self.with_lock(true, |repository| {
-            old.iter().try_for_each(|id| repository.store.remove(&Kind::Snapshot.path(id)))?;
+            old.iter().try_for_each(|id| repository.store.remove(&FileKind::Snapshot.path(id)))?;
             repository.prune()
         })?;
         Ok(old.len())
@@ -57,15 +57,15 @@ impl Repository {
     fn prune(&mut self) -> io::Result<()> {
         self.load_index()?;
         let used = self.used_blobs()?;
-        let old_indexes = self.store.list(Kind::Index)?;
+        let old_indexes = self.store.list(FileKind::Index)?;
         let present: HashSet<Id> = self.packs.iter().copied().collect();
         let mut packs = HashMap::new();
         for id in &old_indexes {
-            let index: Index = self.file(Kind::Index, id)?.ok_or_else(|| invalid("an index file is missing"))?;
+            let index: Index = self.file(FileKind::Index, id)?.ok_or_else(|| invalid("an index file is missing"))?;
             let found = index.packs.into_iter().filter(|pack| present.contains(&pack.id));
             packs.extend(found.map(|pack| (pack.id, pack.blobs)));
         }
-        let (mut writer, mut moved, mut kept) = (Writer::default(), HashSet::new(), Vec::new());
+        let (mut writer, mut moved, mut kept) = (PackWriter::default(), HashSet::new(), Vec::new());
         for (id, blobs) in packs {
             match decide(&blobs, |blob| used.contains(&(blob.kind, blob.id))) {
                 Decision::Keep => kept.push(IndexPack { id, blobs }),
@@ -75,7 +75,7 @@ impl Repository {
                         self.check_stop()?;
                         if moved.insert((blob.kind, blob.id)) {
                             let length = blob.length as usize;
-                            let sealed = self.store.read_part(&Kind::Pack.path(&id), blob.offset.into(), length)?;
+                            let sealed = self.store.read_part(&FileKind::Pack.path(&id), blob.offset.into(), length)?;
                             writer.add_sealed(self, blob.kind, blob.id, &sealed, blob.uncompressed_length)?;
                         }
                     }
@@ -87,10 +87,10 @@ impl Repository {
         needed.extend(writer.new_packs);
         self.write_indexes(kept)?;
         // The data that is removed has no reference any more: neither in a snapshot nor, from here on, in an index.
-        old_indexes.iter().try_for_each(|id| self.store.remove(&Kind::Index.path(id)))?;
-        for id in self.store.list(Kind::Pack)?.iter().filter(|id| !needed.contains(id)) {
+        old_indexes.iter().try_for_each(|id| self.store.remove(&FileKind::Index.path(id)))?;
+        for id in self.store.list(FileKind::Pack)?.iter().filter(|id| !needed.contains(id)) {
             self.check_stop()?;
-            self.store.remove(&Kind::Pack.path(id))?;
+            self.store.remove(&FileKind::Pack.path(id))?;
         }
         Ok(())
     }
@@ -101,11 +101,11 @@ impl Repository {
             blobs += pack.blobs.len();
             index.packs.push(pack);
             if blobs >= BLOBS_PER_INDEX {
-                self.write_file(Kind::Index, &std::mem::take(&mut index))?;
+                self.write_file(FileKind::Index, &std::mem::take(&mut index))?;
                 blobs = 0;
             }
         }
-        if blobs > 0 { self.write_file(Kind::Index, &index).map(drop) } else { Ok(()) }
+        if blobs > 0 { self.write_file(FileKind::Index, &index).map(drop) } else { Ok(()) }
     }
 
     /// The blobs that the snapshots need.

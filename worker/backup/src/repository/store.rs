@@ -13,7 +13,7 @@ pub(super) const MAX_FILE: u64 = 512 << 20;
 
 /// The type of a repository file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     Key,
     Lock,
     Snapshot,
@@ -21,7 +21,7 @@ pub(super) enum Kind {
     Pack,
 }
 
-impl Kind {
+impl FileKind {
     fn directory(self) -> &'static str {
         match self {
             Self::Key => "keys",
@@ -51,7 +51,7 @@ impl Kind {
 pub(super) const CONFIG: &str = "config";
 
 /// Files by their path within the repository. Called from blocking code.
-pub(super) trait Store: Send {
+pub(super) trait FileStore: Send {
     /// The content of a file; `None`: it does not exist.
     fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>>;
     /// A part of a file that exists.
@@ -61,7 +61,7 @@ pub(super) trait Store: Send {
     /// Removes a file; a missing one is no error.
     fn remove(&self, path: &str) -> io::Result<()>;
     /// The ids of all files of a kind.
-    fn list(&self, kind: Kind) -> io::Result<Vec<Id>>;
+    fn list(&self, kind: FileKind) -> io::Result<Vec<Id>>;
 }
 
 /// A repository in a directory of this machine.
@@ -74,7 +74,7 @@ impl Directory {
     }
 }
 
-impl Store for Directory {
+impl FileStore for Directory {
     fn read(&self, path: &str) -> io::Result<Option<Vec<u8>>> {
         let read = || {
             let mut content = Vec::new();
@@ -113,10 +113,10 @@ impl Store for Directory {
         }
     }
 
-    fn list(&self, kind: Kind) -> io::Result<Vec<Id>> {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<Id>> {
         let top = self.0.join(kind.directory());
         let directories = match kind {
-            Kind::Pack => self.entries(&top)?,
+            FileKind::Pack => self.entries(&top)?,
             _ => vec![top],
         };
         let mut found = Vec::new();

@@ -12,7 +12,7 @@ use std::process::Command;
 use rustix::fs::{CWD, FileType, Mode, XattrFlags, mknodat, setxattr};
 
 use super::format::{Node, NodeKind, Tree};
-use super::pack::Writer;
+use super::pack::PackWriter;
 use super::text::Name;
 use super::*;
 
@@ -119,7 +119,7 @@ fn a_directory_comes_back_as_it_was() {
         username: String::new(),
         pid: u32::MAX,
     };
-    repository.write_file(Kind::Lock, &killed).unwrap();
+    repository.write_file(FileKind::Lock, &killed).unwrap();
     let (_, second) = repository.back_up(&source, "data", &mut |_| {}).unwrap();
     assert!(second.added < 10_000 && second.files == first.files + 1, "{second:?}");
 
@@ -175,7 +175,7 @@ fn nodes_with_the_same_schedule_create_one_repository_and_lost_files_are_stored_
         }
     });
     let mut repository = open(&target, false).unwrap();
-    assert_eq!((repository.snapshots().unwrap().len(), repository.store.list(Kind::Key).unwrap().len()), (3, 1));
+    assert_eq!((repository.snapshots().unwrap().len(), repository.store.list(FileKind::Key).unwrap().len()), (3, 1));
 
     fs::remove_dir_all(target.join("data")).unwrap();
     let (id, snapshot) = repository.find("data-0", "").unwrap();
@@ -214,7 +214,7 @@ fn a_backup_waits_while_data_is_removed() {
             .unwrap();
         backup.join().unwrap();
     });
-    assert_eq!((one.snapshots().unwrap().len(), one.store.list(Kind::Lock).unwrap().len()), (1, 0));
+    assert_eq!((one.snapshots().unwrap().len(), one.store.list(FileKind::Lock).unwrap().len()), (1, 0));
 }
 
 /// Runs restic with a repository; `None`: this machine does not have it.
@@ -253,7 +253,7 @@ fn a_hostile_snapshot_writes_nothing_outside() {
     let file = |name: &str| node(name, NodeKind::File, None, "");
     let outside = temp.path().to_str().unwrap().to_owned();
     let write = |repository: &mut Repository, nodes: Vec<Node>| {
-        let mut writer = Writer::default();
+        let mut writer = PackWriter::default();
         let id = writer.add(repository, BlobKind::Tree, &serde_json::to_vec(&Tree { nodes }).unwrap()).unwrap();
         writer.finish(repository).unwrap();
         id

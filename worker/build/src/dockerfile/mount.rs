@@ -24,14 +24,14 @@ pub struct Mount {
     /// `size` of a tmpfs, in bytes.
     pub size: Option<u64>,
     /// `mode`, `uid` and `gid`.
-    pub access: Access,
+    pub access: FileOwnership,
     /// `env`: name of an environment variable for the secret.
     pub env: Option<String>,
 }
 
 /// Owner and permissions of a cache or secret.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct FileOwnership {
     /// Mode.
     pub mode: Option<u32>,
     /// User.

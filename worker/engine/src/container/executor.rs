@@ -7,7 +7,7 @@ use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::container::requests::Options;
+use crate::container::requests::RequestOptions;
 use crate::container::state::ContainerEntry;
 use crate::container::steps::Steps;
 use crate::container::{SIGKILL, spec};
@@ -72,7 +72,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         command: Command,
         lifecycle: &mut Lifecycle,
         task: Option<&AssignedTask>,
-        options: Options,
+        options: RequestOptions,
     ) -> Result<()> {
         if command.is_idle() {
             self.wait(command, lifecycle, task.map(|task| task.container.as_ref())).await?;
@@ -96,7 +96,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         command: Command,
         lifecycle: &mut Lifecycle,
         task: Option<&AssignedTask>,
-        options: Options,
+        options: RequestOptions,
     ) -> Result<()> {
         let (steps, entry) = (self.steps.as_ref(), &self.entry);
         match (command, task) {
@@ -143,7 +143,12 @@ impl<S: Steps + TaskSteps> Executor<S> {
         Ok(())
     }
 
-    async fn stop(&mut self, lifecycle: &mut Lifecycle, task: Option<&AssignedTask>, options: Options) -> Result<()> {
+    async fn stop(
+        &mut self,
+        lifecycle: &mut Lifecycle,
+        task: Option<&AssignedTask>,
+        options: RequestOptions,
+    ) -> Result<()> {
         // A stop that is repeated, also by the next daemon, sends no second signal.
         if !lifecycle.facts.stop_sent || lifecycle.goal.stop_requested {
             let own = self.steps.stop_signal(&self.entry).await;

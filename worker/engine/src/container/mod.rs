@@ -53,7 +53,7 @@ const SIGKILL: i32 = 9;
 
 /// What [`Engine::wait`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum WaitCondition {
     /// The container does not run, or its run ends and its restart policy applies.
     NotRunning,
     /// Its next run has ended.
@@ -260,14 +260,14 @@ impl Engine {
     ///
     /// # Errors
     /// `NotFound`.
-    pub async fn wait(&self, reference: &str, condition: Condition) -> Result<(i32, String)> {
+    pub async fn wait(&self, reference: &str, condition: WaitCondition) -> Result<(i32, String)> {
         let entry = self.find(reference)?;
         let mut life = entry.life.subscribe();
         let ends = life.borrow().ends;
         let met = |life: &RunState| match condition {
-            Condition::NotRunning => !life.phase.is_active() || life.ends > ends,
-            Condition::NextExit => life.ends > ends || life.phase == Phase::Removed,
-            Condition::Removed => life.phase == Phase::Removed,
+            WaitCondition::NotRunning => !life.phase.is_active() || life.ends > ends,
+            WaitCondition::NextExit => life.ends > ends || life.phase == Phase::Removed,
+            WaitCondition::Removed => life.phase == Phase::Removed,
         };
         let last = life.wait_for(met).await.map_err(|_| Error::container(reference))?;
         Ok((last.exit.as_ref().map_or(0, |exit| exit.code), last.error.clone()))

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_lifecycle::{Phase, Request, RequestAction};
 use tokio::sync::oneshot;
 
-use crate::container::state::{ContainerEntry, Lock};
+use crate::container::state::{ContainerEntry, ContainerLock};
 use crate::container::{SIGKILL, spec};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -23,15 +23,15 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct UserRequest {
     pub(crate) request: Request,
-    pub(crate) options: Options,
-    pub(crate) lock: Lock,
+    pub(crate) options: RequestOptions,
+    pub(crate) lock: ContainerLock,
     /// Receives the lock back when the container is idle again, or the first error.
-    pub(crate) reply: oneshot::Sender<Result<Lock>>,
+    pub(crate) reply: oneshot::Sender<Result<ContainerLock>>,
 }
 
 /// The parameters of a request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Options {
+pub(crate) struct RequestOptions {
     /// Replaces the container's stop signal.
     pub(crate) signal: Option<i32>,
     /// Replaces the container's grace period.
@@ -49,7 +49,7 @@ impl Engine {
     /// `Unchanged` if the container runs already, or the reason why it can't start.
     pub async fn start(&self, reference: &str) -> Result<()> {
         let entry = self.find_of_user(reference)?;
-        self.request(&entry, entry.lock().await, Request::Start, Options::default()).await.map(drop)
+        self.request(&entry, entry.lock().await, Request::Start, RequestOptions::default()).await.map(drop)
     }
 
     /// Stops a container: `signal`, and a kill after `grace`. By default both are the container's own.
@@ -59,7 +59,9 @@ impl Engine {
     pub async fn stop(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let entry = self.find(reference)?;
         let lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
-        self.request(&entry, lock, Request::Stop, Options { signal, grace, ..Options::default() }).await.map(drop)
+        self.request(&entry, lock, Request::Stop, RequestOptions { signal, grace, ..RequestOptions::default() })
+            .await
+            .map(drop)
     }
 
     /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
@@ -72,7 +74,7 @@ impl Engine {
         if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {
             return self.stop(reference, signal, grace).await;
         }
-        let options = Options { signal, grace, ..Options::default() };
+        let options = RequestOptions { signal, grace, ..RequestOptions::default() };
         let _lock = self.request(&entry, entry.lock().await, Request::Restart, options).await?;
         self.emit(&entry.record(), Action::Restart);
         Ok(())
@@ -91,7 +93,7 @@ impl Engine {
         if answer == RequestAction::StopFirst {
             let lock = entry.lock().await;
             if entry.phase() == Phase::Restarting {
-                return self.request(&entry, lock, Request::Kill, Options::default()).await.map(drop);
+                return self.request(&entry, lock, Request::Kill, RequestOptions::default()).await.map(drop);
             }
         }
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
@@ -128,12 +130,18 @@ impl Engine {
         // The end of a run with automatic removal always removes the anonymous volumes, and so does the removal of a task.
         let is_automatic = entry.owner.is_task() || (entry.record().auto_remove && entry.phase().is_running());
         let keeps_volumes = !volumes && !is_automatic;
-        let options = Options { signal: None, grace: Some(Duration::ZERO), removes: true, keeps_volumes };
+        let options = RequestOptions { signal: None, grace: Some(Duration::ZERO), removes: true, keeps_volumes };
         self.request(&entry, lock, request, options).await.map(drop)
     }
 
     /// Checks a request, passes it to the container's supervisor, and waits until the container is idle again.
-    async fn request(&self, entry: &ContainerEntry, lock: Lock, request: Request, options: Options) -> Result<Lock> {
+    async fn request(
+        &self,
+        entry: &ContainerEntry,
+        lock: ContainerLock,
+        request: Request,
+        options: RequestOptions,
+    ) -> Result<ContainerLock> {
         if self.answer(entry, request)? == RequestAction::Unchanged {
             return Err(Error::Unchanged(entry.record().id.clone()));
         }
@@ -153,7 +161,7 @@ impl Engine {
 
     /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
     /// the container is killed, so that this request can go on.
-    async fn lock_within(&self, entry: &ContainerEntry, timeout: Duration) -> Lock {
+    async fn lock_within(&self, entry: &ContainerEntry, timeout: Duration) -> ContainerLock {
         if let Ok(lock) = tokio::time::timeout(timeout, entry.lock()).await {
             return lock;
         }

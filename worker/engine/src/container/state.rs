@@ -7,7 +7,7 @@ use skep_proto::v1::LocalContainer;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::container::health::HEALTH_LABEL;
-use crate::container::requests::{Options, UserRequest};
+use crate::container::requests::{RequestOptions, UserRequest};
 use crate::container::spec;
 use crate::container::streams::WaitingClient;
 use crate::error::{Error, Result};
@@ -37,7 +37,7 @@ pub struct ContainerInfo {
 }
 
 /// The lock of a container. Its holder may change the container.
-pub(crate) type Lock = OwnedMutexGuard<()>;
+pub(crate) type ContainerLock = OwnedMutexGuard<()>;
 
 /// A container in the engine's register.
 #[derive(Debug)]
@@ -50,12 +50,12 @@ pub(crate) struct ContainerEntry {
     requests: mpsc::Sender<Box<UserRequest>>,
     /// Clients that read the output of its current run.
     pub(crate) readers: watch::Sender<usize>,
-    pending: Mutex<Pending>,
+    pending: Mutex<SupervisorInputs>,
 }
 
 /// What the supervisor takes later.
 #[derive(Debug)]
-struct Pending {
+struct SupervisorInputs {
     requests: Option<mpsc::Receiver<Box<UserRequest>>>,
     /// Clients that wait for the next run.
     clients: Vec<WaitingClient>,
@@ -72,22 +72,27 @@ impl ContainerEntry {
             lock: Arc::default(),
             requests,
             readers: watch::Sender::new(0),
-            pending: Mutex::new(Pending { requests: Some(receiver), clients: Vec::new(), health_check: None }),
+            pending: Mutex::new(SupervisorInputs { requests: Some(receiver), clients: Vec::new(), health_check: None }),
         }
     }
 
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, SupervisorInputs> {
         // Each field is still valid after a panic.
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until no other request or change has the container's lock.
-    pub(crate) async fn lock(&self) -> Lock {
+    pub(crate) async fn lock(&self) -> ContainerLock {
         Arc::clone(&self.lock).lock_owned().await
     }
 
     /// Passes a request to the supervisor, and waits until the container is idle again.
-    pub(crate) async fn request(&self, lock: Lock, request: Request, options: Options) -> Result<Lock> {
+    pub(crate) async fn request(
+        &self,
+        lock: ContainerLock,
+        request: Request,
+        options: RequestOptions,
+    ) -> Result<ContainerLock> {
         let (reply, result) = oneshot::channel();
         // If the supervisor has ended, the request is dropped together with `reply`.
         drop(self.requests.try_send(Box::new(UserRequest { request, options, lock, reply })));

@@ -29,25 +29,25 @@ pub(crate) trait Steps: Send + Sync + 'static {
     /// Stores that a user's container is about to run, and how often its restart policy has started it.
     fn begin_run(&self, entry: &ContainerEntry, restarts: u64) -> Result<()>;
     /// Allocates addresses and ports, and creates the network namespace. Fails if a port of the node is in use.
-    fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> impl Step<()>;
+    fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Waits until the networks are connected.
-    fn await_networks(&self, entry: &ContainerEntry) -> impl Step<()>;
+    fn await_networks(&self, entry: &ContainerEntry) -> impl StepFuture<()>;
     /// Creates the container in the runtime. Keeps the files and the log of an earlier run.
-    fn create(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl Step<()>;
+    fn create(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Creates a container that has exited again, with a new writable layer. Keeps its log.
-    fn renew(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl Step<()>;
+    fn renew(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Starts the process and its health check.
-    fn start(&self, entry: &ContainerEntry) -> impl Step<Process>;
+    fn start(&self, entry: &ContainerEntry) -> impl StepFuture<Process>;
     /// Subscribes to the results of the health check; `None`: the container has no check, or does not run.
     fn health(&self, entry: &ContainerEntry) -> Option<watch::Receiver<Health>>;
     /// Waits for the exit of the process.
-    fn wait(&self, entry: &ContainerEntry) -> impl Step<Exit>;
+    fn wait(&self, entry: &ContainerEntry) -> impl StepFuture<Exit>;
     /// The signal that asks the process to end; `None` when the container can't be read.
     fn stop_signal(&self, entry: &ContainerEntry) -> impl Future<Output = Option<i32>> + Send;
     /// Sends `signal` or the container's stop signal, kills the process after `grace`, and waits for its exit.
-    fn stop(&self, entry: &ContainerEntry, signal: Option<i32>, grace: Duration) -> impl Step<Exit>;
+    fn stop(&self, entry: &ContainerEntry, signal: Option<i32>, grace: Duration) -> impl StepFuture<Exit>;
     /// Removes the network namespace, and releases addresses and ports.
-    fn close_sandbox(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl Step<()>;
+    fn close_sandbox(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Shows in the container's state that its run has ended or could not begin.
     fn record_end(&self, entry: &ContainerEntry, facts: &Facts, after: AfterRun) -> impl Future<Output = ()> + Send;
     /// Emits the events for the networks and volumes of a container that has started or ended.
@@ -55,12 +55,12 @@ pub(crate) trait Steps: Send + Sync + 'static {
     /// Begins the removal of a container whose end has not been reported yet. [`Steps::remove`] reports errors.
     fn remove_files(&self, entry: &ContainerEntry) -> impl Future<Output = ()> + Send;
     /// Removes the container from the runtime and the register. `volumes`: also removes its anonymous volumes.
-    fn remove(&self, entry: &ContainerEntry, volumes: bool) -> impl Step<()>;
+    fn remove(&self, entry: &ContainerEntry, volumes: bool) -> impl StepFuture<()>;
 }
 
 /// The future of a step that can fail. [`Error::Invalid`] means that a second attempt on this node would fail too.
-pub(crate) trait Step<T>: Future<Output = Result<T>> + Send {}
-impl<T, F: Future<Output = Result<T>> + Send> Step<T> for F {}
+pub(crate) trait StepFuture<T>: Future<Output = Result<T>> + Send {}
+impl<T, F: Future<Output = Result<T>> + Send> StepFuture<T> for F {}
 
 /// The steps on a real node.
 pub(crate) struct NodeSteps(pub(crate) Engine);

@@ -25,21 +25,21 @@ impl WaitingClient {
 #[derive(Debug)]
 pub struct Attachment {
     stream: oneshot::Receiver<UnixStream>,
-    _reader: Reader,
+    _reader: ReaderGuard,
 }
 
 /// Counts a client as a reader of a container's output, until dropped.
 #[derive(Debug)]
-struct Reader(Arc<ContainerEntry>);
+struct ReaderGuard(Arc<ContainerEntry>);
 
-impl Reader {
+impl ReaderGuard {
     fn new(entry: Arc<ContainerEntry>) -> Self {
         entry.readers.send_modify(|readers| *readers += 1);
         Self(entry)
     }
 }
 
-impl Drop for Reader {
+impl Drop for ReaderGuard {
     fn drop(&mut self) {
         self.0.readers.send_modify(|readers| *readers -= 1);
     }
@@ -51,14 +51,14 @@ impl Attachment {
         let (client, receiver) = oneshot::channel();
         // Can't fail: the receiver still exists.
         let _ = client.send(stream);
-        Self { stream: receiver, _reader: Reader::new(entry) }
+        Self { stream: receiver, _reader: ReaderGuard::new(entry) }
     }
 
     /// Waits for the next run of a container.
     pub(crate) fn waiting(entry: Arc<ContainerEntry>, wanted: Attach) -> Self {
         let (client, stream) = oneshot::channel();
         entry.wait_for_streams(WaitingClient { wanted, client });
-        Self { stream, _reader: Reader::new(entry) }
+        Self { stream, _reader: ReaderGuard::new(entry) }
     }
 
     /// Waits until the container runs, and returns its streams. Output of a terminal is raw; other output is framed as

@@ -1,7 +1,7 @@
 //! The supervisor of one container: asks `skep-lifecycle` for the next command, carries it out, and asks again.
 //!
 //! Every container has a supervisor, and only the supervisor starts, stops and restarts it. The goal comes from users'
-//! requests ([`UserRequest`]), and for a task from its [`Assignment`]. A supervisor ends when its container is gone or when the
+//! requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its container is gone or when the
 //! daemon stops. In the second case the container runs on, and the next daemon supervises it.
 
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::container::executor::Executor;
-use crate::container::requests::{Options, UserRequest};
+use crate::container::requests::{RequestOptions, UserRequest};
 use crate::container::state::ContainerEntry;
-use crate::container::state::Lock;
+use crate::container::state::ContainerLock;
 use crate::container::steps::{NodeSteps, Steps};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::tasks::{AssignedTask, Assignment, TaskSteps};
+use crate::tasks::{AssignedTask, ManagerLink, TaskSteps};
 
 /// First pause before a failed command is repeated. It doubles up to [`RETRY_MAX`].
 pub(crate) const RETRY: Duration = Duration::from_millis(200);
@@ -33,7 +33,7 @@ pub(crate) enum Ended {
 }
 
 /// How a command has ended.
-pub(crate) enum Outcome {
+pub(crate) enum CommandOutcome {
     Done(Result<()>),
     /// The goal may have changed.
     Interrupted,
@@ -45,21 +45,21 @@ pub(crate) struct Supervisor<S> {
     executor: Executor<S>,
     lifecycle: Lifecycle,
     /// `None`: the container belongs to a user.
-    assignment: Option<Assignment>,
+    link: Option<ManagerLink>,
     requests: mpsc::Receiver<Box<UserRequest>>,
-    /// The change that is in progress.
-    change: Option<Change>,
+    /// The transition that is in progress.
+    transition: Option<Transition>,
     stop: CancellationToken,
 }
 
 /// A sequence of commands that ends when the container is idle. It holds the container's lock, so requests see only stable
 /// states. A task takes no lock for the changes that managers want: they must not wait for a slow client.
-struct Change {
-    lock: Lock,
-    options: Options,
-    /// Receives the result and the lock; `None`: an exit or the restart policy has caused the change.
-    reply: Option<oneshot::Sender<Result<Lock>>>,
-    /// The first error of the change.
+struct Transition {
+    lock: ContainerLock,
+    options: RequestOptions,
+    /// Receives the result and the lock; `None`: an exit or the restart policy has caused the transition.
+    reply: Option<oneshot::Sender<Result<ContainerLock>>>,
+    /// The first error of the transition.
     error: Option<Error>,
 }
 
@@ -75,11 +75,11 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     pub(crate) fn new(
         executor: Executor<S>,
         lifecycle: Lifecycle,
-        assignment: Option<Assignment>,
+        link: Option<ManagerLink>,
         stop: CancellationToken,
     ) -> Self {
         let requests = executor.entry().take_requests();
-        Self { executor, lifecycle, assignment, requests, change: None, stop }
+        Self { executor, lifecycle, link, requests, transition: None, stop }
     }
 
     pub(crate) async fn run(mut self) -> Ended {
@@ -94,29 +94,29 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             }
             let task = self.read_goal();
             let command = self.lifecycle.next();
-            if let Some(assignment) = &mut self.assignment {
-                assignment.report(&self.lifecycle);
+            if let Some(link) = &mut self.link {
+                link.report(&self.lifecycle);
             }
             if command.is_idle() || command == Command::Forget {
-                self.finish_change();
+                self.finish_transition();
             }
             if command == Command::Forget {
                 return Ended::Gone;
             }
-            let outcome = match (&self.change, &task) {
-                // A change that has begun is completed first.
-                (None, _) if self.stop.is_cancelled() => Outcome::DaemonStops,
-                (None, None) if !command.is_idle() => self.begin_change().await,
+            let outcome = match (&self.transition, &task) {
+                // A transition that has begun is completed first.
+                (None, _) if self.stop.is_cancelled() => CommandOutcome::DaemonStops,
+                (None, None) if !command.is_idle() => self.begin_transition().await,
                 _ => self.perform(command, task.as_ref()).await,
             };
             match outcome {
-                Outcome::DaemonStops => return Ended::DaemonStops,
-                Outcome::Interrupted => {}
-                Outcome::Done(Ok(())) => pause = RETRY,
-                Outcome::Done(Err(error)) => {
+                CommandOutcome::DaemonStops => return Ended::DaemonStops,
+                CommandOutcome::Interrupted => {}
+                CommandOutcome::Done(Ok(())) => pause = RETRY,
+                CommandOutcome::Done(Err(error)) => {
                     self.failed(command, error);
                     if !command.is_part_of_start() {
-                        self.finish_change();
+                        self.finish_transition();
                         self.stop.run_until_cancelled(sleep(pause)).await;
                         pause = (pause * 2).min(RETRY_MAX);
                     }
@@ -128,8 +128,8 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     /// Updates the goal from the task's assignment, or from the record of a user's container. Returns the task.
     fn read_goal(&mut self) -> Option<AssignedTask> {
         let goal = &mut self.lifecycle.goal;
-        if let Some(assignment) = &mut self.assignment {
-            return Some(assignment.read_goal(goal));
+        if let Some(link) = &mut self.link {
+            return Some(link.read_goal(goal));
         }
         let record = self.executor.entry().record();
         // `kill` prevents restarts without a request to the supervisor.
@@ -139,39 +139,39 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     }
 
     fn accept(&mut self, request: UserRequest) {
-        debug_assert!(self.change.is_none(), "a request and a change both hold the container's lock");
+        debug_assert!(self.transition.is_none(), "a request and a transition both hold the container's lock");
         let UserRequest { request, options, lock, reply } = request;
         self.lifecycle.request(request);
-        self.change = Some(Change { lock, options, reply: Some(reply), error: None });
+        self.transition = Some(Transition { lock, options, reply: Some(reply), error: None });
     }
 
     /// Waits for the container's lock. A request that holds the lock passes it on.
-    async fn begin_change(&mut self) -> Outcome {
+    async fn begin_transition(&mut self) -> CommandOutcome {
         tokio::select! {
             lock = self.executor.entry().lock() => {
-                self.change = Some(Change { lock, options: Options::default(), reply: None, error: None });
+                self.transition = Some(Transition { lock, options: RequestOptions::default(), reply: None, error: None });
             }
             Some(request) = self.requests.recv() => self.accept(*request),
-            () = self.stop.cancelled() => return Outcome::DaemonStops,
+            () = self.stop.cancelled() => return CommandOutcome::DaemonStops,
         }
-        Outcome::Interrupted
+        CommandOutcome::Interrupted
     }
 
-    fn finish_change(&mut self) {
-        if let Some(Change { lock, reply: Some(reply), error, .. }) = self.change.take() {
+    fn finish_transition(&mut self) {
+        if let Some(Transition { lock, reply: Some(reply), error, .. }) = self.transition.take() {
             // If the client has gone, this releases the lock.
             drop(reply.send(error.map_or(Ok(lock), Err)));
         }
     }
 
     /// Carries out a command. Requests interrupt only an idle container.
-    async fn perform(&mut self, command: Command, task: Option<&AssignedTask>) -> Outcome {
-        let options = self.change.as_ref().map(|change| change.options).unwrap_or_default();
+    async fn perform(&mut self, command: Command, task: Option<&AssignedTask>) -> CommandOutcome {
+        let options = self.transition.as_ref().map(|transition| transition.options).unwrap_or_default();
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, options);
         let work = async {
-            match &mut self.assignment {
-                Some(assignment) => assignment.perform(command, work).await,
-                None => Outcome::Done(work.await),
+            match &mut self.link {
+                Some(link) => link.perform(command, work).await,
+                None => CommandOutcome::Done(work.await),
             }
         };
         // The next daemon continues the stop of a task, within the same grace period.
@@ -179,20 +179,20 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
         let request = tokio::select! {
             outcome = work => return outcome,
             Some(request) = self.requests.recv(), if command.is_idle() => request,
-            () = self.stop.cancelled(), if ends_with_daemon => return Outcome::DaemonStops,
+            () = self.stop.cancelled(), if ends_with_daemon => return CommandOutcome::DaemonStops,
         };
         self.accept(*request);
-        Outcome::Interrupted
+        CommandOutcome::Interrupted
     }
 
     fn failed(&mut self, command: Command, error: Error) {
         let failure = Failure { message: error.to_string(), rejected: matches!(error, Error::Invalid(_)) };
-        if let Some(assignment) = self.assignment.as_mut().filter(|_| !command.is_part_of_start()) {
-            assignment.report_retry(&failure);
+        if let Some(link) = self.link.as_mut().filter(|_| !command.is_part_of_start()) {
+            link.report_retry(&failure);
         }
         self.lifecycle.failed(command, failure);
-        match &mut self.change {
-            Some(Change { reply: Some(_), error: first @ None, .. }) => *first = Some(error),
+        match &mut self.transition {
+            Some(Transition { reply: Some(_), error: first @ None, .. }) => *first = Some(error),
             _ => {
                 let record = self.executor.entry().record();
                 tracing::warn!(container.id = record.id, container.name = record.name, ?command, %error, "a step failed");

@@ -32,7 +32,7 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The swarm's part of the desired state.
 #[derive(Debug, Clone, Default, PartialEq)]
-enum Swarm {
+enum SwarmPart {
     /// The node is in no swarm, or has no assignments yet.
     #[default]
     Absent,
@@ -82,7 +82,7 @@ pub(crate) fn owner(sandbox: &Sandbox) -> String {
     format!("container {}", name.unwrap_or(&sandbox.hostname))
 }
 
-impl Swarm {
+impl SwarmPart {
     /// The service or task that publishes a port of this node.
     fn publisher(&self, protocol: Protocol, port: u16) -> Option<String> {
         let Self::Known(desired) = self else { return None };
@@ -100,7 +100,7 @@ pub type SwarmAddresses = BTreeMap<String, BTreeMap<String, Ipv4Addr>>;
 /// The parts from which the desired configuration is merged.
 #[derive(Debug, Default)]
 struct Parts {
-    swarm: Swarm,
+    swarm: SwarmPart,
     swarm_addresses: SwarmAddresses,
     /// `None` until the engine has found out which containers run.
     local: Option<Local>,
@@ -165,9 +165,9 @@ fn extend(sandbox: &mut Sandbox, added: &Sandbox) {
 fn merge(parts: &Parts) -> Option<Desired> {
     let local = parts.local.as_ref()?;
     let mut desired = match &parts.swarm {
-        Swarm::Unknown => return None,
-        Swarm::Known(desired) => Desired::clone(desired),
-        Swarm::Absent => {
+        SwarmPart::Unknown => return None,
+        SwarmPart::Known(desired) => Desired::clone(desired),
+        SwarmPart::Absent => {
             let underlay = Underlay { mtu: LOCAL_MTU, ..Desired::default().underlay };
             Desired { generation: 1, underlay, ..Desired::default() }
         }
@@ -281,7 +281,7 @@ impl NodeNetwork {
         let remains = config.run_dir.exists();
         let driver = Driver::start(config, desired.subscribe())
             .map_err(|e| Error::failed("the network of this node can't be managed", &e))?;
-        let swarm = if in_swarm && remains { Swarm::Unknown } else { Swarm::Absent };
+        let swarm = if in_swarm && remains { SwarmPart::Unknown } else { SwarmPart::Absent };
         let parts = Mutex::new(Parts { swarm, ..Parts::default() });
         let (addresses, managers, resumes) = (watch::Sender::new(()), watch::Sender::new(None), in_swarm.into());
         let forgets = AtomicBool::new(false);
@@ -307,7 +307,7 @@ impl NodeNetwork {
     /// Sets the swarm's part, and the addresses that users' containers have on its networks. The `swarm` field has to be set.
     pub fn set_swarm(&self, desired: Arc<Desired>, addresses: SwarmAddresses) {
         self.change(|parts| {
-            parts.swarm = Swarm::Known(desired);
+            parts.swarm = SwarmPart::Known(desired);
             parts.swarm_addresses = addresses;
         });
         self.0.addresses.send_replace(());
@@ -340,7 +340,7 @@ impl NodeNetwork {
     /// The node's address on the gateway bridge, in a swarm.
     pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
         match &self.parts().swarm {
-            Swarm::Known(desired) => Some(desired.gateway.host()),
+            SwarmPart::Known(desired) => Some(desired.gateway.host()),
             _ => None,
         }
     }
@@ -369,7 +369,7 @@ impl NodeNetwork {
     /// Removes the swarm's part.
     pub fn forget_swarm(&self) {
         self.change(|parts| {
-            parts.swarm = Swarm::Absent;
+            parts.swarm = SwarmPart::Absent;
             parts.swarm_addresses.clear();
         });
         self.0.resumes.store(false, Ordering::Release);
@@ -469,7 +469,7 @@ impl NodeNetwork {
         let last = Arc::clone(&status.borrow());
         let why = match last.sandboxes.get(sandbox) {
             Some(SandboxState::Failed { why }) => why,
-            _ if self.parts().swarm == Swarm::Unknown => {
+            _ if self.parts().swarm == SwarmPart::Unknown => {
                 "this node has not reached its swarm since the daemon started; start a manager, or leave the swarm"
             }
             _ => last.last_error.as_deref().unwrap_or("the network driver gave no reason"),
@@ -509,7 +509,7 @@ mod tests {
             sources: BTreeMap::from([9000, 9001].map(|port| ((Protocol::Tcp, port), Vec::new()))),
             ..Desired::default()
         };
-        let merged = merge(&Parts { swarm: Swarm::Known(Arc::new(swarm)), local: Some(local), ..Parts::default() })
+        let merged = merge(&Parts { swarm: SwarmPart::Known(Arc::new(swarm)), local: Some(local), ..Parts::default() })
             .unwrap_or_default();
         assert_eq!(merged.services["s"].ports, [port(9001)]);
         assert_eq!(merged.sources.into_keys().collect::<Vec<_>>(), [(Protocol::Tcp, 9001)]);
@@ -530,11 +530,11 @@ mod tests {
         };
         let merged = |swarm| merge(&Parts { swarm, local: Some(local.clone()), ..Parts::default() });
         assert!(merge(&Parts::default()).is_none(), "containers that run would be cut off");
-        assert!(merged(Swarm::Unknown).is_none());
-        let alone = merged(Swarm::Absent).unwrap_or_default();
+        assert!(merged(SwarmPart::Unknown).is_none());
+        let alone = merged(SwarmPart::Absent).unwrap_or_default();
         assert_eq!((alone.generation, alone.swarm, alone.underlay.mtu), (1, None, LOCAL_MTU));
         assert_eq!(alone.attachments.keys().collect::<Vec<_>>(), ["c"]);
-        let both = merged(Swarm::Known(Arc::new(swarm))).unwrap_or_default();
+        let both = merged(SwarmPart::Known(Arc::new(swarm))).unwrap_or_default();
         assert_eq!((both.generation, both.swarm.as_deref()), (7, Some("s")));
         assert_eq!(both.attachments.keys().collect::<Vec<_>>(), ["c", "t"]);
     }
@@ -573,7 +573,7 @@ mod tests {
         let given = BTreeMap::from([("service-near".to_owned(), BTreeMap::from([("near".to_owned(), address)]))]);
         for internal in [false, true] {
             let networks = BTreeMap::from([("near".to_owned(), overlay(internal))]);
-            let swarm = Swarm::Known(Arc::new(Desired { networks, ..Desired::default() }));
+            let swarm = SwarmPart::Known(Arc::new(Desired { networks, ..Desired::default() }));
             let (swarm_addresses, local) = (given.clone(), Some(local.clone()));
             let merged = merge(&Parts { swarm, swarm_addresses, local, resolvers: Vec::new() }).unwrap_or_default();
             let shown = &merged.attachments["c"];

@@ -1,8 +1,8 @@
 //! The containers of tasks. They have the same supervisor as users' containers (see [`crate::container::supervisor`]). This module
 //! starts one for each assigned task, and connects it to the managers.
 
-mod assignment;
 mod changes;
+mod manager_link;
 mod permits;
 mod reservations;
 mod status;
@@ -29,9 +29,9 @@ use crate::container::steps::{NodeSteps, Steps};
 use crate::container::supervisor::{Ended, Supervisor};
 use crate::engine::Engine;
 use crate::events::Observer;
-use assignment::Shared;
-pub(crate) use assignment::{AssignedTask, Assignment};
 pub(crate) use changes::{TaskChanges, changeable_part};
+use manager_link::TaskContext;
+pub(crate) use manager_link::{AssignedTask, ManagerLink};
 use permits::Permits;
 use reservations::Reservations;
 pub(crate) use steps::TaskSteps;
@@ -108,7 +108,7 @@ pub(crate) struct Supervisors<S> {
     connected: watch::Receiver<Option<String>>,
     wanted: Arc<Mutex<Wanted>>,
     tasks: TaskTracker,
-    shared: Arc<Shared>,
+    context: Arc<TaskContext>,
 }
 
 impl<S: Steps + TaskSteps> Supervisors<S> {
@@ -119,14 +119,14 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         observer: Arc<dyn Observer>,
         connected: watch::Receiver<Option<String>>,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let context = Arc::new(TaskContext {
             agent,
             permits: Permits::new(std::thread::available_parallelism().map_or(1, usize::from)),
             reservations: Reservations::default(),
             sandboxes: watch::Sender::default(),
             stop: CancellationToken::new(),
         });
-        Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), shared }
+        Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), context }
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
@@ -188,7 +188,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
 
     /// Ends the supervisors; containers go on.
     async fn drain(&self, within: Duration) {
-        self.shared.stop.cancel();
+        self.context.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(within, self.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.tasks.len(), "supervisors of tasks did not end in time");
@@ -201,15 +201,14 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         let entry = Arc::new(ContainerEntry::new(goal.owner.clone(), task.container.clone()));
         let (sender, receiver) = watch::channel(task);
         wanted.insert(id.clone(), sender);
-        let mut assignment = Assignment::new(receiver, self.connected.clone(), Arc::clone(&self.shared));
+        let mut link = ManagerLink::new(receiver, self.connected.clone(), Arc::clone(&self.context));
         let executor = Executor::new(Arc::clone(&self.steps), Arc::clone(&self.observer), Arc::clone(&entry));
-        let (steps, shared, all) = (Arc::clone(&self.steps), Arc::clone(&self.shared), Arc::clone(&self.wanted));
+        let (steps, context, all) = (Arc::clone(&self.steps), Arc::clone(&self.context), Arc::clone(&self.wanted));
         self.tasks.spawn(async move {
-            let Some(facts) = assignment.find(steps.as_ref(), &entry).await else { return };
-            let supervisor =
-                Supervisor::new(executor, Lifecycle { goal, facts }, Some(assignment), shared.stop.clone());
+            let Some(facts) = link.find(steps.as_ref(), &entry).await else { return };
+            let supervisor = Supervisor::new(executor, Lifecycle { goal, facts }, Some(link), context.stop.clone());
             if supervisor.run().await == Ended::Gone {
-                shared.agent.forget(&id);
+                context.agent.forget(&id);
                 all.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
             }
         });
@@ -252,7 +251,7 @@ impl Engine {
         let steps = Arc::new(NodeSteps(self.clone()));
         let supervisors = Supervisors::new(steps, agent, Arc::clone(&self.0.observer), connected);
         // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
-        supervisors.shared.sandboxes.send_replace(self.network().task_sandboxes());
+        supervisors.context.sandboxes.send_replace(self.network().task_sandboxes());
         Tasks { supervisors }
     }
 }
@@ -277,7 +276,7 @@ impl Tasks {
 
     /// Tasks whose network namespace is open: their networks have to be connected.
     pub fn sandboxes(&self) -> watch::Receiver<Vec<String>> {
-        self.supervisors.shared.sandboxes.subscribe()
+        self.supervisors.context.sandboxes.subscribe()
     }
 
     /// Ends the supervisors within a time; containers go on.

@@ -18,7 +18,7 @@ use crate::container::health::HEALTH_LABEL;
 use crate::container::runtime_spec::HOST_NETWORK;
 use crate::container::spec;
 use crate::container::state::ContainerEntry;
-use crate::container::steps::{NodeSteps, Step, Steps as _};
+use crate::container::steps::{NodeSteps, StepFuture, Steps as _};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::is_local;
@@ -39,15 +39,15 @@ const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LA
 /// The effects that only tasks need.
 pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Reads the current state of a task's container and sandbox.
-    fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> impl Step<Facts>;
+    fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> impl StepFuture<Facts>;
     /// Fetches the images of a task if this node lacks them.
-    fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl Step<()>;
+    fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl StepFuture<()>;
     /// Probes once whether the process accepts connections on the required ports.
     fn is_ready(&self, task: &TaskContainer) -> impl Future<Output = bool> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
-    fn leftovers(&self) -> impl Step<Vec<String>>;
+    fn leftovers(&self) -> impl StepFuture<Vec<String>>;
     /// The exclusive resources of tasks that have not ended, by task id.
-    fn in_use(&self) -> impl Step<BTreeMap<String, Exclusive>>;
+    fn in_use(&self) -> impl StepFuture<BTreeMap<String, Exclusive>>;
 }
 
 impl TaskSteps for NodeSteps {

@@ -11,7 +11,7 @@ use skep_lifecycle::{
 use skep_proto::v1::{ContainerSpec, TaskState};
 use tokio::sync::{Notify, Semaphore};
 
-use super::assignment::{RECOVERY_TIMEOUT, SLOW};
+use super::manager_link::{RECOVERY_TIMEOUT, SLOW};
 use super::*;
 use crate::container::executor::STEP_TIMEOUT;
 use crate::error::{Error, Result};

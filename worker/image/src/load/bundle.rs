@@ -15,7 +15,7 @@ use crate::error::{Error, Result, io_at};
 use crate::limits::{Budget, Limits};
 use crate::manifest;
 use crate::staging::Staging;
-use crate::tarstream::{self, Kind, TarReader};
+use crate::tarstream::{self, EntryKind, TarReader};
 
 use super::shorten;
 
@@ -41,18 +41,21 @@ impl Bundle {
             members.spend(1)?;
             let name = member_name(&entry.path, "")?;
             match entry.kind {
-                Kind::Directory => continue,
-                Kind::File => {
+                EntryKind::Directory => continue,
+                EntryKind::File => {
                     let staged = blob::stage(&mut reader, staging.fresh())?;
                     bundle.insert(name, staged)?;
                 }
-                Kind::Symlink | Kind::Hardlink => {
-                    let base =
-                        if entry.kind == Kind::Symlink { name.rsplit_once('/').map_or("", |(dir, _)| dir) } else { "" };
+                EntryKind::Symlink | EntryKind::Hardlink => {
+                    let base = if entry.kind == EntryKind::Symlink {
+                        name.rsplit_once('/').map_or("", |(dir, _)| dir)
+                    } else {
+                        ""
+                    };
                     let target = member_name(&entry.link, base)?;
                     bundle.links.insert(name, target);
                 }
-                Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {
+                EntryKind::CharDevice | EntryKind::BlockDevice | EntryKind::Fifo => {
                     return Err(Error::Invalid(format!("the archive's member {:?} is a device", shorten(&name))));
                 }
             }

@@ -79,8 +79,8 @@ fn extended_headers_apply_to_the_next_entry_only() {
     assert_eq!(entries[0].1, b"hello");
     assert_eq!(entries[1].0.path, long.as_bytes());
     assert_eq!((entries[1].0.uid, entries[1].0.mtime), (1000, (7, 0)));
-    let kinds: Vec<Kind> = entries.iter().map(|(entry, _)| entry.kind).collect();
-    assert_eq!(kinds, [Kind::File, Kind::File, Kind::Directory, Kind::Directory]);
+    let kinds: Vec<EntryKind> = entries.iter().map(|(entry, _)| entry.kind).collect();
+    assert_eq!(kinds, [EntryKind::File, EntryKind::File, EntryKind::Directory, EntryKind::Directory]);
 }
 
 #[test]

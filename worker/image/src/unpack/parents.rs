@@ -5,22 +5,22 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FileType, Stat, fgetxattr, fstat};
 use rustix::io::Errno;
 
-use super::tree::{self, Tree};
+use super::tree::{self, LayerTree};
 
 const CAPABILITY: &str = "security.capability";
 
 pub(super) struct Parents {
     /// Topmost first.
-    layers: Vec<Tree>,
+    layers: Vec<LayerTree>,
 }
 
 impl Parents {
     pub(super) fn new(layers: Vec<OwnedFd>) -> Self {
-        Self { layers: layers.into_iter().map(Tree::new).collect() }
+        Self { layers: layers.into_iter().map(LayerTree::new).collect() }
     }
 
     /// Finds a path in the topmost layer that contains it.
-    fn find(&self, path: &[u8]) -> Option<(&Tree, Stat)> {
+    fn find(&self, path: &[u8]) -> Option<(&LayerTree, Stat)> {
         for layer in &self.layers {
             match layer.node(path) {
                 Ok(node) => {

@@ -14,11 +14,11 @@ use rustix::io::Errno;
 /// The extended attribute with which overlayfs marks an opaque directory, which hides the layers below.
 pub(crate) const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
-pub(crate) struct Tree {
+pub(crate) struct LayerTree {
     root: skep_tree::Root,
 }
 
-impl Tree {
+impl LayerTree {
     pub(crate) fn new(root: OwnedFd) -> Self {
         Self { root: skep_tree::Root::new(root) }
     }

@@ -11,12 +11,12 @@ struct Profile {
     default_action: String,
     default_errno_ret: Option<i32>,
     #[serde(default)]
-    syscalls: Vec<Rule>,
+    syscalls: Vec<ProfileRule>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Rule {
+struct ProfileRule {
     #[serde(default)]
     names: Vec<String>,
     /// Used by old profiles.
@@ -25,9 +25,9 @@ struct Rule {
     errno_ret: Option<i32>,
     args: Option<Vec<Argument>>,
     #[serde(default)]
-    includes: Condition,
+    includes: RuleCondition,
     #[serde(default)]
-    excludes: Condition,
+    excludes: RuleCondition,
 }
 
 #[derive(Deserialize)]
@@ -43,7 +43,7 @@ struct Argument {
 /// The capabilities and architectures for which a rule applies.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Condition {
+struct RuleCondition {
     caps: Vec<String>,
     arches: Vec<String>,
 }
@@ -54,7 +54,7 @@ const ARCH: &str = "amd64";
 #[cfg(not(target_arch = "x86_64"))]
 const ARCH: &str = "arm64";
 
-impl Rule {
+impl ProfileRule {
     fn counts(&self, caps: &[&str]) -> bool {
         let has = |cap: &String| caps.contains(&cap.as_str());
         let here = |arches: &[String]| arches.iter().any(|arch| arch == ARCH);

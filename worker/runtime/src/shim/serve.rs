@@ -42,7 +42,7 @@ enum Phase {
     Failed(String),
 }
 
-struct Client {
+struct ShimClient {
     stream: UnixStream,
     input: Vec<u8>,
     /// Whether the client waits for the answer to [`Request::Start`].
@@ -52,7 +52,7 @@ struct Client {
 }
 
 /// The container's standard output, standard error or terminal.
-struct Output {
+struct OutputSource {
     fd: Option<OwnedFd>,
     lines: Lines,
 }
@@ -62,8 +62,8 @@ pub(super) struct Shim {
     dirs: Dirs,
     cgroup: PathBuf,
     cgroups: Cgroups,
-    program: Program,
-    outputs: Vec<Output>,
+    program: MainProcess,
+    outputs: Vec<OutputSource>,
     input: Input,
     /// Whether the standard input is closed when the first client that writes to it disconnects.
     stdin_once: bool,
@@ -71,12 +71,12 @@ pub(super) struct Shim {
     tty: bool,
     log: LogWriter,
     listener: UnixListener,
-    clients: Vec<Client>,
+    clients: Vec<ShimClient>,
     attached: Vec<Attached>,
 }
 
 /// The container's first process.
-struct Program {
+struct MainProcess {
     pid: i32,
     pidfd: OwnedFd,
     phase: Phase,
@@ -90,7 +90,7 @@ struct Program {
 
 /// An event that the loop waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Event {
+enum PollEvent {
     End,
     Connection,
     Exec,
@@ -112,13 +112,13 @@ impl Shim {
         let log = LogWriter::new(dirs.logs(), made.log).map_err(failed("open the log"))?;
         let listener = bind(&dirs.socket()).map_err(failed("bind the socket"))?;
         listener.set_nonblocking(true).map_err(failed("bind the socket"))?;
-        let mut outputs = vec![Output { fd: Some(made.stdout), lines: Lines::new("stdout") }];
-        outputs.extend(made.stderr.map(|fd| Output { fd: Some(fd), lines: Lines::new("stderr") }));
+        let mut outputs = vec![OutputSource { fd: Some(made.stdout), lines: Lines::new("stdout") }];
+        outputs.extend(made.stderr.map(|fd| OutputSource { fd: Some(fd), lines: Lines::new("stderr") }));
         Ok(Shim {
             dirs,
             cgroup,
             cgroups,
-            program: Program {
+            program: MainProcess {
                 pid: made.pid,
                 pidfd: made.pidfd,
                 phase: Phase::Created,
@@ -146,50 +146,50 @@ impl Shim {
         loop {
             let ready = self.wait();
             for (event, _) in &ready {
-                if let Event::Output(index) = event {
+                if let PollEvent::Output(index) = event {
                     self.read_output(*index);
                 }
             }
             let is_ready = |wanted| ready.iter().any(|(event, _)| *event == wanted);
-            if is_ready(Event::Exec) {
+            if is_ready(PollEvent::Exec) {
                 self.read_exec_result();
             }
-            if is_ready(Event::End) {
+            if is_ready(PollEvent::End) {
                 return self.finish();
             }
-            if is_ready(Event::Input) {
+            if is_ready(PollEvent::Input) {
                 self.input.send();
             }
             self.serve_attached(&ready);
             self.serve(&ready);
-            if is_ready(Event::Connection) {
+            if is_ready(PollEvent::Connection) {
                 self.accept();
             }
         }
     }
 
     /// Waits for events.
-    fn wait(&self) -> Vec<(Event, PollFlags)> {
-        let mut events = vec![Event::End, Event::Connection];
+    fn wait(&self) -> Vec<(PollEvent, PollFlags)> {
+        let mut events = vec![PollEvent::End, PollEvent::Connection];
         let mut fds = vec![PollFd::new(&self.program.pidfd, PollFlags::IN), PollFd::new(&self.listener, PollFlags::IN)];
         if matches!(self.program.phase, Phase::Starting) {
-            events.push(Event::Exec);
+            events.push(PollEvent::Exec);
             fds.push(PollFd::new(&self.program.exec_error, PollFlags::IN));
         }
         // Without reading the output, the container blocks until its clients have read theirs.
         let is_full = self.attached.iter().any(Attached::is_full);
         for (index, output) in self.outputs.iter().enumerate().filter(|_| !is_full) {
             if let Some(fd) = &output.fd {
-                events.push(Event::Output(index));
+                events.push(PollEvent::Output(index));
                 fds.push(PollFd::new(fd, PollFlags::IN));
             }
         }
         if let Some(writer) = self.input.writer.as_ref().filter(|_| self.input.has_pending()) {
-            events.push(Event::Input);
+            events.push(PollEvent::Input);
             fds.push(PollFd::new(writer, PollFlags::OUT));
         }
         for (index, client) in self.clients.iter().enumerate() {
-            events.push(Event::Client(index));
+            events.push(PollEvent::Client(index));
             fds.push(PollFd::new(&client.stream, PollFlags::IN));
         }
         for (index, client) in self.attached.iter().enumerate() {
@@ -197,7 +197,7 @@ impl Shim {
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::IN, client.writes() && !self.input.is_full());
             flags.set(PollFlags::OUT, client.has_pending());
-            events.push(Event::Attached(index));
+            events.push(PollEvent::Attached(index));
             fds.push(PollFd::new(&client.stream, flags));
         }
         if poll(&mut fds, None).is_err() {
@@ -208,11 +208,11 @@ impl Shim {
     }
 
     /// Reads input from attached clients, sends output to them, and removes those that have disconnected.
-    fn serve_attached(&mut self, ready: &[(Event, PollFlags)]) {
+    fn serve_attached(&mut self, ready: &[(PollEvent, PollFlags)]) {
         let mut attached = std::mem::take(&mut self.attached);
         let mut index = 0;
         attached.retain_mut(|client| {
-            let found = ready.iter().find(|(event, _)| *event == Event::Attached(index));
+            let found = ready.iter().find(|(event, _)| *event == PollEvent::Attached(index));
             index += 1;
             let Some((_, flags)) = found else { return true };
             let wrote = client.writes();
@@ -288,14 +288,14 @@ impl Shim {
             && self.clients.len() < MAX_CLIENTS
             && stream.set_nonblocking(true).is_ok()
         {
-            self.clients.push(Client { stream, input: Vec::new(), starts: false, attaches: None });
+            self.clients.push(ShimClient { stream, input: Vec::new(), starts: false, attaches: None });
         }
     }
 
     /// Reads and answers requests. Disconnects clients that send invalid requests or don't read.
-    fn serve(&mut self, ready: &[(Event, PollFlags)]) {
+    fn serve(&mut self, ready: &[(PollEvent, PollFlags)]) {
         for (index, mut client) in std::mem::take(&mut self.clients).into_iter().enumerate() {
-            let is_ready = ready.iter().any(|(event, _)| *event == Event::Client(index));
+            let is_ready = ready.iter().any(|(event, _)| *event == PollEvent::Client(index));
             if is_ready && self.serve_one(&mut client).is_err() {
                 continue;
             }
@@ -309,7 +309,7 @@ impl Shim {
         }
     }
 
-    fn serve_one(&mut self, client: &mut Client) -> io::Result<()> {
+    fn serve_one(&mut self, client: &mut ShimClient) -> io::Result<()> {
         let mut buffer = [0u8; 512];
         match client.stream.read(&mut buffer) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -331,7 +331,7 @@ impl Shim {
         if client.input.len() > MAX_LINE { Err(io::ErrorKind::InvalidData.into()) } else { Ok(()) }
     }
 
-    fn handle(&mut self, request: Request, client: &mut Client) -> Option<ShimResponse> {
+    fn handle(&mut self, request: Request, client: &mut ShimClient) -> Option<ShimResponse> {
         let failed = |reason: String| Some(ShimResponse::Failed { reason });
         match request {
             Request::Wait => None,

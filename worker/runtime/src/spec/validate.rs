@@ -154,7 +154,9 @@ impl ContainerSpec {
                 return Err(field("device access", &device.access, "use r, w and m"));
             }
         }
-        if let Some(rule) = self.security.device_rules.iter().find(|rule| device_filter::Rule::parse(rule).is_none()) {
+        if let Some(rule) =
+            self.security.device_rules.iter().find(|rule| device_filter::DeviceRule::parse(rule).is_none())
+        {
             return Err(field("device rule", rule, "write it as \"c 189:* rwm\""));
         }
         if self.filesystem.files.len() > MAX_FILES

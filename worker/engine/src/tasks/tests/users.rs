@@ -4,7 +4,7 @@ use skep_lifecycle::Request;
 use skep_proto::v1::{LocalRestartCondition, LocalRestartPolicy};
 
 use super::*;
-use crate::container::requests::Options;
+use crate::container::requests::RequestOptions;
 
 struct Supervised {
     steps: Arc<Fake>,
@@ -26,7 +26,7 @@ impl Supervised {
     }
 
     async fn request(&self, request: Request) -> Result<()> {
-        self.entry.request(self.entry.lock().await, request, Options::default()).await.map(drop)
+        self.entry.request(self.entry.lock().await, request, RequestOptions::default()).await.map(drop)
     }
 
     /// The steps since the last call, once all other tasks wait. The clock must be paused.
@@ -93,7 +93,7 @@ async fn an_exit_waits_for_the_holder_of_the_lock() {
         container.steps.exits.notify_one();
         assert_eq!(container.steps().await.last(), Some(&"wait"));
         match request {
-            Some(request) => drop(container.entry.request(lock, request, Options::default()).await.unwrap()),
+            Some(request) => drop(container.entry.request(lock, request, RequestOptions::default()).await.unwrap()),
             None => drop(lock),
         }
         assert_eq!(container.steps().await, steps, "{request:?}");

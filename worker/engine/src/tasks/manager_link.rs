@@ -19,7 +19,7 @@ use super::status::status;
 use super::{Agent, TaskContainer, TaskSteps};
 use crate::container::executor::describe;
 use crate::container::state::ContainerEntry;
-use crate::container::supervisor::{Outcome, RETRY, RETRY_MAX};
+use crate::container::supervisor::{CommandOutcome, RETRY, RETRY_MAX};
 use crate::error::{Error, Result};
 
 /// How long the state of a task from an earlier daemon may be unreadable before the task is removed. Its shim may only be slow,
@@ -31,7 +31,7 @@ pub(super) const SLOW: Duration = Duration::from_secs(5);
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What the tasks of one swarm share on this node.
-pub(super) struct Shared {
+pub(super) struct TaskContext {
     pub(super) agent: Arc<dyn Agent>,
     pub(super) permits: Permits,
     pub(super) reservations: Reservations,
@@ -43,23 +43,23 @@ pub(super) struct Shared {
 /// A task as the managers want it at one moment.
 pub(crate) struct AssignedTask {
     pub(crate) container: Arc<TaskContainer>,
-    shared: Arc<Shared>,
+    context: Arc<TaskContext>,
 }
 
 impl AssignedTask {
     pub(super) fn agent(&self) -> &dyn Agent {
-        self.shared.agent.as_ref()
+        self.context.agent.as_ref()
     }
 
     /// Waits until no other task uses the exclusive resources of this task, and reserves them.
     pub(crate) async fn reserve(&self, steps: &impl TaskSteps) {
-        self.shared.reservations.take(steps, &self.container.task_id, &self.container.exclusive).await;
+        self.context.reservations.take(steps, &self.container.task_id, &self.container.exclusive).await;
     }
 
     /// Tells the agent whether the task's network namespace is open, and so whether its networks must be connected.
     pub(crate) fn set_sandbox_open(&self, is_open: bool) {
         let id = &self.container.task_id;
-        self.shared.sandboxes.send_if_modified(|open| {
+        self.context.sandboxes.send_if_modified(|open| {
             match (open.iter().position(|other| other == id), is_open) {
                 (None, true) => open.push(id.clone()),
                 (Some(index), false) => drop(open.remove(index)),
@@ -74,7 +74,7 @@ impl AssignedTask {
         let task = &self.container;
         let particular = match command {
             Command::EnsureImage => task.container.spec.as_ref().and_then(|spec| self.agent().image_waits_for(spec)),
-            Command::Reserve => self.shared.reservations.blocker(&task.task_id, &task.exclusive),
+            Command::Reserve => self.context.reservations.blocker(&task.task_id, &task.exclusive),
             _ => None,
         };
         particular.or_else(|| describe(command).map(str::to_owned))
@@ -82,11 +82,11 @@ impl AssignedTask {
 }
 
 /// The link between the managers and the supervisor of one task.
-pub(crate) struct Assignment {
+pub(crate) struct ManagerLink {
     wanted: watch::Receiver<Arc<TaskContainer>>,
     /// The manager with which a session is open.
     connected: watch::Receiver<Option<String>>,
-    shared: Arc<Shared>,
+    context: Arc<TaskContext>,
     permit: Option<Permit>,
     /// The last reported status; `None`: the managers need none.
     status: Option<TaskStatus>,
@@ -94,17 +94,17 @@ pub(crate) struct Assignment {
     retry_reason: String,
 }
 
-impl Assignment {
+impl ManagerLink {
     pub(super) fn new(
         wanted: watch::Receiver<Arc<TaskContainer>>,
         connected: watch::Receiver<Option<String>>,
-        shared: Arc<Shared>,
+        context: Arc<TaskContext>,
     ) -> Self {
-        Self { wanted, connected, shared, permit: None, status: None, retry_reason: String::new() }
+        Self { wanted, connected, context, permit: None, status: None, retry_reason: String::new() }
     }
 
     fn task(&self) -> AssignedTask {
-        AssignedTask { container: Arc::clone(&self.wanted.borrow()), shared: Arc::clone(&self.shared) }
+        AssignedTask { container: Arc::clone(&self.wanted.borrow()), context: Arc::clone(&self.context) }
     }
 
     /// Reads the existing state of the task. If it stays unreadable, the task is removed and never started. `None`: the
@@ -133,7 +133,7 @@ impl Assignment {
             tokio::select! {
                 () = sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
                 changed = self.wanted.changed() => changed.ok()?,
-                () = self.shared.stop.cancelled() => return None,
+                () = self.context.stop.cancelled() => return None,
             }
         }
     }
@@ -143,14 +143,14 @@ impl Assignment {
         let container = Arc::clone(&self.wanted.borrow_and_update());
         (goal.desired, goal.policy) = (container.desired, container.restart);
         goal.without_manager = self.connected.borrow_and_update().is_none();
-        AssignedTask { container, shared: Arc::clone(&self.shared) }
+        AssignedTask { container, context: Arc::clone(&self.context) }
     }
 
     /// Reports the task's status. A task that has ended releases its exclusive resources first.
     pub(crate) fn report(&mut self, lifecycle: &Lifecycle) {
         let (task, command, state) = (self.task().container, lifecycle.next(), lifecycle.task_state());
         if command == Command::Forget || (command == Command::Rest && state.is_terminal()) {
-            self.shared.reservations.release(&task.task_id);
+            self.context.reservations.release(&task.task_id);
         }
         // Managers do not need the status of a task that is being removed.
         let is_needed = lifecycle.goal.desired != Desired::Gone;
@@ -171,15 +171,15 @@ impl Assignment {
             if !error.is_empty() {
                 error.clone_into(&mut status.error);
             }
-            self.shared.agent.report(&self.task().container.task_id, status);
+            self.context.agent.report(&self.task().container.task_id, status);
         }
     }
 
     /// Runs the work of a command with the permit that it needs. A new assignment interrupts commands that wait, but not
     /// commands that change something.
-    pub(crate) async fn perform(&mut self, command: Command, work: impl Future<Output = Result<()>>) -> Outcome {
+    pub(crate) async fn perform(&mut self, command: Command, work: impl Future<Output = Result<()>>) -> CommandOutcome {
         match self.acquire_permit(command).await {
-            Outcome::Done(Ok(())) => {}
+            CommandOutcome::Done(Ok(())) => {}
             other => return other,
         }
         let waits =
@@ -190,42 +190,42 @@ impl Assignment {
             let mut work = pin!(self.explained(|| task.waits_for(command), work));
             loop {
                 tokio::select! {
-                    result = &mut work => break Outcome::Done(result),
+                    result = &mut work => break CommandOutcome::Done(result),
                     () = sleep(permits::kept_for(command)), if permit.is_some() => permit = None,
                     _ = connected.wait_for(Option::is_some), if matches!(command, Command::AwaitRestart(_)) => {
-                        break Outcome::Interrupted;
+                        break CommandOutcome::Interrupted;
                     }
                     changed = wanted.changed(), if waits => break interrupted(changed),
-                    () = self.shared.stop.cancelled(), if waits => break Outcome::DaemonStops,
+                    () = self.context.stop.cancelled(), if waits => break CommandOutcome::DaemonStops,
                 }
             }
         };
         self.permit = permit;
-        if matches!(outcome, Outcome::Done(Ok(()))) {
+        if matches!(outcome, CommandOutcome::Done(Ok(()))) {
             self.retry_reason.clear();
         }
         outcome
     }
 
     /// Acquires the permit that the command needs, and releases a permit that it does not need.
-    async fn acquire_permit(&mut self, command: Command) -> Outcome {
+    async fn acquire_permit(&mut self, command: Command) -> CommandOutcome {
         let Some(kind) = permits::needed(command) else {
             // A start keeps its permit while it connects to the networks, so that early tasks do not wait for later tasks.
             if !matches!(command, Command::AwaitNetworks | Command::ReportEnd(_)) {
                 self.permit = None;
             }
-            return Outcome::Done(Ok(()));
+            return CommandOutcome::Done(Ok(()));
         };
         if self.permit.as_ref().is_some_and(|permit| permit.kind == kind) {
-            return Outcome::Done(Ok(()));
+            return CommandOutcome::Done(Ok(()));
         }
         self.permit = None;
-        let (permits, mut wanted) = (&self.shared.permits, self.wanted.clone());
+        let (permits, mut wanted) = (&self.context.permits, self.wanted.clone());
         let reason = format!("{} other containers are being {} on this node", permits.per_kind, kind.word());
         let permit = tokio::select! {
             permit = self.explained(|| Some(reason.clone()), timeout(PERMIT_TIMEOUT, permits.take(kind))) => permit,
             changed = wanted.changed() => return interrupted(changed),
-            () = self.shared.stop.cancelled() => return Outcome::DaemonStops,
+            () = self.context.stop.cancelled() => return CommandOutcome::DaemonStops,
         };
         match (permit, kind) {
             (Ok(permit), _) => self.permit = permit,
@@ -233,10 +233,10 @@ impl Assignment {
             (Err(_), PermitKind::Removal) => {}
             (Err(_), PermitKind::Start) => {
                 let seconds = PERMIT_TIMEOUT.as_secs();
-                return Outcome::Done(Err(Error::Failed(format!("not started within {seconds} s: {reason}"))));
+                return CommandOutcome::Done(Err(Error::Failed(format!("not started within {seconds} s: {reason}"))));
             }
         }
-        Outcome::Done(Ok(()))
+        CommandOutcome::Done(Ok(()))
     }
 
     /// Waits for a step. If that takes long, the task's status says what it waits for, which may change. `reason` is
@@ -259,6 +259,6 @@ impl Assignment {
 }
 
 /// The outcome of a wait that a new assignment or a shutdown has interrupted.
-fn interrupted(changed: Result<(), watch::error::RecvError>) -> Outcome {
-    changed.map_or(Outcome::DaemonStops, |()| Outcome::Interrupted)
+fn interrupted(changed: Result<(), watch::error::RecvError>) -> CommandOutcome {
+    changed.map_or(CommandOutcome::DaemonStops, |()| CommandOutcome::Interrupted)
 }
