@@ -113,6 +113,27 @@ fn an_ended_container_is_restarted_without_a_quorum() -> Result<()> {
     cluster.down()
 }
 
+#[test]
+fn a_container_that_ended_without_a_daemon_is_restarted_with_its_health_check() -> Result<()> {
+    let cluster = Cluster::up("checked", 2, 1)?;
+    // The image has no shell, so the check never passes.
+    let create = "service create --detach --name web --constraint node.role==worker --restart-delay 100ms \
+                  --health-cmd true --health-start-period 1h whoami";
+    cluster.skep("n1", &create.split_whitespace().collect::<Vec<_>>())?;
+    let first = eventually("a process", || process(&cluster, "n2"))?;
+    cluster.lab.kill_daemon("n1")?;
+    cluster.lab.kill_daemon("n2")?;
+    ensure!(cluster.lab.exec("n2", "kill")?.args(["-KILL", &first.to_string()]).status()?.success(), "not killed");
+    cluster.lab.restart("n2")?;
+    eventually("another process", || {
+        ensure!(![0, first].contains(&process(&cluster, "n2")?), "the container has not started again");
+        Ok(())
+    })?;
+    let status = cluster.skep("n2", &["container", "ls", "--format", "{{.Status}}"])?;
+    assert!(status.contains("health: starting"), "{status}");
+    cluster.down()
+}
+
 fn now() -> Result<String> {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     Ok((since.as_secs() + 1).to_string())

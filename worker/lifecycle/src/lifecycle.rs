@@ -176,7 +176,7 @@ impl Lifecycle {
             | Request::Change
             | Request::Reconfigure => return,
         };
-        goal.stop_requested = stop && self.facts.container == Container::Running;
+        goal.stop_requested = stop && (self.facts.container == Container::Running || self.facts.end_unreported);
         if goal.owner == Owner::User {
             (goal.start_requested, goal.desired) = (start, desired);
         }
@@ -185,7 +185,7 @@ impl Lifecycle {
     /// Records that a command has succeeded. Commands with a result call [`Self::started`] or [`Self::exited`] instead, or set
     /// [`Facts::readiness`].
     pub fn completed(&mut self, command: Command) {
-        let Self { goal, facts } = self;
+        let facts = &mut self.facts;
         match command {
             Command::BeginRun => self.begin_run(),
             Command::EnsureImage => facts.image = true,
@@ -194,15 +194,7 @@ impl Lifecycle {
             Command::AwaitNetworks => facts.sandbox = Sandbox::Attached,
             Command::CreateContainer => facts.container = Container::Created,
             Command::CloseSandbox | Command::CloseSandboxAndRemoveFiles => facts.sandbox = Sandbox::Closed,
-            Command::ReportEnd(after) => {
-                facts.end_unreported = false;
-                match after {
-                    AfterRun::Restart(delay) => facts.restarts.delay = Some(delay),
-                    AfterRun::Removal => goal.desired = Desired::Gone,
-                    AfterRun::Nothing if goal.owner == Owner::User => goal.desired = goal.desired.max(Desired::Stopped),
-                    AfterRun::Nothing | AfterRun::Start => {}
-                }
-            }
+            Command::ReportEnd(after) => self.end_reported(after),
             Command::AwaitRestart(_) => facts.restarts.is_due = true,
             Command::RenewContainer => {
                 (facts.container, facts.readiness, facts.stop_sent) = (Container::Created, Readiness::Pending, false);
@@ -232,6 +224,21 @@ impl Lifecycle {
         (self.goal.desired, self.goal.start_requested) = (Desired::Running, false);
     }
 
+    fn end_reported(&mut self, after: AfterRun) {
+        if std::mem::take(&mut self.goal.stop_requested) {
+            // The managers may have ordered the stop too, while the user's request was carried out.
+            self.stopping();
+        }
+        let Self { goal, facts } = self;
+        facts.end_unreported = false;
+        match after {
+            AfterRun::Restart(delay) => facts.restarts.delay = Some(delay),
+            AfterRun::Removal => goal.desired = Desired::Gone,
+            AfterRun::Nothing if goal.owner == Owner::User => goal.desired = goal.desired.max(Desired::Stopped),
+            AfterRun::Nothing | AfterRun::Start => {}
+        }
+    }
+
     /// Records that the process runs.
     pub fn started(&mut self, process: Process) {
         (self.facts.container, self.facts.process) = (Container::Running, process);
@@ -245,7 +252,7 @@ impl Lifecycle {
     /// Records the exit of the process.
     pub fn exited(&mut self, exit: Exit) {
         self.facts.container = Container::Exited(exit);
-        (self.facts.end_unreported, self.facts.restarts.is_due, self.goal.stop_requested) = (true, false, false);
+        (self.facts.end_unreported, self.facts.restarts.is_due) = (true, false);
     }
 
     /// Records that a command has failed. A failed start is permanent. A failed stop or removal cancels the user's request. In

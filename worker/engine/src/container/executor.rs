@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness};
+use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness, Request};
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -53,13 +53,11 @@ pub(crate) struct Executor<S> {
     steps: Arc<S>,
     observer: Arc<dyn Observer>,
     entry: Arc<ContainerEntry>,
-    /// The report of the run's end includes a `stop` event.
-    was_stopped: bool,
 }
 
 impl<S: Steps + TaskSteps> Executor<S> {
     pub(crate) fn new(steps: Arc<S>, observer: Arc<dyn Observer>, entry: Arc<ContainerEntry>) -> Self {
-        Self { steps, observer, entry, was_stopped: false }
+        Self { steps, observer, entry }
     }
 
     pub(crate) fn entry(&self) -> &Arc<ContainerEntry> {
@@ -67,18 +65,20 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     /// Carries out a command within its deadline, and records a success in `lifecycle`. `task`: the container's task.
+    /// `request`: the user's request that has caused the command.
     pub(crate) async fn carry_out(
-        &mut self,
+        &self,
         command: Command,
         lifecycle: &mut Lifecycle,
         task: Option<&AssignedTask>,
+        request: Option<Request>,
         options: RequestOptions,
     ) -> Result<()> {
         if command.is_idle() {
             self.wait(command, lifecycle, task.map(|task| task.container.as_ref())).await?;
         } else {
             // Boxed, so that the supervisor of an idle container stays small.
-            let work = Box::pin(self.change(command, lifecycle, task, options));
+            let work = Box::pin(self.change(command, lifecycle, task, request, options));
             // Each part of an image's transfer has its own deadline. Two tasks must never write to one volume.
             match describe(command).filter(|_| !matches!(command, Command::EnsureImage | Command::Reserve)) {
                 Some(step) => timeout(STEP_TIMEOUT, work).await.unwrap_or_else(|_| {
@@ -92,10 +92,11 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     async fn change(
-        &mut self,
+        &self,
         command: Command,
         lifecycle: &mut Lifecycle,
         task: Option<&AssignedTask>,
+        request: Option<Request>,
         options: RequestOptions,
     ) -> Result<()> {
         let (steps, entry) = (self.steps.as_ref(), &self.entry);
@@ -110,13 +111,18 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 // A user's container has had this event since its registration.
                 task.inspect(|_| self.emit(Action::Create));
             }
-            (Command::RenewContainer, _) => steps.renew(entry, task).await?,
+            (Command::RenewContainer, _) => {
+                tracing::info!(task.id = entry.sandbox_id(), "no manager is reachable; restarting the container");
+                steps.renew(entry, task).await?;
+            }
             (Command::StartContainer, _) => {
                 lifecycle.started(steps.start(entry).await?);
                 steps.emit_attachment_events(entry, true);
                 self.emit(Action::Start);
-                if let Some(task) = task {
-                    lifecycle.facts.readiness = self.readiness(&task.container).await;
+                match task {
+                    Some(task) => lifecycle.facts.readiness = self.readiness(&task.container).await,
+                    None if request == Some(Request::Restart) => self.emit(Action::Restart),
+                    None => {}
                 }
             }
             (Command::StopContainer, _) => self.stop(lifecycle, task, options).await?,
@@ -124,7 +130,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             (Command::CloseSandboxAndRemoveFiles, _) => {
                 tokio::join!(steps.close_sandbox(entry, task), steps.remove_files(entry)).0?;
             }
-            (Command::ReportEnd(after), _) => self.report_end(lifecycle, after).await,
+            (Command::ReportEnd(after), _) => self.report_end(lifecycle, after, request).await,
             (Command::RemoveContainer, _) => {
                 steps.remove(entry, !options.keeps_volumes).await?;
                 self.emit(Action::Destroy);
@@ -144,7 +150,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     async fn stop(
-        &mut self,
+        &self,
         lifecycle: &mut Lifecycle,
         task: Option<&AssignedTask>,
         options: RequestOptions,
@@ -162,20 +168,20 @@ impl<S: Steps + TaskSteps> Executor<S> {
             // The process did not end within the grace period.
             self.emit(Action::Kill { signal: SIGKILL });
         }
-        self.was_stopped = !options.removes;
         lifecycle.exited(exit);
         Ok(())
     }
 
     /// Emits the events last, because clients stop or remove a container as soon as they receive them.
-    async fn report_end(&mut self, lifecycle: &Lifecycle, after: AfterRun) {
+    async fn report_end(&self, lifecycle: &Lifecycle, after: AfterRun, request: Option<Request>) {
         self.steps.record_end(&self.entry, &lifecycle.facts, after).await;
         if let Some(Exit { code, oom_killed, .. }) = lifecycle.facts.exit() {
             oom_killed.then(|| self.emit(Action::Oom));
             self.emit(Action::Die { exit_code: *code });
             self.steps.emit_attachment_events(&self.entry, false);
         }
-        if std::mem::take(&mut self.was_stopped) {
+        let was_stopped = lifecycle.facts.stop_sent || lifecycle.goal.stop_requested;
+        if was_stopped && !matches!(request, Some(Request::Remove { .. })) {
             self.emit(Action::Stop);
         }
     }

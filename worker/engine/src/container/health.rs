@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub const HEALTH_LABEL: &str = "io.skep.health";
 /// Bytes of a probe's output that are kept.
 const MAX_OUTPUT: u64 = 4096;
-/// The health checks of running containers, and the last results of containers that have exited.
+/// The health checks of running containers, and the last results of users' containers that have exited.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     running: Mutex<HashMap<String, RunningCheck>>,
@@ -73,7 +73,7 @@ impl Checks {
         self.ended().get(container).cloned()
     }
 
-    /// Discards the check and the last result of a removed container.
+    /// Discards the check and the last result of a container.
     pub(crate) fn forget(&self, container: &str) {
         self.all().remove(container);
         self.ended().remove(container);

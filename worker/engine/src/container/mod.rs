@@ -316,6 +316,17 @@ impl Engine {
         self.0.checks.start(&self.0.runtime, &entry.record().id, check, changed);
     }
 
+    /// Ends the health check of a container whose process has exited, and unmounts its volumes.
+    pub(crate) fn release_after_exit(&self, entry: &ContainerEntry) {
+        let id = &entry.record().id;
+        match entry.owner {
+            Owner::User => self.0.checks.end(id),
+            // Otherwise each task that an update has replaced would be listed as unhealthy.
+            Owner::Task(_) => self.0.checks.forget(id),
+        }
+        self.0.volumes.ended(id);
+    }
+
     /// Changes a container's record, on disk first. For a task, only the networks and limits that users have set are stored.
     pub(crate) fn change(&self, entry: &ContainerEntry, change: impl FnOnce(&mut LocalContainer)) -> Result<()> {
         let before = entry.record();

@@ -130,8 +130,7 @@ impl Engine {
             entry.set_health_check(&stored.labels);
         }
         if let Some(exit) = facts.exit() {
-            self.0.checks.end(&record.id);
-            self.0.volumes.ended(&record.id);
+            self.release_after_exit(entry);
             entry.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
         } else if facts.container == Container::Running {
             // The check still runs if only the agent was restarted.

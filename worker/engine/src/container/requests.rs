@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use skep_lifecycle::{Phase, Request, RequestAction};
+use skep_lifecycle::{Phase, Refusal, Request, RequestAction};
 use tokio::sync::oneshot;
 
 use crate::container::state::{ContainerEntry, ContainerLock};
-use crate::container::{SIGKILL, spec};
+use crate::container::{SIGKILL, refused, spec};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
@@ -25,8 +25,8 @@ pub(crate) struct UserRequest {
     pub(crate) request: Request,
     pub(crate) options: RequestOptions,
     pub(crate) lock: ContainerLock,
-    /// Receives the lock back when the container is idle again, or the first error.
-    pub(crate) reply: oneshot::Sender<Result<ContainerLock>>,
+    /// Receives the first error or the success, when the container is idle again.
+    pub(crate) reply: oneshot::Sender<Result<()>>,
 }
 
 /// The parameters of a request.
@@ -36,8 +36,6 @@ pub(crate) struct RequestOptions {
     pub(crate) signal: Option<i32>,
     /// Replaces the container's grace period.
     pub(crate) grace: Option<Duration>,
-    /// The request is a removal.
-    pub(crate) removes: bool,
     /// The anonymous volumes stay after the removal.
     pub(crate) keeps_volumes: bool,
 }
@@ -49,7 +47,7 @@ impl Engine {
     /// `Unchanged` if the container runs already, or the reason why it can't start.
     pub async fn start(&self, reference: &str) -> Result<()> {
         let entry = self.find_of_user(reference)?;
-        self.request(&entry, entry.lock().await, Request::Start, RequestOptions::default()).await.map(drop)
+        self.request(&entry, entry.lock().await, Request::Start, RequestOptions::default()).await
     }
 
     /// Stops a container: `signal`, and a kill after `grace`. By default both are the container's own.
@@ -59,9 +57,7 @@ impl Engine {
     pub async fn stop(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let entry = self.find(reference)?;
         let lock = self.lock_within(&entry, grace.unwrap_or_else(|| spec::grace(&entry.record()))).await;
-        self.request(&entry, lock, Request::Stop, RequestOptions { signal, grace, ..RequestOptions::default() })
-            .await
-            .map(drop)
+        self.request(&entry, lock, Request::Stop, RequestOptions { signal, grace, ..RequestOptions::default() }).await
     }
 
     /// Stops a container if it runs, and starts it. A task's container is only stopped: the service's restart policy decides
@@ -75,9 +71,7 @@ impl Engine {
             return self.stop(reference, signal, grace).await;
         }
         let options = RequestOptions { signal, grace, ..RequestOptions::default() };
-        let _lock = self.request(&entry, entry.lock().await, Request::Restart, options).await?;
-        self.emit(&entry.record(), Action::Restart);
-        Ok(())
+        self.request(&entry, entry.lock().await, Request::Restart, options).await
     }
 
     /// Sends a signal to a container's process. SIGKILL and the stop signal also prevent restarts. Waits for the exit
@@ -88,19 +82,22 @@ impl Engine {
     pub async fn kill(&self, reference: &str, signal: i32) -> Result<()> {
         let entry = self.find(reference)?;
         let record = entry.record();
-        let answer = self.answer(&entry, Request::Kill);
-        let answer = answer.map_err(|error| Error::Conflict(format!("Cannot kill container: {reference}: {error}")))?;
-        if answer == RequestAction::StopFirst {
+        let cannot_kill = |error: Error| Error::Conflict(format!("Cannot kill container: {reference}: {error}"));
+        if self.answer(&entry, Request::Kill).map_err(cannot_kill)? == RequestAction::StopFirst {
             let lock = entry.lock().await;
             if entry.phase() == Phase::Restarting {
-                return self.request(&entry, lock, Request::Kill, RequestOptions::default()).await.map(drop);
+                return self.request(&entry, lock, Request::Kill, RequestOptions::default()).await;
             }
         }
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
             self.change(&entry, |record| record.wanted = false)?;
         }
         let (mut life, ends) = (entry.life.subscribe(), entry.life.borrow().ends);
-        self.0.runtime.signal(&record.id, signal).await.map_err(|e| Error::failed("cannot kill container", &e))?;
+        self.0.runtime.signal(&record.id, signal).await.map_err(|error| match error {
+            // The process has just exited.
+            skep_runtime::Error::NotRunning(_) => cannot_kill(refused(&record, Refusal::NotRunning)),
+            error => Error::failed("cannot kill container", &error),
+        })?;
         self.emit(&record, Action::Kill { signal });
         if signal == SIGKILL {
             let ended = life.wait_for(|life| life.ends > ends || life.phase == Phase::Removed);
@@ -130,8 +127,8 @@ impl Engine {
         // The end of a run with automatic removal always removes the anonymous volumes, and so does the removal of a task.
         let is_automatic = entry.owner.is_task() || (entry.record().auto_remove && entry.phase().is_running());
         let keeps_volumes = !volumes && !is_automatic;
-        let options = RequestOptions { signal: None, grace: Some(Duration::ZERO), removes: true, keeps_volumes };
-        self.request(&entry, lock, request, options).await.map(drop)
+        let options = RequestOptions { signal: None, grace: Some(Duration::ZERO), keeps_volumes };
+        self.request(&entry, lock, request, options).await
     }
 
     /// Checks a request, passes it to the container's supervisor, and waits until the container is idle again.
@@ -141,7 +138,7 @@ impl Engine {
         lock: ContainerLock,
         request: Request,
         options: RequestOptions,
-    ) -> Result<ContainerLock> {
+    ) -> Result<()> {
         if self.answer(entry, request)? == RequestAction::Unchanged {
             return Err(Error::Unchanged(entry.record().id.clone()));
         }

@@ -87,12 +87,7 @@ impl ContainerEntry {
     }
 
     /// Passes a request to the supervisor, and waits until the container is idle again.
-    pub(crate) async fn request(
-        &self,
-        lock: ContainerLock,
-        request: Request,
-        options: RequestOptions,
-    ) -> Result<ContainerLock> {
+    pub(crate) async fn request(&self, lock: ContainerLock, request: Request, options: RequestOptions) -> Result<()> {
         let (reply, result) = oneshot::channel();
         // If the supervisor has ended, the request is dropped together with `reply`.
         drop(self.requests.try_send(Box::new(UserRequest { request, options, lock, reply })));

@@ -80,11 +80,9 @@ impl NodeSteps {
         Ok(spec)
     }
 
-    /// Releases what only a running process needs, and converts the result of a wait for its exit.
+    /// Converts the result of a wait for the exit of the process.
     fn ended(&self, entry: &ContainerEntry, exit: Result<skep_runtime::Exit, skep_runtime::Error>) -> Exit {
-        let id = &entry.record().id;
-        self.0.0.checks.end(id);
-        self.0.0.volumes.ended(id);
+        self.0.release_after_exit(entry);
         exit.map_or_else(|error| lost_exit(&error), exit_of)
     }
 
@@ -156,6 +154,7 @@ impl Steps for NodeSteps {
     async fn renew(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> Result<()> {
         let spec = self.spec(entry, task).await?;
         self.0.runtime().renew(&spec).await.map_err(|error| start_error(entry, Operation::Create, &error))?;
+        entry.set_health_check(&spec.labels);
         self.0.change(entry, |record| record.restarts += 1)
     }
 
@@ -216,7 +215,10 @@ impl Steps for NodeSteps {
             Some(exit) => exit.clone(),
             None => self.failed_start(entry).await,
         };
+        // A restart that has failed does not count as a stop, so the next daemon tries again.
+        let restart_failed = facts.failure.is_some() && facts.restarts.count > 0;
         if after == AfterRun::Nothing
+            && !restart_failed
             && let Err(error) = self.0.change(entry, |record| record.wanted = false)
         {
             tracing::warn!(container.id = entry.record().id, %error, "the end of the container can't be saved");

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_lifecycle::{Command, Container, Failure, Lifecycle, Policy};
+use skep_lifecycle::{Command, Container, Failure, Lifecycle, Policy, Request};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -55,10 +55,11 @@ pub(crate) struct Supervisor<S> {
 /// A sequence of commands that ends when the container is idle. It holds the container's lock, so requests see only stable
 /// states. A task takes no lock for the changes that managers want: they must not wait for a slow client.
 struct Transition {
-    lock: ContainerLock,
+    _lock: ContainerLock,
+    /// `None`: an exit or the restart policy has caused the transition.
+    request: Option<Request>,
     options: RequestOptions,
-    /// Receives the result and the lock; `None`: an exit or the restart policy has caused the transition.
-    reply: Option<oneshot::Sender<Result<ContainerLock>>>,
+    reply: Option<oneshot::Sender<Result<()>>>,
     /// The first error of the transition.
     error: Option<Error>,
 }
@@ -142,14 +143,16 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
         debug_assert!(self.transition.is_none(), "a request and a transition both hold the container's lock");
         let UserRequest { request, options, lock, reply } = request;
         self.lifecycle.request(request);
-        self.transition = Some(Transition { lock, options, reply: Some(reply), error: None });
+        self.transition =
+            Some(Transition { _lock: lock, request: Some(request), options, reply: Some(reply), error: None });
     }
 
     /// Waits for the container's lock. A request that holds the lock passes it on.
     async fn begin_transition(&mut self) -> CommandOutcome {
         tokio::select! {
             lock = self.executor.entry().lock() => {
-                self.transition = Some(Transition { lock, options: RequestOptions::default(), reply: None, error: None });
+                let options = RequestOptions::default();
+                self.transition = Some(Transition { _lock: lock, request: None, options, reply: None, error: None });
             }
             Some(request) = self.requests.recv() => self.accept(*request),
             () = self.stop.cancelled() => return CommandOutcome::DaemonStops,
@@ -158,24 +161,24 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     }
 
     fn finish_transition(&mut self) {
-        if let Some(Transition { lock, reply: Some(reply), error, .. }) = self.transition.take() {
-            // If the client has gone, this releases the lock.
-            drop(reply.send(error.map_or(Ok(lock), Err)));
+        if let Some(Transition { reply: Some(reply), error, .. }) = self.transition.take() {
+            // The client may have gone.
+            drop(reply.send(error.map_or(Ok(()), Err)));
         }
     }
 
     /// Carries out a command. Requests interrupt only an idle container.
     async fn perform(&mut self, command: Command, task: Option<&AssignedTask>) -> CommandOutcome {
-        let options = self.transition.as_ref().map(|transition| transition.options).unwrap_or_default();
-        let work = self.executor.carry_out(command, &mut self.lifecycle, task, options);
+        let (request, options) = self.transition.as_ref().map(|it| (it.request, it.options)).unwrap_or_default();
+        let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
         let work = async {
             match &mut self.link {
                 Some(link) => link.perform(command, work).await,
                 None => CommandOutcome::Done(work.await),
             }
         };
-        // The next daemon continues the stop of a task, within the same grace period.
-        let ends_with_daemon = command.is_idle() || command == Command::StopContainer;
+        // The next daemon continues a stop that the managers want, within the same grace period.
+        let ends_with_daemon = command.is_idle() || (command == Command::StopContainer && request.is_none());
         let request = tokio::select! {
             outcome = work => return outcome,
             Some(request) = self.requests.recv(), if command.is_idle() => request,
@@ -187,10 +190,10 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
 
     fn failed(&mut self, command: Command, error: Error) {
         let failure = Failure { message: error.to_string(), rejected: matches!(error, Error::Invalid(_)) };
-        if let Some(link) = self.link.as_mut().filter(|_| !command.is_part_of_start()) {
-            link.report_retry(&failure);
-        }
         self.lifecycle.failed(command, failure);
+        if let Some(link) = self.link.as_mut().filter(|_| self.lifecycle.next() == command) {
+            link.report_retry(&error);
+        }
         match &mut self.transition {
             Some(Transition { reply: Some(_), error: first @ None, .. }) => *first = Some(error),
             _ => {

@@ -102,6 +102,7 @@ impl Engine {
             let _lock = entry.lock().await;
             engine.release_local_addresses(&entry.record().id);
             engine.leave_swarm_networks(&entry);
+            entry.set_record(LocalContainer { swarm_networks: Vec::new(), ..LocalContainer::clone(&entry.record()) });
             engine.0.task_changes.remove(&entry.record().id);
         });
     }

@@ -159,9 +159,9 @@ impl ManagerLink {
     }
 
     /// Reports that the current command has failed and is repeated.
-    pub(crate) fn report_retry(&mut self, failure: &Failure) {
+    pub(crate) fn report_retry(&mut self, error: &Error) {
         self.permit = None;
-        self.retry_reason = format!("trying again: {}", failure.message);
+        self.retry_reason = format!("trying again: {error}");
         self.send_status(&self.retry_reason);
     }
 

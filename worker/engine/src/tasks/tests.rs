@@ -39,6 +39,8 @@ struct Fake {
     done: Mutex<Vec<&'static str>>,
     health: Option<watch::Receiver<Health>>,
     in_use: BTreeMap<String, Exclusive>,
+    /// The container that was created last.
+    created: Mutex<Option<Arc<ContainerEntry>>>,
 }
 
 impl Fake {
@@ -81,7 +83,8 @@ impl Steps for Fake {
     async fn await_networks(&self, _: &ContainerEntry) -> Result<()> {
         self.note("wires")
     }
-    async fn create(&self, _: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
+    async fn create(&self, entry: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
+        *self.created.lock().unwrap() = Some(Arc::clone(entry));
         self.note("create")?;
         if let Some(gate) = &self.gate {
             let making = self.making.fetch_add(1, Ordering::SeqCst) + 1;

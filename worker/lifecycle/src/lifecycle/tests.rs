@@ -155,6 +155,16 @@ fn a_task_that_a_user_stops_has_ended_by_itself() {
 }
 
 #[test]
+fn a_task_that_the_managers_stop_during_a_users_request_is_shut_down() {
+    let mut task = task(Desired::Running, facts(true, Sandbox::Attached, Container::Running));
+    task.request(Request::Stop);
+    carry_out(Command::StopContainer, &mut task, false);
+    task.goal.desired = Desired::Stopped;
+    settle(&mut task, None);
+    assert_eq!(task.task_state(), TaskState::Shutdown);
+}
+
+#[test]
 fn assigned_states_become_desired_states() {
     assert_eq!(Desired::from_state(TaskState::Ready), Desired::Ready);
     assert_eq!(Desired::from_state(TaskState::Running), Desired::Running);

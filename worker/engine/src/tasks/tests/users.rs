@@ -1,4 +1,4 @@
-//! The same supervisor with a user's container.
+//! The same supervisor with users' requests.
 
 use skep_lifecycle::Request;
 use skep_proto::v1::{LocalRestartCondition, LocalRestartPolicy};
@@ -26,7 +26,7 @@ impl Supervised {
     }
 
     async fn request(&self, request: Request) -> Result<()> {
-        self.entry.request(self.entry.lock().await, request, RequestOptions::default()).await.map(drop)
+        self.entry.request(self.entry.lock().await, request, RequestOptions::default()).await
     }
 
     /// The steps since the last call, once all other tasks wait. The clock must be paused.
@@ -44,7 +44,11 @@ async fn requests_are_answered_when_they_are_complete() {
     let stopped = [Kill { signal: 3 }, Die { exit_code: 0 }, Stop];
     for (request, steps, events) in [
         (Request::Start, START.to_vec(), vec![Start]),
-        (Request::Restart, [&["stop", "close"], &START[..]].concat(), [&stopped[..], &[Start]].concat()),
+        (
+            Request::Restart,
+            [&["stop", "close"], &START[..]].concat(),
+            [&stopped[..], &[Start, Action::Restart]].concat(),
+        ),
         (Request::Stop, vec!["stop", "close"], stopped.to_vec()),
         (Request::Remove { force: false }, vec!["remove"], vec![Destroy]),
     ] {
@@ -93,9 +97,32 @@ async fn an_exit_waits_for_the_holder_of_the_lock() {
         container.steps.exits.notify_one();
         assert_eq!(container.steps().await.last(), Some(&"wait"));
         match request {
-            Some(request) => drop(container.entry.request(lock, request, RequestOptions::default()).await.unwrap()),
+            Some(request) => container.entry.request(lock, request, RequestOptions::default()).await.unwrap(),
             None => drop(lock),
         }
         assert_eq!(container.steps().await, steps, "{request:?}");
+        assert_eq!(container.memory.0.lock().unwrap().contains(&Stop), request.is_some());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_goes_on_while_the_daemon_stops() {
+    let container = Supervised::new(Fake { never_stops: true, ..Fake::default() }, LocalRestartCondition::No);
+    container.request(Request::Start).await.unwrap();
+    assert!(tokio::time::timeout(Duration::from_secs(1), container.request(Request::Stop)).await.is_err());
+    container.stop.cancel();
+    assert_eq!(container.steps().await.last(), Some(&"stop"));
+    assert!(!container.supervisor.is_finished(), "the next daemon would not kill the process");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_users_failed_stop_of_a_task_is_not_repeated_or_reported() {
+    let world = World::new(Fake { failing: Some("stop"), ..Fake::default() });
+    world.want(Some(TaskState::Running));
+    world.reach(TaskState::Running).await;
+    let entry = world.steps.created.lock().unwrap().clone().unwrap();
+    assert!(entry.request(entry.lock().await, Request::Stop, RequestOptions::default()).await.is_err());
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let status = world.statuses.get("t").unwrap();
+    assert_eq!((status.state(), status.error.as_str(), begun(&world.steps, "stop")), (TaskState::Running, "", 1));
 }
