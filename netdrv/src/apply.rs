@@ -14,6 +14,7 @@ use skep_net_kernel::link::{
     self, Bridge, Change, Fdb, FdbTarget, Neighbour, Port, Shared, SharedMode, VethEnd, Vxlan, absent_is_fine,
     present_is_fine,
 };
+use skep_net_kernel::nft::Batch;
 use skep_net_plan::{
     CalledAddress, Family, FdbKey, Flush, IpvlanMode, Link, LinkKind, MacvlanMode, NamespaceId, Op, PlannedNamespace,
     PolicyRule, PortFlags, Route, RouteKey, Sharing, Step,
@@ -22,7 +23,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
-use crate::firewall;
 use crate::open_namespace::OpenNamespace;
 use crate::{bridges, vlan};
 
@@ -149,7 +149,7 @@ async fn apply_group(open_namespaces: &mut OpenNamespaces, namespace: &Namespace
     for chunk in others.chunks(MAX_IN_FLIGHT) {
         // In the firewall phase, there is one step for each namespace.
         if let ([Step { op: Op::Nft { ops }, .. }], Some(netns)) = (chunk, open_namespaces.get_mut(namespace)) {
-            results.push(netns.commit(firewall::batch(ops)).await);
+            results.push(netns.commit(Batch::of(ops)).await);
             continue;
         }
         let open = &*open_namespaces;

@@ -5,23 +5,16 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use skep_net_kernel::link::{self, FdbTarget, IpNet, Kind, RouteType};
-use skep_net_kernel::nft::{self, Table};
 use skep_net_plan::{
-    Family, FdbKey, NamespaceId, ObservedLink, ObservedLinkKind, ObservedState, ObservedTable, PolicyRule, PortFlags,
-    Route, RouteKey,
+    FdbKey, NamespaceId, ObservedLink, ObservedLinkKind, ObservedState, PolicyRule, PortFlags, Route, RouteKey,
 };
 use tokio::task::spawn_blocking;
 
+use crate::bridges;
 use crate::error::Result;
-use crate::firewall::content::{Content, Contents, read_comment};
 use crate::open_namespace::OpenNamespace;
-use crate::{bridges, firewall};
+use crate::tables::{Tables, read_tables};
 
-/// nftables tables, by family and name.
-type Tables = BTreeMap<(Family, String), ObservedTable>;
-
-/// Name of Skep's tables.
-const TABLE: &str = "skep";
 /// The kernel's default metric of IPv6 routes.
 const IPV6_METRIC: u32 = 1024;
 
@@ -191,46 +184,4 @@ async fn tables(netns: &mut OpenNamespace, cached: Option<&ObservedState>) -> Re
     };
     netns.unverified = contents;
     Ok(tables)
-}
-
-fn read_tables(socket: &mut nft::Socket) -> nft::Result<(Tables, Contents)> {
-    let (mut found, mut contents) = (BTreeMap::new(), Contents::new());
-    for info in socket.tables()? {
-        let family = match info.table.family {
-            nft::Family::Ip => Family::Ip,
-            nft::Family::Ip6 => Family::Ip6,
-            nft::Family::Inet => Family::Inet,
-            nft::Family::Netdev => Family::Netdev,
-            nft::Family::Bridge => Family::Bridge,
-            _ => continue,
-        };
-        if info.table.name == TABLE {
-            let (observed, content) = read_table(socket, &info.table)?;
-            found.insert((family, TABLE.to_owned()), observed);
-            contents.insert((family, TABLE.to_owned()), content);
-        }
-    }
-    Ok((found, contents))
-}
-
-fn read_table(socket: &mut nft::Socket, table: &Table) -> nft::Result<(ObservedTable, Content)> {
-    let mut observed = ObservedTable::default();
-    let mut content =
-        Content { chains: socket.chains(table)?, sets: socket.sets(table)?, digests: BTreeMap::default() };
-    for chain in &content.chains {
-        observed.chains.insert(chain.name.clone(), Vec::new());
-    }
-    for rule in socket.rules(table)? {
-        // A rule without a comment was added by another program. Its empty tag makes the chain differ from the plan.
-        let comment = rule.comment.unwrap_or_default();
-        let (tag, digest) = read_comment(&comment);
-        content.digests.entry(rule.chain.clone()).or_default().push(digest);
-        observed.chains.entry(rule.chain).or_default().push(tag.to_owned());
-    }
-    for set in &content.sets {
-        let elements = socket.elements(table, &set.name)?;
-        let elements = elements.into_iter().filter_map(|e| Some((e.key.bytes().to_vec(), firewall::value(e.data)?)));
-        observed.sets.insert(set.name.clone(), elements.collect());
-    }
-    Ok((observed, content))
 }

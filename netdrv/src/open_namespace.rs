@@ -16,7 +16,7 @@ use skep_net_plan::{Family, VirtualServiceChange, VirtualServices};
 use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
-use crate::firewall::content::Contents;
+use crate::tables::Contents;
 
 /// Index of the loopback interface: the first link of every namespace.
 const LOOPBACK: u32 = 1;

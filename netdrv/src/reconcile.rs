@@ -566,7 +566,7 @@ impl Reconciler {
         }
         let tables = node.with_nft(|socket| socket.tables()).await?;
         for family in [Family::Ip, Family::Ip6, Family::Bridge] {
-            let table = crate::firewall::table(&(family, "skep".to_owned()));
+            let table = skep_net_plan::table_id(family);
             if tables.iter().any(|found| found.table == table) {
                 let mut batch = skep_net_kernel::nft::Batch::new();
                 batch.remove_table(&table);

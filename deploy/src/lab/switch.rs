@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use skep_net_kernel::link::{Bridge, Handle, IpNet, Mac, VethEnd, absent_is_fine, present_is_fine};
-use skep_net_kernel::nft::{Batch, Chain, ChainType, Family, Hook, Rule, Socket, Table, Verdict};
+use skep_net_kernel::nft::{Batch, Chain, ChainType, Family, Hook, Rule, Socket, TableId, Verdict};
 use skep_net_kernel::ns::Namespace;
 
 use super::layout::PREFIX;
@@ -68,7 +68,11 @@ pub(super) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()>
 /// Drops frames from any machine of the first group to any of the second, and undoes what was dropped before.
 pub(super) fn drop_between(switch: &Init, [from, to]: &[BTreeSet<String>; 2]) -> Result<()> {
     let (table, mut batch) = (dropped(), Batch::new());
-    batch.reset_table(&table).add_chain(&table, &Chain::base("forward", ChainType::Filter, Hook::Forward, 0));
+    batch.reset_table(&table).add_chain(
+        &table,
+        "forward",
+        &Chain::base(ChainType::Filter, Hook::Forward, 0, Vec::new()),
+    );
     for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
         let rule = Rule::new().iif_name(&port(from)).oif_name(&port(to)).verdict(Verdict::Drop);
         batch.add_rule(&table, "forward", &rule);
@@ -84,8 +88,8 @@ pub(super) fn drop_nothing(switch: &Init) -> Result<()> {
 }
 
 /// What the switch drops.
-fn dropped() -> Table {
-    Table::new(Family::Bridge, "dropped")
+fn dropped() -> TableId {
+    TableId::new(Family::Bridge, "dropped")
 }
 
 fn port(machine: &str) -> String {

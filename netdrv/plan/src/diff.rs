@@ -20,13 +20,14 @@ use imbl::ordmap::DiffItem;
 use imbl::ordset;
 
 use skep_common::Mac;
+use skep_nftables::{Family, NftOp};
 
 use crate::build::{Config, PlannedNamespace};
 use crate::namespace::{
     Destinations, FdbKey, Link, LinkKind, NamespaceId, NamespaceState, ObservedLink, ObservedLinkKind, ObservedState,
     PolicyRule, PortFlags, Route, RouteKey,
 };
-use crate::nft::{Family, NftOp, diff_tables};
+use crate::nft::diff_tables;
 use ipnet::IpNet;
 
 /// The phase of a step. All steps of one phase, in all namespaces, run before those of the next.
@@ -385,7 +386,7 @@ impl NamespaceDiff<'_> {
         let mut ops = Vec::new();
         for (id, table) in wanted.tables.iter().filter(|_| !self.new_links.is_empty()) {
             for (name, chain) in table.chains.iter() {
-                let device = chain.base.as_ref().and_then(|b| b.device.as_ref());
+                let device = chain.base.as_ref().and_then(|b| b.hook.device());
                 // An outdated table is replaced in any case.
                 let found = tables.get_mut(id).filter(|t| !t.outdated).and_then(|t| t.chains.get_mut(name));
                 if let Some(tags) = found.filter(|_| device.is_some_and(|d| self.new_links.contains(d))) {

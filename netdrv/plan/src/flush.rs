@@ -12,11 +12,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
+use skep_nftables::{Element, Family, NftOp, Value};
 
 use crate::desired::{Ipv6, Network, Protocol, addresses};
 use crate::diff::{Op, Step};
 use crate::namespace::NamespaceId;
-use crate::nft::{Family, NftOp, Value};
 use crate::slots::{Frontend, Slots};
 
 /// The address that a client connected to.
@@ -131,8 +131,8 @@ impl Connections<'_> {
 /// endpoint, and those that were not by the called address.
 fn host_ports(op: &NftOp) -> Vec<Flush> {
     let (family, elements, removed) = match op {
-        NftOp::AddElements { table, elements, .. } => (table.0, elements, false),
-        NftOp::DelElements { table, elements, .. } => (table.0, elements, true),
+        NftOp::AddElements { table, elements, .. } => (table.family, elements, false),
+        NftOp::DelElements { table, elements, .. } => (table.family, elements, true),
         _ => return Vec::new(),
     };
     let address = |bytes: &[u8]| match family {
@@ -140,7 +140,7 @@ fn host_ports(op: &NftOp) -> Vec<Flush> {
         _ => bytes.first_chunk::<4>().map(|a| IpAddr::V4(Ipv4Addr::from(*a))),
     };
     let udp = Protocol::Udp.number();
-    let flush = |(key, value): &(Vec<u8>, Value)| {
+    let flush = |(key, value): &Element| {
         // `proto . port`, with the node's address in front where the port is bound to one.
         let (bound_to, port) = match key.as_slice() {
             [bound_to @ .., proto, 0, 0, 0, hi, lo, 0, 0] if *proto == udp => (bound_to, [*hi, *lo]),

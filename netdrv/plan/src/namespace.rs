@@ -10,9 +10,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use imbl::{OrdMap, OrdSet};
 use skep_common::Mac;
+use skep_nftables::{Family, Table, TableId};
 
 use crate::desired::Sharing;
-use crate::nft::{Family, ObservedTable, Table};
+use crate::nft::ObservedTable;
 use ipnet::IpNet;
 
 /// Identifies a network namespace of the node. Steps of one phase run in this order: containers first.
@@ -57,7 +58,7 @@ pub struct NamespaceState {
     /// Sysctls: path under /proc/sys -> value.
     pub sysctls: BTreeMap<String, String>,
     /// Skep's nftables tables.
-    pub tables: BTreeMap<(Family, String), Table>,
+    pub tables: BTreeMap<TableId, Table>,
     /// Virtual services of IPVS.
     pub virtual_services: VirtualServices,
 }
@@ -226,7 +227,7 @@ pub struct ObservedState {
     /// Sysctls that were set.
     pub sysctls: BTreeMap<String, String>,
     /// Skep's nftables tables.
-    pub tables: BTreeMap<(Family, String), ObservedTable>,
+    pub tables: BTreeMap<TableId, ObservedTable>,
     /// Virtual services of IPVS.
     pub virtual_services: VirtualServices,
 }

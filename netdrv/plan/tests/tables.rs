@@ -10,6 +10,7 @@ use std::sync::Arc;
 use common::*;
 use skep_common::Mac;
 use skep_net_plan::*;
+use skep_nftables::{NftOp, Value};
 
 fn planned(desired: &Desired, slots: &Slots) -> NodePlan {
     plan(desired, &Config::default(), &facts(desired, slots))
@@ -93,8 +94,8 @@ fn all_links_have_the_mtu_of_the_underlay_minus_the_outer_headers() {
 fn a_published_port_is_forwarded_only_while_an_endpoint_is_ready() {
     let mesh = |ready| {
         let p = planned(&desired(vec![endpoint(1, ready)]), &Slots::new());
-        let table = p.namespaces[&NamespaceId::Host].tables[&(Family::Ip, "skep".into())].clone();
-        let balancing = p.namespaces[&balancer("ing")].tables[&(Family::Ip, "skep".into())].clone();
+        let table = p.namespaces[&NamespaceId::Host].tables[&table_id(Family::Ip)].clone();
+        let balancing = p.namespaces[&balancer("ing")].tables[&table_id(Family::Ip)].clone();
         (table.sets["mesh"].elements.len(), balancing.sets["port-slots"].elements.len())
     };
     assert_eq!((mesh(true), mesh(false)), ((2, 2), (0, 0)));
@@ -129,7 +130,7 @@ fn slots_are_read_back_from_the_tables() {
     let mut read = Slots::new();
     for (namespace, planned) in &p.namespaces {
         let NamespaceId::Balancer(network) = namespace else { continue };
-        let table = ObservedTable::of(&planned.tables[&(Family::Ip, "skep".into())]);
+        let table = ObservedTable::of(&planned.tables[&table_id(Family::Ip)]);
         read.extend(
             slots_of(&table).into_iter().map(|(frontend, b)| (FrontendKey { network: network.clone(), frontend }, b)),
         );
@@ -144,7 +145,7 @@ fn a_container_with_a_published_udp_port_replies_from_its_ingress_address() {
     let sandbox = &p.namespaces[&NamespaceId::Sandbox("t2".into())];
     let default = RouteKey { table: 254, destination: "0.0.0.0/0".parse().unwrap() };
     assert_eq!(sandbox.routes[&default].source, Some(ip(0, 12).into()));
-    assert!(sandbox.tables[&(Family::Ip, "skep".into())].chains.get("source").is_some());
+    assert!(sandbox.tables[&table_id(Family::Ip)].chains.get("source").is_some());
 }
 
 #[test]
@@ -189,7 +190,7 @@ fn a_bound_port_is_forwarded_on_its_address_only() {
     d.bound_ports.insert("u0".into(), vec![BoundPort { address: OWN, port }]);
     let after = planned(&d, &Slots::new());
     let elements = |plan: &NodePlan, set: &str| -> Vec<_> {
-        let table = &plan.namespaces[&NamespaceId::Host].tables[&(Family::Ip, "skep".into())];
+        let table = &plan.namespaces[&NamespaceId::Host].tables[&table_id(Family::Ip)];
         table.sets[set].elements.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     };
     let to = key::addr_port("172.17.0.2".parse().unwrap(), 5353);

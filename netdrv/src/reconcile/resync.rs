@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use skep_net_kernel::nft::{Batch, Chain, ChainType, Hook, TableId};
 use skep_net_plan::{
     Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, confines_others, slots_of,
 };
@@ -13,9 +14,9 @@ use tokio::task::spawn_blocking;
 use super::Reconciler;
 use crate::apply::Failure;
 use crate::error::{Error, Result};
-use crate::firewall::content;
 use crate::gateway::Leases;
 use crate::observe::observe;
+use crate::tables;
 
 /// A scheduled resync reads at least 8 namespaces, or a quarter of all. So it covers a full node in four rounds, and an
 /// idle node costs little.
@@ -121,7 +122,7 @@ impl Reconciler {
             let observed = Arc::make_mut(observed);
             for (id, content) in std::mem::take(&mut netns.unverified) {
                 if let (Some(observed), Some(wanted)) = (observed.tables.get_mut(&id), wanted.tables.get(&id)) {
-                    content::compare(id.0, observed, &content, wanted);
+                    tables::compare(observed, &content, wanted);
                 }
             }
         }
@@ -155,7 +156,7 @@ impl Reconciler {
         if let Some(known) = self.kernel.router {
             return Ok(known);
         }
-        let own = observed.and_then(|observed| observed.tables.iter().find(|((family, _), _)| *family == Family::Ip));
+        let own = observed.and_then(|observed| observed.tables.iter().find(|(id, _)| id.family == Family::Ip));
         let router = match own {
             Some((_, table)) => !confines_others(table),
             None => {
@@ -178,12 +179,12 @@ impl Reconciler {
             return Ok(false);
         }
         // The table of an earlier daemon proves that the kernel can filter frames.
-        let shown = || observed.filter(|s| s.tables.keys().any(|(family, _)| *family == Family::Bridge)).map(|_| true);
+        let shown = || observed.filter(|s| s.tables.keys().any(|id| id.family == Family::Bridge)).map(|_| true);
         self.kernel.filters_frames = self.kernel.filters_frames.or_else(shown);
         if let Some(known) = self.kernel.filters_frames {
             return Ok(known);
         }
-        let probed = node.commit(crate::firewall::probe_bridge_filter()).await;
+        let probed = node.commit(probe_bridge_filter()).await;
         if let Err(error) = &probed {
             tracing::warn!(%error, "containers can't reach ports of this node that lead to containers of this node; \
                 set net.bridge.bridge-nf-call-iptables to 0, or load nf_tables_bridge");
@@ -203,7 +204,7 @@ fn size(observed: &ObservedState) -> usize {
 fn adopt(namespace: &NamespaceId, found: &ObservedState, slots: &mut Slots, leases: &mut Leases) {
     match namespace {
         NamespaceId::Balancer(network) => {
-            let tables = found.tables.iter().filter(|((family, _), _)| *family == Family::Ip);
+            let tables = found.tables.iter().filter(|(id, _)| id.family == Family::Ip);
             for (frontend, held) in tables.flat_map(|(_, table)| slots_of(table)) {
                 slots.entry(FrontendKey { network: network.clone(), frontend }).or_insert(held);
             }
@@ -217,4 +218,13 @@ fn adopt(namespace: &NamespaceId, found: &ObservedState, slots: &mut Slots, leas
         }
         NamespaceId::Host | NamespaceId::Tunnel => {}
     }
+}
+
+/// A transaction without effect. It only succeeds if the kernel can filter frames on bridges.
+fn probe_bridge_filter() -> Batch {
+    let table = TableId::new(Family::Bridge, format!("skep-probe-{}", std::process::id()));
+    let chain = Chain::base(ChainType::Filter, Hook::Prerouting, 0, Vec::new());
+    let mut batch = Batch::new();
+    batch.create_table(&table).add_chain(&table, "probe", &chain).delete_table(&table);
+    batch
 }

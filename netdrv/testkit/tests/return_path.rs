@@ -18,7 +18,7 @@ use skep_net_kernel::link::{
 };
 use skep_net_kernel::nft::{
     Base, Batch, Chain, ChainType, CmpOp, CtKey, Element, Expr, Family, Field, Hook, Meta, Numgen, Reg, Rule, Set,
-    Socket, Table, Type, ct_state,
+    Socket, TableId, Type, Value, concatenate, ct_state,
 };
 use skep_net_testkit::{Answer, Canary, Node, Server, Topology, answers, eventually, http_get, udp_ask};
 
@@ -45,8 +45,8 @@ fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
     SocketAddr::from((address, port))
 }
 
-fn table(family: Family) -> Table {
-    Table::new(family, "skep")
+fn table(family: Family) -> TableId {
+    TableId::new(family, "skep")
 }
 
 /// The routing mesh on two hosts.
@@ -153,24 +153,26 @@ async fn balancer(host: &Node, own: Ipv4Addr) -> Result<Node> {
 fn host_rules() -> Batch {
     let table = table(Family::Ip);
     let mut batch = Batch::new();
-    batch.add_table(&table).add_set(&table, &Set::keys("ports", &[Type::Proto, Type::Port]));
-    let ports = [TCP, UDP].map(|p| Element::key(&[Field::Proto(p), Field::Port(PUBLISHED)]));
+    batch.add_table(&table).add_set(&table, "ports", &Set::keys(&[Type::Proto, Type::Port]));
+    let ports = [TCP, UDP].map(|p| (concatenate(&[Field::Proto(p), Field::Port(PUBLISHED)]), Value::None));
     batch.add_elements(&table, "ports", &ports);
     for (chain, hook) in [("pre", Hook::Prerouting), ("out", Hook::Output)] {
-        let published = Rule::new()
-            .comment("published port to the balancer")
+        let published = Rule::tagged("published port to the balancer")
             .to_local_address()
             .load_l4proto(Reg(0))
             .load_destination_port(Reg(1))
             .in_set("ports", Reg(0))
-            .load(Reg(4), BALANCER_SIDE.octets())
-            .dnat(Reg(4), None);
-        batch.add_chain(&table, &Chain::base(chain, ChainType::Nat, hook, -100)).add_rule(&table, chain, &published);
+            .load(Reg(4), &BALANCER_SIDE.octets())
+            .dnat(Family::Ip, Reg(4), None);
+        batch
+            .add_chain(&table, chain, &Chain::base(ChainType::Nat, hook, -100, Vec::new()))
+            .add_rule(&table, chain, &published);
     }
     // Packets with a source address in 127.0.0.0/8 must not leave the host.
-    let localhost = Rule::new().oif_name("skgw").ip_source(Ipv4Addr::LOCALHOST, 8).masquerade();
+    let localhost =
+        Rule::new().oif_name("skgw").source_in(IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8)).masquerade();
     batch
-        .add_chain(&table, &Chain::base("post", ChainType::Nat, Hook::Postrouting, 100))
+        .add_chain(&table, "post", &Chain::base(ChainType::Nat, Hook::Postrouting, 100, Vec::new()))
         .add_rule(&table, "post", &localhost);
     batch
 }
@@ -182,28 +184,32 @@ fn balancer_rules() -> Batch {
     let mut batch = Batch::new();
     let key = [Type::Ipv4, Type::Proto, Type::Port, Type::Mark];
     batch.add_table(&table);
-    batch.add_set(&table, &Set::map("endpoints", &key, &[Type::Ipv4, Type::Port]));
-    batch.add_set(&table, &Set::keys("hairpin", &[Type::Ipv4, Type::Ipv4]));
+    batch.add_set(&table, "endpoints", &Set::map(&key, &[Type::Ipv4, Type::Port]));
+    batch.add_set(&table, "hairpin", &Set::keys(&[Type::Ipv4, Type::Ipv4]));
     batch.add_elements(&table, "endpoints", &endpoints());
-    batch.add_elements(&table, "hairpin", &TASKS.map(|t| Element::key(&[Field::Ipv4(t), Field::Ipv4(t)])));
+    batch.add_elements(
+        &table,
+        "hairpin",
+        &TASKS.map(|t| (concatenate(&[Field::Address(t.into()), Field::Address(t.into())]), Value::None)),
+    );
 
-    batch.add_chain(&table, &Chain::base("pre", ChainType::Nat, Hook::Prerouting, -100));
+    batch.add_chain(&table, "pre", &Chain::base(ChainType::Nat, Hook::Prerouting, -100, Vec::new()));
     let next_endpoint = |rule: Rule| {
-        rule.load_ip_destination(Reg(4))
+        rule.load_destination(Family::Ip, Reg(4))
             .load_l4proto(Reg(5))
             .load_destination_port(Reg(6))
             .expr(Expr::Numgen { to: Reg(7), kind: Numgen::Incremental, modulus: 2, offset: 0 })
             .map("endpoints", Reg(4), Reg(8))
-            .dnat(Reg(8), Some(Reg(9)))
+            .dnat(Family::Ip, Reg(8), Some(Reg(9)))
     };
-    batch.add_rule(&table, "pre", &next_endpoint(Rule::new().iif_name("gw0").comment("published ports")));
-    batch.add_rule(&table, "pre", &next_endpoint(Rule::new().iif_name("br0").comment("virtual addresses")));
+    batch.add_rule(&table, "pre", &next_endpoint(Rule::tagged("published ports").iif_name("gw0")));
+    batch.add_rule(&table, "pre", &next_endpoint(Rule::tagged("virtual addresses").iif_name("br0")));
 
-    batch.add_chain(&table, &Chain::base("post", ChainType::Nat, Hook::Postrouting, 100));
+    batch.add_chain(&table, "post", &Chain::base(ChainType::Nat, Hook::Postrouting, 100, Vec::new()));
     let hairpin = Rule::new()
         .oif_name("br0")
-        .load_ip_source(Reg(0))
-        .load_ip_destination(Reg(1))
+        .load_source(Family::Ip, Reg(0))
+        .load_destination(Family::Ip, Reg(1))
         .in_set("hairpin", Reg(0))
         .masquerade();
     batch.add_rule(&table, "post", &hairpin);
@@ -215,8 +221,12 @@ fn endpoints() -> Vec<Element> {
     for (address, port) in [(BALANCER_SIDE, PUBLISHED), (VIRTUAL, TARGET)] {
         for protocol in [TCP, UDP] {
             for (slot, task) in (0..).zip(TASKS) {
-                let key = [Field::Ipv4(address), Field::Proto(protocol), Field::Port(port), Field::Mark(slot)];
-                elements.push(Element::map(&key, &[Field::Ipv4(task), Field::Port(TARGET)]));
+                let key =
+                    [Field::Address(address.into()), Field::Proto(protocol), Field::Port(port), Field::Mark(slot)];
+                elements.push((
+                    concatenate(&key),
+                    Value::Bytes(concatenate(&[Field::Address(task.into()), Field::Port(TARGET)])),
+                ));
             }
         }
     }
@@ -279,9 +289,8 @@ fn constant_rules() -> Batch {
     let mut batch = Batch::new();
     let inet = table(Family::Inet);
     batch.add_table(&inet);
-    batch.add_chain(&inet, &Chain::base("in", ChainType::Filter, Hook::Prerouting, -150));
-    let store_balancer = Rule::new()
-        .comment("store the balancer")
+    batch.add_chain(&inet, "in", &Chain::base(ChainType::Filter, Hook::Prerouting, -150, Vec::new()));
+    let store_balancer = Rule::tagged("store the balancer")
         .iif_name("eth0")
         .ct_direction(false)
         .ct_bits(CtKey::State, ct_state::NEW)
@@ -290,9 +299,8 @@ fn constant_rules() -> Batch {
         .expr(Expr::Payload { base: Base::Link, offset: 8, len: 4, to: Reg(0) })
         .expr(Expr::CtSet { key: CtKey::Mark, from: Reg(0) });
     batch.add_rule(&inet, "in", &store_balancer);
-    batch.add_chain(&inet, &Chain::base("out", ChainType::Route, Hook::Output, -150));
-    let mark = Rule::new()
-        .comment("mark replies")
+    batch.add_chain(&inet, "out", &Chain::base(ChainType::Route, Hook::Output, -150, Vec::new()));
+    let mark = Rule::tagged("mark replies")
         .ct_direction(true)
         .expr(Expr::Ct { key: CtKey::Mark, direction: None, to: Reg(0) })
         .expr(Expr::Cmp { reg: Reg(0), op: CmpOp::Ne, value: vec![0; 4] })
@@ -301,14 +309,13 @@ fn constant_rules() -> Batch {
 
     let ip = table(Family::Ip);
     batch.add_table(&ip);
-    batch.add_chain(&ip, &Chain::base("post", ChainType::Nat, Hook::Postrouting, 100));
+    batch.add_chain(&ip, "post", &Chain::base(ChainType::Nat, Hook::Postrouting, 100, Vec::new()));
     batch.add_rule(&ip, "post", &Rule::new().oif_name("gw").masquerade());
 
     let netdev = table(Family::Netdev);
     batch.add_table(&netdev);
-    batch.add_chain(&netdev, &Chain::base("eg", ChainType::Filter, Hook::Egress("eth0".into()), 0));
-    let address = Rule::new()
-        .comment("address replies to their balancer")
+    batch.add_chain(&netdev, "eg", &Chain::base(ChainType::Filter, Hook::Egress("eth0".into()), 0, Vec::new()));
+    let address = Rule::tagged("address replies to their balancer")
         .expr(Expr::Meta { key: Meta::Mark, to: Reg(0) })
         .expr(Expr::Cmp { reg: Reg(0), op: CmpOp::Ne, value: vec![0; 4] })
         .expr(Expr::PayloadSet { base: Base::Link, offset: 2, len: 4, from: Reg(0), checksum: None });
@@ -380,9 +387,13 @@ async fn map_changes_move_new_connections_and_conntrack_deletions_move_open_ones
     let moved: Vec<Element> = [TCP, UDP]
         .iter()
         .flat_map(|p| {
-            [0, 1].map(|slot| [Field::Ipv4(BALANCER_SIDE), Field::Proto(*p), Field::Port(PUBLISHED), Field::Mark(slot)])
+            [0, 1].map(|slot| {
+                [Field::Address(BALANCER_SIDE.into()), Field::Proto(*p), Field::Port(PUBLISHED), Field::Mark(slot)]
+            })
         })
-        .map(|key| Element::map(&key, &[Field::Ipv4(remaining), Field::Port(TARGET)]))
+        .map(|key| {
+            (concatenate(&key), Value::Bytes(concatenate(&[Field::Address(remaining.into()), Field::Port(TARGET)])))
+        })
         .collect();
     let mut nft = Socket::open(&mesh.balancers[0].namespace)?;
     let mut batch = Batch::new();

@@ -164,7 +164,7 @@ async fn netlink_events_are_debounced_and_an_idle_driver_sleeps() -> Result<()> 
     let c = Cluster::verified_every(1, &[("t1", 0)], Duration::from_secs(3600)).await?;
     let node = &c.machines[0].node.namespace;
     let mut socket = nft::Socket::open(node)?;
-    let table = nft::Table::new(nft::Family::Ip, "others");
+    let table = nft::TableId::new(nft::Family::Ip, "others");
     // Creating the cluster caused notifications, too.
     let earlier = c.status(0).woken;
     let (start, mut changes) = (std::time::Instant::now(), 0);
@@ -213,7 +213,7 @@ async fn objects_of_other_programs_are_kept() -> Result<()> {
     let node = &c.machines[0].node;
     let bridge = skep_net_kernel::link::Bridge { name: "skepfoo", ..Default::default() };
     node.link.add_bridge(&bridge).await?;
-    let table = nft::Table::new(nft::Family::Ip, "others");
+    let table = nft::TableId::new(nft::Family::Ip, "others");
     let mut socket = nft::Socket::open(&node.namespace)?;
     let mut batch = nft::Batch::new();
     batch.add_table(&table);

@@ -28,7 +28,7 @@ async fn frames_filtered(c: &Cluster) -> Result<()> {
     }
     eventually("frames filtered", || async {
         let tables = nft::Socket::open(node)?.tables()?;
-        ensure!(tables.iter().any(|t| t.table == nft::Table::new(nft::Family::Bridge, "skep")), "{tables:?}");
+        ensure!(tables.iter().any(|t| t.table == nft::TableId::new(nft::Family::Bridge, "skep")), "{tables:?}");
         Ok(())
     })
     .await
@@ -95,7 +95,7 @@ async fn rules_of_another_version_are_replaced() -> Result<()> {
         return Ok(());
     }
     let mut c = Cluster::new(1, &[("t1", 0)]).await?;
-    let (balancer, table) = (c.balancer(0, "id-ing")?, nft::Table::new(nft::Family::Ip, "skep"));
+    let (balancer, table) = (c.balancer(0, "id-ing")?, nft::TableId::new(nft::Family::Ip, "skep"));
     let shown = || -> Result<_> {
         let mut socket = nft::Socket::open(&balancer)?;
         let (chains, rules) = (socket.chains(&table)?, socket.rules(&table)?);
@@ -112,10 +112,10 @@ async fn rules_of_another_version_are_replaced() -> Result<()> {
         if let Some(driver) = c.machines[0].driver.take() {
             driver.stop().await;
         }
-        let chain = nft::Chain::base("post", nft::ChainType::Nat, nft::Hook::Postrouting, priority);
+        let chain =
+            nft::Chain::base(nft::ChainType::Nat, nft::Hook::Postrouting, priority, vec![nft::Rule::tagged(tag)]);
         let mut batch = nft::Batch::new();
-        batch.delete_chain(&table, "post").add_chain(&table, &chain);
-        batch.add_rule(&table, "post", &nft::Rule::new().comment(format!("{tag} #00000000")));
+        batch.delete_chain(&table, "post").add_chain(&table, "post", &chain);
         batch.commit(&mut nft::Socket::open(&balancer)?)?;
         ensure!(shown()? != right, "nothing was changed");
         c.restart(0).await?;

@@ -15,7 +15,7 @@ use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, program};
 #[derive(Debug)]
 struct HostNetwork {
     links: BTreeSet<String>,
-    tables: BTreeSet<nft::Table>,
+    tables: BTreeSet<nft::TableId>,
 }
 
 impl HostNetwork {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use skep_net_kernel::link::{Bridge, Handle, VethEnd, Vxlan};
 use skep_net_kernel::nft::{
-    Batch, Chain, ChainType, CtKey, Expr, Family, Hook, Numgen, Reg, Rule, Socket, Table, Verdict, ct_state,
+    Batch, Chain, ChainType, CtKey, Expr, Family, Hook, Numgen, Reg, Rule, Socket, TableId, Verdict, ct_state,
 };
 use skep_net_kernel::ns::Namespace;
 
@@ -75,7 +75,7 @@ fn filters(namespace: &Namespace) -> Missing {
         Ok(socket) => socket,
         Err(error) => return Missing::from([(Feature::Nftables, error.to_string())]),
     };
-    let base = |kind, hook| Chain::base("probe", kind, hook, 0);
+    let base = |kind, hook| Chain::base(kind, hook, 0, Vec::new());
     let new_connections = Rule::new().ct_bits(CtKey::State, ct_state::NEW).verdict(Verdict::Accept);
     let balance = Expr::Numgen { to: Reg(0), kind: Numgen::Incremental, modulus: 2, offset: 0 };
     let egress = base(ChainType::Filter, Hook::Egress("lo".to_owned()));
@@ -89,9 +89,9 @@ fn filters(namespace: &Namespace) -> Missing {
         (Feature::Ingress, Family::Netdev, ingress, Rule::new().verdict(Verdict::Accept)),
         (Feature::Egress, Family::Netdev, egress, Rule::new().verdict(Verdict::Accept)),
     ] {
-        let table = Table::new(family, format!("{feature:?}"));
+        let table = TableId::new(family, format!("{feature:?}"));
         let mut batch = Batch::new();
-        batch.add_table(&table).add_chain(&table, &chain).add_rule(&table, &chain.name, &rule);
+        batch.add_table(&table).add_chain(&table, "probe", &chain).add_rule(&table, "probe", &rule);
         missing.extend(batch.commit(&mut socket).err().map(|error| (feature, error.to_string())));
     }
     if missing.contains_key(&Feature::Nftables) {

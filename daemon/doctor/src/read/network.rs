@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use skep_net_kernel::link::{Handle, Link, TABLE_MAIN};
-use skep_net_kernel::nft::{ChainInfo, Family, RuleInfo, Socket, Table};
+use skep_net_kernel::nft::{ChainInfo, Family, RuleInfo, Socket, TableId};
 
 use crate::machine::{DropChain, Firewall, Hook, Route, Uplink};
 
@@ -98,7 +98,7 @@ fn drops_the_rest(chain: &ChainInfo, rules: &[RuleInfo]) -> bool {
     !chain.accepts || rejects_all
 }
 
-fn manager(table: &Table, chains: &[ChainInfo]) -> &'static str {
+fn manager(table: &TableId, chains: &[ChainInfo]) -> &'static str {
     let has = |start: &str| chains.iter().any(|chain| chain.name.starts_with(start));
     match () {
         () if table.name == "firewalld" => "firewalld",
@@ -111,7 +111,7 @@ fn manager(table: &Table, chains: &[ChainInfo]) -> &'static str {
 /// Whether the table has a rule about what Skep needs. The rules of other programs have many forms, so their bytes are searched.
 fn has_exception(
     socket: &mut Socket,
-    table: &Table,
+    table: &TableId,
     chains: &[ChainInfo],
     hook: Hook,
 ) -> skep_net_kernel::nft::Result<bool> {

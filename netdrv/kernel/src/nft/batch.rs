@@ -2,9 +2,11 @@
 
 use rustix::io::Errno;
 
-use super::object::{Chain, DATA_TYPE_VERDICT, Data, Hook, Policy, Set};
-use super::value::{Element, layout};
-use super::{Error, Result, Rule, SUBSYSTEM, Socket, Table, message};
+use super::element::{self, DATA_TYPE_VERDICT, layout};
+use super::encode::{chain_type_name, digest, family_number, hook_number, write_expressions};
+use super::{
+    BaseChain, Chain, Data, Element, Error, NftOp, Result, Rule, SUBSYSTEM, Set, Socket, TableId, Type, message,
+};
 use crate::netlink::{F_ACK, F_APPEND, F_CREATE, F_EXCL, F_REQUEST, ReplyMessage, Writer};
 
 /// Maximum size of a batch in bytes, about 150,000 elements. The kernel stores a batch in one buffer.
@@ -23,6 +25,10 @@ const BATCH_GENERATION: u16 = 1;
 const ERESTART: i32 = 85;
 
 const SET_FLAG_MAP: u32 = 8;
+/// `NF_ACCEPT`, as the policy of a chain.
+const POLICY_ACCEPT: u32 = 1;
+/// Separates the tag from the digest in the comment of a rule.
+pub(super) const DIGEST_SEPARATOR: &str = " #";
 
 /// Changes that are applied in one atomic transaction, in the given order. A batch can be committed more than once.
 #[derive(Debug, Clone, Default)]
@@ -53,6 +59,26 @@ impl Batch {
         Self::default()
     }
 
+    /// A batch of these operations.
+    pub fn of(ops: &[NftOp]) -> Self {
+        let mut batch = Self::new();
+        for op in ops {
+            match op {
+                NftOp::AddTable { table } => batch.add_table(table),
+                NftOp::DelTable { table } => batch.delete_table(table),
+                NftOp::AddChain { table, chain, base } => batch.chain_message(table, chain, base.as_ref()),
+                NftOp::FlushChain { table, chain } => batch.flush_chain(table, chain),
+                NftOp::DelChain { table, chain } => batch.delete_chain(table, chain),
+                NftOp::AddRule { table, chain, rule } => batch.add_rule(table, chain, rule),
+                NftOp::AddSet { table, set, key, data } => batch.set_message(table, set, key, data),
+                NftOp::DelSet { table, set } => batch.delete_set(table, set),
+                NftOp::AddElements { table, set, elements } => batch.add_elements(table, set, elements),
+                NftOp::DelElements { table, set, elements } => batch.delete_elements(table, set, elements),
+            };
+        }
+        batch
+    }
+
     /// Whether it contains no change.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
@@ -76,56 +102,61 @@ impl Batch {
     }
 
     /// Creates a table, or keeps the existing one.
-    pub fn add_table(&mut self, table: &Table) -> &mut Self {
+    pub fn add_table(&mut self, table: &TableId) -> &mut Self {
         self.table_message(message::NEW_TABLE, F_CREATE, "add table", table)
     }
 
     /// Creates a table. Fails if it exists.
-    pub fn create_table(&mut self, table: &Table) -> &mut Self {
+    pub fn create_table(&mut self, table: &TableId) -> &mut Self {
         self.table_message(message::NEW_TABLE, F_CREATE | F_EXCL, "create table", table)
     }
 
     /// Deletes a table with its content. Fails if it does not exist.
-    pub fn delete_table(&mut self, table: &Table) -> &mut Self {
+    pub fn delete_table(&mut self, table: &TableId) -> &mut Self {
         self.table_message(message::DELETE_TABLE, 0, "delete table", table)
     }
 
     /// Deletes a table with its content, if it exists.
-    pub fn remove_table(&mut self, table: &Table) -> &mut Self {
+    pub fn remove_table(&mut self, table: &TableId) -> &mut Self {
         self.add_table(table).delete_table(table)
     }
 
     /// Creates an empty table. Replaces an existing one.
-    pub fn reset_table(&mut self, table: &Table) -> &mut Self {
+    pub fn reset_table(&mut self, table: &TableId) -> &mut Self {
         self.remove_table(table).add_table(table)
     }
 
-    fn table_message(&mut self, kind: u16, flags: u16, verb: &'static str, table: &Table) -> &mut Self {
+    fn table_message(&mut self, kind: u16, flags: u16, verb: &'static str, table: &TableId) -> &mut Self {
         self.message(kind, flags, verb, table, None, |w| w.text(1, &table.name))
     }
 
-    /// Creates a chain, or keeps an existing one with the same hook.
-    pub fn add_chain(&mut self, table: &Table, chain: &Chain) -> &mut Self {
-        self.message(message::NEW_CHAIN, F_CREATE, "add chain", table, Some(&chain.name), |w| {
+    /// Creates a chain, or keeps an existing one with the same hook, and appends the rules.
+    pub fn add_chain(&mut self, table: &TableId, name: &str, chain: &Chain) -> &mut Self {
+        let batch = self.chain_message(table, name, chain.base.as_ref());
+        chain.rules.iter().fold(batch, |batch, rule| batch.add_rule(table, name, rule))
+    }
+
+    fn chain_message(&mut self, table: &TableId, name: &str, base: Option<&BaseChain>) -> &mut Self {
+        self.message(message::NEW_CHAIN, F_CREATE, "add chain", table, Some(name), |w| {
             w.text(1, &table.name);
-            w.text(3, &chain.name);
-            let Some((kind, hook, priority, policy)) = &chain.base else {
+            w.text(3, name);
+            let Some(BaseChain { kind, hook, priority }) = base else {
                 return;
             };
             w.nest(4, |w| {
-                w.be32(1, hook.number());
+                w.be32(1, hook_number(hook));
                 w.be32(2, priority.cast_unsigned());
-                if let Hook::Ingress(device) | Hook::Egress(device) = hook {
+                if let Some(device) = hook.device() {
                     w.text(3, device);
                 }
             });
-            w.be32(5, u32::from(*policy == Policy::Accept));
-            w.text(7, kind.name());
+            w.be32(5, POLICY_ACCEPT);
+            w.text(7, chain_type_name(*kind));
         })
     }
 
     /// Deletes a chain with its rules. No rule may jump to it.
-    pub fn delete_chain(&mut self, table: &Table, chain: &str) -> &mut Self {
+    pub fn delete_chain(&mut self, table: &TableId, chain: &str) -> &mut Self {
         self.flush_chain(table, chain).message(message::DELETE_CHAIN, 0, "delete chain", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(3, chain);
@@ -133,7 +164,7 @@ impl Batch {
     }
 
     /// Deletes the rules of a chain.
-    pub fn flush_chain(&mut self, table: &Table, chain: &str) -> &mut Self {
+    pub fn flush_chain(&mut self, table: &TableId, chain: &str) -> &mut Self {
         self.message(message::DELETE_RULE, 0, "flush chain", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(2, chain);
@@ -141,40 +172,42 @@ impl Batch {
     }
 
     /// Deletes the rules of all chains of a table, but not the chains, sets and maps.
-    pub fn flush_table(&mut self, table: &Table) -> &mut Self {
+    pub fn flush_table(&mut self, table: &TableId) -> &mut Self {
         self.message(message::DELETE_RULE, 0, "flush table", table, None, |w| w.text(1, &table.name))
     }
 
-    /// Creates a set or map, or keeps an existing one with the same types.
-    pub fn add_set(&mut self, table: &Table, set: &Set) -> &mut Self {
+    /// Creates a set or map, or keeps an existing one with the same types, and adds the elements.
+    pub fn add_set(&mut self, table: &TableId, name: &str, set: &Set) -> &mut Self {
+        let elements: Vec<Element> = set.elements.clone().into_iter().collect();
+        self.set_message(table, name, &set.key, &set.data).add_elements(table, name, &elements)
+    }
+
+    fn set_message(&mut self, table: &TableId, name: &str, key: &[Type], data: &Data) -> &mut Self {
         // Required by the kernel. Messages of the same batch could refer to the set by this id, but names are used
         // here.
         let id = u32::try_from(self.messages.len()).unwrap_or(u32::MAX);
-        self.message(message::NEW_SET, F_CREATE, "add set", table, Some(&set.name), |w| {
-            let (key_len, key_type) = layout(&set.key);
+        self.message(message::NEW_SET, F_CREATE, "add set", table, Some(name), |w| {
+            let (key_len, key_type) = layout(key);
             w.text(1, &table.name);
-            w.text(2, &set.name);
-            w.be32(3, if set.data.is_some() { SET_FLAG_MAP } else { 0 });
+            w.text(2, name);
+            w.be32(3, if *data == Data::None { 0 } else { SET_FLAG_MAP });
             w.be32(4, key_type);
             w.be32(5, key_len);
-            match &set.data {
-                None => {}
-                Some(Data::Verdict) => w.be32(6, DATA_TYPE_VERDICT),
-                Some(Data::Values(types)) => {
+            match data {
+                Data::None => {}
+                Data::Verdict => w.be32(6, DATA_TYPE_VERDICT),
+                Data::Value(types) => {
                     let (data_len, data_type) = layout(types);
                     w.be32(6, data_type);
                     w.be32(7, data_len);
                 }
-            }
-            if let Some(size) = set.size {
-                w.nest(9, |w| w.be32(1, size));
             }
             w.be32(10, id);
         })
     }
 
     /// Deletes a set or map. No rule may use it.
-    pub fn delete_set(&mut self, table: &Table, set: &str) -> &mut Self {
+    pub fn delete_set(&mut self, table: &TableId, set: &str) -> &mut Self {
         self.message(message::DELETE_SET, 0, "delete set", table, Some(set), |w| {
             w.text(1, &table.name);
             w.text(2, set);
@@ -182,17 +215,17 @@ impl Batch {
     }
 
     /// Adds elements. Fails if a key exists with other data; to change data, use [`Batch::replace_elements`].
-    pub fn add_elements(&mut self, table: &Table, set: &str, elements: &[Element]) -> &mut Self {
+    pub fn add_elements(&mut self, table: &TableId, set: &str, elements: &[Element]) -> &mut Self {
         self.element_messages(message::NEW_ELEMENT, F_CREATE, "add elements to", table, set, elements)
     }
 
     /// Deletes elements by key. Fails if one does not exist.
-    pub fn delete_elements(&mut self, table: &Table, set: &str, elements: &[Element]) -> &mut Self {
+    pub fn delete_elements(&mut self, table: &TableId, set: &str, elements: &[Element]) -> &mut Self {
         self.element_messages(message::DELETE_ELEMENT, 0, "delete elements of", table, set, elements)
     }
 
     /// Changes the data of existing keys atomically.
-    pub fn replace_elements(&mut self, table: &Table, set: &str, elements: &[Element]) -> &mut Self {
+    pub fn replace_elements(&mut self, table: &TableId, set: &str, elements: &[Element]) -> &mut Self {
         self.delete_elements(table, set, elements).add_elements(table, set, elements)
     }
 
@@ -201,7 +234,7 @@ impl Batch {
         kind: u16,
         flags: u16,
         verb: &'static str,
-        table: &Table,
+        table: &TableId,
         set: &str,
         elements: &[Element],
     ) -> &mut Self {
@@ -209,7 +242,7 @@ impl Batch {
         while !rest.is_empty() {
             let mut size = 0;
             let fitting = rest.iter().take_while(|e| {
-                size += e.size();
+                size += element::size(e);
                 size <= MAX_LIST
             });
             // At least one element, so that the loop ends. The writer detects an element that is too long.
@@ -218,29 +251,30 @@ impl Batch {
             self.message(kind, flags, verb, table, Some(set), |w| {
                 w.text(1, &table.name);
                 w.text(2, set);
-                w.nest(3, |w| now.iter().for_each(|e| e.write(w, kind == message::DELETE_ELEMENT)));
+                w.nest(3, |w| now.iter().for_each(|e| element::write(w, e, kind == message::DELETE_ELEMENT)));
             });
         }
         self
     }
 
-    /// Appends a rule to a chain.
-    pub fn add_rule(&mut self, table: &Table, chain: &str, rule: &Rule) -> &mut Self {
-        if rule.comment.as_ref().is_some_and(|c| c.len() > MAX_COMMENT) {
+    /// Appends a rule to a chain. If the rule has a tag, its comment consists of the tag and the [`digest`].
+    pub fn add_rule(&mut self, table: &TableId, chain: &str, rule: &Rule) -> &mut Self {
+        let comment = (!rule.tag.is_empty()).then(|| format!("{}{DIGEST_SEPARATOR}{:08x}", rule.tag, digest(rule)));
+        if comment.as_ref().is_some_and(|c| c.len() > MAX_COMMENT) {
             self.too_long.get_or_insert_with(|| format!("add rule {table} {chain}"));
         }
         self.message(message::NEW_RULE, F_CREATE | F_APPEND, "add rule", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(2, chain);
-            w.nest(4, |w| rule.expressions.iter().for_each(|e| e.write(w)));
-            if let Some(comment) = &rule.comment {
+            w.nest(4, |w| write_expressions(w, rule));
+            if let Some(comment) = &comment {
                 w.attribute(7, &user_comment(comment));
             }
         })
     }
 
     /// Deletes the rule with this handle ([`super::RuleInfo::handle`]).
-    pub fn delete_rule(&mut self, table: &Table, chain: &str, handle: u64) -> &mut Self {
+    pub fn delete_rule(&mut self, table: &TableId, chain: &str, handle: u64) -> &mut Self {
         self.message(message::DELETE_RULE, 0, "delete rule", table, Some(chain), |w| {
             w.text(1, &table.name);
             w.text(2, chain);
@@ -253,7 +287,7 @@ impl Batch {
         kind: u16,
         flags: u16,
         verb: &'static str,
-        table: &Table,
+        table: &TableId,
         name: Option<&str>,
         body: impl FnOnce(&mut Writer),
     ) -> &mut Self {
@@ -267,7 +301,7 @@ impl Batch {
         };
         let offset = self.writer.len();
         let sequence = u32::try_from(self.messages.len() + 1).unwrap_or(u32::MAX);
-        self.writer.start(SUBSYSTEM << 8 | kind, F_REQUEST | flags, sequence, table.family.number(), 0);
+        self.writer.start(SUBSYSTEM << 8 | kind, F_REQUEST | flags, sequence, family_number(table.family), 0);
         body(&mut self.writer);
         self.writer.finish();
         let entry = Message { offset, verb, object };
@@ -364,7 +398,7 @@ pub(super) fn comment_of(bytes: &[u8]) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::nft::{Family, Field};
+    use crate::nft::{Family, Field, Value, concatenate};
 
     #[test]
     fn written_comments_are_read_back() {
@@ -375,8 +409,8 @@ mod tests {
 
     #[test]
     fn many_elements_are_split_into_several_messages() {
-        let table = Table::new(Family::Ip, "t");
-        let elements: Vec<Element> = (0..10_000).map(|n| Element::key(&[Field::Mark(n)])).collect();
+        let table = TableId::new(Family::Ip, "t");
+        let elements: Vec<Element> = (0..10_000).map(|n| (concatenate(&[Field::Mark(n)]), Value::None)).collect();
         let mut batch = Batch::new();
         batch.add_elements(&table, "s", &elements);
         assert!(batch.len() > 1 && batch.len() < 10, "{}", batch.len());
@@ -385,10 +419,10 @@ mod tests {
 
     #[test]
     fn one_element_is_one_small_message() {
-        let table = Table::new(Family::Ip, "skep");
-        let element = Element::map(
-            &[Field::Ipv4([10, 0, 0, 50].into()), Field::Proto(6), Field::Port(80), Field::Mark(1)],
-            &[Field::Ipv4([10, 0, 0, 11].into()), Field::Port(80)],
+        let table = TableId::new(Family::Ip, "skep");
+        let element = (
+            concatenate(&[Field::Address([10, 0, 0, 50].into()), Field::Proto(6), Field::Port(80), Field::Mark(1)]),
+            Value::Bytes(concatenate(&[Field::Address([10, 0, 0, 11].into()), Field::Port(80)])),
         );
         let mut batch = Batch::new();
         batch.add_elements(&table, "endpoints", &[element]);
@@ -399,7 +433,7 @@ mod tests {
     #[test]
     fn a_comment_that_is_too_long_is_an_error() {
         let mut batch = Batch::new();
-        batch.add_rule(&Table::new(Family::Ip, "t"), "c", &Rule::new().comment("x".repeat(200)));
+        batch.add_rule(&TableId::new(Family::Ip, "t"), "c", &Rule::tagged("x".repeat(200)));
         assert!(batch.too_long.is_some());
     }
 }

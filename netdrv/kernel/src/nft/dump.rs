@@ -1,8 +1,9 @@
 //! Reads the ruleset. Reading the generation is cheap and shows whether anything changed.
 
-use super::batch::comment_of;
-use super::value::LIST_ELEMENT;
-use super::{Element, Error, Family, Result, SUBSYSTEM, Socket, Table, message};
+use super::batch::{DIGEST_SEPARATOR, comment_of};
+use super::element::{self, DATA_TYPE_VERDICT, layout};
+use super::encode::{LIST_ELEMENT, chain_type_name, family_number, hook_number, read_family};
+use super::{BaseChain, Chain, Data, Element, Error, Family, Result, SUBSYSTEM, Set, Socket, TableId, message};
 use crate::netlink::{self, Attributes, F_DUMP, F_REQUEST, Writer};
 
 /// How often a dump is repeated if the ruleset changes during it.
@@ -19,7 +20,7 @@ pub struct Generation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableInfo {
     /// Its family and name.
-    pub table: Table,
+    pub table: TableId,
     /// Number of chains, sets and maps in it.
     pub objects: u32,
 }
@@ -39,6 +40,16 @@ pub struct ChainInfo {
     pub accepts: bool,
 }
 
+impl ChainInfo {
+    /// Whether this chain has the type, hook, priority and policy of `wanted`. The rules do not count.
+    pub fn is_like(&self, wanted: &Chain) -> bool {
+        let Some(BaseChain { kind, hook, priority }) = &wanted.base else { return self.hook.is_none() };
+        self.hook == Some((hook_number(hook), *priority, hook.device().map(str::to_owned)))
+            && self.kind.as_deref() == Some(chain_type_name(*kind))
+            && self.accepts
+    }
+}
+
 /// An existing set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetInfo {
@@ -54,6 +65,20 @@ pub struct SetInfo {
     pub data: Option<(u32, u32)>,
 }
 
+impl SetInfo {
+    /// Whether this set has the types of `wanted`. The elements do not count.
+    pub fn is_like(&self, wanted: &Set) -> bool {
+        let data = match (&wanted.data, self.data) {
+            (Data::None, None) => true,
+            // The kernel chooses the length of verdicts.
+            (Data::Verdict, Some((_, kind))) => kind == DATA_TYPE_VERDICT,
+            (Data::Value(types), Some(found)) => layout(types) == found,
+            _ => false,
+        };
+        data && layout(&wanted.key) == (self.key_len, self.key_type)
+    }
+}
+
 /// An existing rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleInfo {
@@ -65,6 +90,16 @@ pub struct RuleInfo {
     pub comment: Option<String>,
     /// The kernel's names of its expressions, in order.
     pub expressions: Vec<String>,
+}
+
+impl RuleInfo {
+    /// The tag and the [`digest`](super::digest) in its comment. A comment without a digest is returned as the tag.
+    pub fn tag_and_digest(&self) -> (&str, Option<u32>) {
+        let comment = self.comment.as_deref().unwrap_or_default();
+        let parts = comment.rsplit_once(DIGEST_SEPARATOR);
+        let read = parts.and_then(|(tag, digest)| Some((tag, u32::from_str_radix(digest, 16).ok()?)));
+        read.map_or((comment, None), |(tag, digest)| (tag, Some(digest)))
+    }
 }
 
 impl Socket {
@@ -93,21 +128,21 @@ impl Socket {
             Family::Other(0),
             |_| {},
             |family, attributes| {
-                let table = Table::new(Family::of(family), attributes.get_text(1)?);
+                let table = TableId::new(read_family(family), attributes.get_text(1)?);
                 Some(TableInfo { table, objects: attributes.get_be32(3).unwrap_or(0) })
             },
         )
     }
 
     /// The chains of a table; none if the table does not exist.
-    pub fn chains(&mut self, table: &Table) -> Result<Vec<ChainInfo>> {
+    pub fn chains(&mut self, table: &TableId) -> Result<Vec<ChainInfo>> {
         self.list(
             "list chains",
             message::GET_CHAIN,
             table.family,
             |w| w.text(1, &table.name),
             |family, attributes| {
-                let mine = family == table.family.number() && attributes.get_text(1)? == table.name;
+                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
                 let hook = attributes.inside(4);
                 let base = hook.get_be32(1).map(|number| {
                     let priority = hook.get_be32(2).unwrap_or(0).cast_signed();
@@ -126,14 +161,14 @@ impl Socket {
     }
 
     /// The sets and maps of a table; none if the table does not exist.
-    pub fn sets(&mut self, table: &Table) -> Result<Vec<SetInfo>> {
+    pub fn sets(&mut self, table: &TableId) -> Result<Vec<SetInfo>> {
         self.list(
             "list sets",
             message::GET_SET,
             table.family,
             |w| w.text(1, &table.name),
             |family, attributes| {
-                let mine = family == table.family.number() && attributes.get_text(1)? == table.name;
+                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
                 let map = attributes.get_be32(3).unwrap_or(0) & 8 != 0;
                 let number = |attribute| attributes.get_be32(attribute).unwrap_or(0);
                 let set = SetInfo {
@@ -149,14 +184,14 @@ impl Socket {
     }
 
     /// The rules of a table in order, chain by chain.
-    pub fn rules(&mut self, table: &Table) -> Result<Vec<RuleInfo>> {
+    pub fn rules(&mut self, table: &TableId) -> Result<Vec<RuleInfo>> {
         self.list(
             "list rules",
             message::GET_RULE,
             table.family,
             |w| w.text(1, &table.name),
             |family, attributes| {
-                let mine = family == table.family.number() && attributes.get_text(1)? == table.name;
+                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
                 let expressions = attributes.inside(4).filter_map(|(_, e)| Attributes(e).get_text(1)).collect();
                 let rule = RuleInfo {
                     chain: attributes.get_text(2)?,
@@ -170,32 +205,32 @@ impl Socket {
     }
 
     /// The elements of a set or map, in no particular order. Slow for large sets, so use it for verification only.
-    pub fn elements(&mut self, table: &Table, set: &str) -> Result<Vec<Element>> {
+    pub fn elements(&mut self, table: &TableId, set: &str) -> Result<Vec<Element>> {
         let name = |w: &mut Writer| {
             w.text(1, &table.name);
             w.text(2, set);
         };
         let lists = self.list("list elements", message::GET_ELEMENT, table.family, name, |_, attributes| {
             let elements = attributes.inside(3).filter(|(kind, _)| *kind == LIST_ELEMENT);
-            Some(elements.filter_map(|(_, e)| Element::read(Attributes(e))).collect::<Vec<_>>())
+            Some(elements.filter_map(|(_, e)| element::read(Attributes(e))).collect::<Vec<_>>())
         })?;
         Ok(lists.into_iter().flatten().collect())
     }
 
     /// Whether a rule of the table or an element of its sets contains one of these byte strings. Slow, and it can't tell
     /// what the bytes mean.
-    pub fn mentions(&mut self, table: &Table, wanted: &[&[u8]]) -> Result<bool> {
+    pub fn mentions(&mut self, table: &TableId, wanted: &[&[u8]]) -> Result<bool> {
         let contains = |bytes: &[u8]| wanted.iter().any(|text| bytes.windows(text.len()).any(|part| part == *text));
         let body = |w: &mut Writer| w.text(1, &table.name);
         let in_rules = self.list("list rules", message::GET_RULE, table.family, body, |family, attributes| {
-            let mine = family == table.family.number() && attributes.get_text(1)? == table.name;
+            let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
             mine.then(|| attributes.get(4).is_some_and(contains))
         })?;
         if in_rules.contains(&true) {
             return Ok(true);
         }
         for set in self.sets(table)? {
-            if self.elements(table, &set.name)?.iter().any(|element| contains(element.key.bytes())) {
+            if self.elements(table, &set.name)?.iter().any(|(key, _)| contains(key)) {
                 return Ok(true);
             }
         }
@@ -233,7 +268,7 @@ impl Socket {
     ) -> Result<()> {
         let mut w = Writer::default();
         let flags = F_REQUEST | if dump { F_DUMP } else { 0 };
-        w.start(SUBSYSTEM << 8 | kind, flags, self.netlink.next_sequence(), family.number(), 0);
+        w.start(SUBSYSTEM << 8 | kind, flags, self.netlink.next_sequence(), family_number(family), 0);
         body(&mut w);
         w.finish();
         self.netlink.query(w.bytes(), dump, each).map_err(|e: netlink::Error| Error::from_netlink(what, e))

@@ -1,4 +1,4 @@
-//! nftables over netlink: tables, chains, sets, maps, rules, in atomic batches.
+//! nftables over netlink: encodes the values of `skep-nftables` in atomic batches, and reads the ruleset.
 //!
 //! It encodes what the caller gives, and changes only tables that the caller names. A change never reads state first.
 //! The driver has one table for each family and namespace.
@@ -8,11 +8,8 @@
 
 mod batch;
 mod dump;
+mod element;
 mod encode;
-mod expr;
-mod object;
-mod rule;
-mod value;
 
 use rustix::io::Errno;
 
@@ -21,104 +18,8 @@ use crate::ns::{self, Namespace};
 
 pub use batch::Batch;
 pub use dump::{ChainInfo, Generation, RuleInfo, SetInfo, TableInfo};
-pub use expr::{
-    Base, Checksum, CmpOp, CtDirection, CtKey, Expr, FibAddress, Meta, NatKind, Numgen, Reg, Reject, Verdict,
-};
-pub use object::{Chain, ChainType, Data, Hook, Policy, Set};
-pub use rule::Rule;
-pub use value::{Element, ElementData, Field, Type, Value};
-
-/// Bits of `ct state`, in host byte order.
-pub mod ct_state {
-    /// Belongs to a connection with packets in both directions.
-    pub const ESTABLISHED: u32 = 2;
-    /// Starts a connection.
-    pub const NEW: u32 = 8;
-}
-
-/// Bits of `ct status`, in host byte order.
-pub mod ct_status {
-    /// Packets were seen in both directions.
-    pub const SEEN_REPLY: u32 = 1 << 1;
-    /// Its destination address is translated.
-    pub const DST_NAT: u32 = 1 << 5;
-}
-
-/// Address family of a table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Family {
-    /// IPv4.
-    Ip,
-    /// IPv6.
-    Ip6,
-    /// IPv4 and IPv6.
-    Inet,
-    /// Ethernet frames of one link.
-    Netdev,
-    /// Ethernet frames on a bridge.
-    Bridge,
-    /// ARP, or a family of a later kernel, by number.
-    Other(u8),
-}
-
-impl Family {
-    pub(crate) fn number(self) -> u8 {
-        match self {
-            Self::Inet => 1,
-            Self::Ip => 2,
-            Self::Netdev => 5,
-            Self::Bridge => 7,
-            Self::Ip6 => 10,
-            Self::Other(n) => n,
-        }
-    }
-
-    pub(crate) fn of(number: u8) -> Self {
-        match number {
-            1 => Self::Inet,
-            2 => Self::Ip,
-            5 => Self::Netdev,
-            7 => Self::Bridge,
-            10 => Self::Ip6,
-            n => Self::Other(n),
-        }
-    }
-}
-
-impl std::fmt::Display for Family {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Ip => f.write_str("ip"),
-            Self::Ip6 => f.write_str("ip6"),
-            Self::Inet => f.write_str("inet"),
-            Self::Netdev => f.write_str("netdev"),
-            Self::Bridge => f.write_str("bridge"),
-            Self::Other(n) => write!(f, "family {n}"),
-        }
-    }
-}
-
-/// Identifies a table.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Table {
-    /// Its family.
-    pub family: Family,
-    /// Its name, unique in the family.
-    pub name: String,
-}
-
-impl Table {
-    /// The table of that family and name.
-    pub fn new(family: Family, name: impl Into<String>) -> Self {
-        Self { family, name: name.into() }
-    }
-}
-
-impl std::fmt::Display for Table {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}", self.family, self.name)
-    }
-}
+pub use encode::digest;
+pub use skep_nftables::*;
 
 /// Why a request failed. A failed batch changes nothing.
 #[derive(Debug, thiserror::Error)]

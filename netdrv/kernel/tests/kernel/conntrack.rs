@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use anyhow::Result;
 use skep_net_kernel::conntrack::{Deleted, Error, Filter, Socket, Tuple};
 use skep_net_kernel::link::{Handle, IpNet};
-use skep_net_kernel::nft::{self, Batch, Chain, ChainType, Family, Hook, Rule, Table};
+use skep_net_kernel::nft::{self, Batch, Chain, ChainType, Family, Hook, Rule, TableId};
 use skep_net_kernel::ns::Namespace;
 
 const LEFT: Ipv4Addr = Ipv4Addr::new(10, 5, 0, 1);
@@ -31,13 +31,10 @@ async fn tracked(flows: usize) -> Result<(Namespace, Namespace, Vec<UdpSocket>)>
 
 /// Translates the virtual address to `endpoint`, for connections that are not tracked yet.
 fn translate(namespace: &Namespace, table: &str, endpoint: Ipv4Addr) -> Result<()> {
-    let table = Table::new(Family::Ip, table);
+    let table = TableId::new(Family::Ip, table);
     let mut batch = Batch::new();
-    batch.add_table(&table).add_chain(&table, &Chain::base("out", ChainType::Nat, Hook::Output, -100));
-    let dnat = Rule::new()
-        .ip_destination(Ipv4Addr::new(10, 5, 0, 50), 32)
-        .load(nft::Reg(0), endpoint.octets())
-        .dnat(nft::Reg(0), None);
+    batch.add_table(&table).add_chain(&table, "out", &Chain::base(ChainType::Nat, Hook::Output, -100, Vec::new()));
+    let dnat = Rule::new().destination_in("10.5.0.50/32".parse()?).dnat_to(endpoint.into());
     batch.add_rule(&table, "out", &dnat).commit(&mut nft::Socket::open(namespace)?)?;
     Ok(())
 }
@@ -120,7 +117,7 @@ async fn a_listed_entry_does_not_stand_for_a_later_connection() -> Result<()> {
     assert_eq!(socket.delete_listed(&listed)?, 1);
     let other = Ipv4Addr::new(10, 5, 0, 3);
     let mut batch = Batch::new();
-    batch.delete_table(&Table::new(Family::Ip, "first")).commit(&mut nft::Socket::open(&left)?)?;
+    batch.delete_table(&TableId::new(Family::Ip, "first")).commit(&mut nft::Socket::open(&left)?)?;
     translate(&left, "second", other)?;
     sockets[0].send_to(b"x", SocketAddr::from(([10, 5, 0, 50], PORT)))?;
     assert_eq!(socket.delete_listed(&listed)?, 0);

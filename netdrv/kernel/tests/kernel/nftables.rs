@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use rustix::io::Errno;
-use skep_net_kernel::link::{Handle, Mac, VethEnd};
+use skep_net_kernel::link::{Handle, VethEnd};
 use skep_net_kernel::nft::{
-    Base, Batch, Chain, ChainType, Checksum, CmpOp, CtDirection, CtKey, Element, Error, Expr, Family, FibAddress,
-    Field, Hook, Meta, NatKind, Numgen, Policy, Reg, Reject, Rule, Set, Socket, Table, Type, Verdict, ct_state,
-    ct_status,
+    Base, Batch, Chain, ChainInfo, ChainType, Checksum, CmpOp, CtDirection, CtKey, Element, Error, Expr, Family,
+    FibAddress, Field, Hook, Meta, NatKind, Numgen, Reg, Reject, Rule, Set, Socket, TableId, Type, Value, Verdict,
+    concatenate, ct_state, ct_status, digest,
 };
 use skep_net_kernel::ns::Namespace;
 
@@ -20,17 +20,20 @@ fn open() -> Result<(Namespace, Socket)> {
     Ok((namespace, socket))
 }
 
-fn skep() -> Table {
-    Table::new(Family::Ip, "skep")
+fn skep() -> TableId {
+    TableId::new(Family::Ip, "skep")
 }
 
 fn endpoint(slot: u32, last: u8) -> Element {
-    let key = [Field::Ipv4(Ipv4Addr::new(10, 0, 0, 50)), Field::Proto(6), Field::Port(80), Field::Mark(slot)];
-    Element::map(&key, &[Field::Ipv4(Ipv4Addr::new(10, 0, 0, last)), Field::Port(8080)])
+    let key = [Field::Address(Ipv4Addr::new(10, 0, 0, 50).into()), Field::Proto(6), Field::Port(80), Field::Mark(slot)];
+    (
+        concatenate(&key),
+        Value::Bytes(concatenate(&[Field::Address(Ipv4Addr::new(10, 0, 0, last).into()), Field::Port(8080)])),
+    )
 }
 
 fn endpoints() -> Set {
-    Set::map("endpoints", &[Type::Ipv4, Type::Proto, Type::Port, Type::Mark], &[Type::Ipv4, Type::Port])
+    Set::map(&[Type::Ipv4, Type::Proto, Type::Port, Type::Mark], &[Type::Ipv4, Type::Port])
 }
 
 /// Output of `nft list ruleset`; `None` if the program is not installed.
@@ -52,30 +55,24 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     let (_namespace, mut socket) = open()?;
     let table = skep();
     let mut batch = Batch::new();
-    batch.add_table(&table).add_set(&table, &endpoints()).add_elements(
+    batch.add_table(&table).add_set(&table, "endpoints", &endpoints()).add_elements(
         &table,
         "endpoints",
         &[endpoint(0, 11), endpoint(1, 12)],
     );
-    batch.add_set(&table, &Set::keys("ports", &[Type::Port])).add_elements(
+    batch.add_set(&table, "ports", &Set::keys(&[Type::Port])).add_elements(
         &table,
         "ports",
-        &[Element::key(&[Field::Port(80)])],
+        &[(concatenate(&[Field::Port(80)]), Value::None)],
     );
-    batch.add_set(&table, &Set::verdicts("counts", &[Type::Mark]));
-    batch.add_chain(&table, &Chain::regular("two"));
-    batch.add_chain(
-        &table,
-        &Chain { name: "pre".into(), base: Some((ChainType::Nat, Hook::Prerouting, -100, Policy::Accept)) },
-    );
-    let two = Element::verdict(&[Field::Mark(2)], Verdict::Goto("two".into()));
+    batch.add_set(&table, "counts", &Set::verdicts(&[Type::Mark]));
+    batch.add_chain(&table, "two", &Chain::default());
+    batch.add_chain(&table, "pre", &Chain::base(ChainType::Nat, Hook::Prerouting, -100, Vec::new()));
+    let two = (concatenate(&[Field::Mark(2)]), Value::Verdict(Verdict::Goto("two".into())));
     batch.add_elements(&table, "counts", std::slice::from_ref(&two));
-    batch.add_rule(
-        &table,
-        "pre",
-        &Rule::new().comment("first").iif_name("gw0").load(Reg(3), [2, 0, 0, 0]).verdict_map("counts", Reg(3)),
-    );
-    batch.add_rule(&table, "pre", &Rule::new().counter().verdict(Verdict::Return));
+    let first = Rule::tagged("first").iif_name("gw0").load(Reg(3), &[2, 0, 0, 0]).verdict_map("counts", Reg(3));
+    batch.add_rule(&table, "pre", &first);
+    batch.add_rule(&table, "pre", &Rule::new().expr(Expr::Counter).verdict(Verdict::Return));
     batch.commit(&mut socket)?;
 
     let tables = socket.tables()?;
@@ -85,29 +82,31 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
     assert_eq!((pre.hook.clone(), pre.uses), (Some((0, -100, None)), 2));
     let rules = socket.rules(&table)?;
     assert_eq!(
-        rules.iter().map(|r| (r.chain.as_str(), r.comment.as_deref())).collect::<Vec<_>>(),
-        [("pre", Some("first")), ("pre", None)]
+        rules.iter().map(|r| (r.chain.as_str(), r.tag_and_digest())).collect::<Vec<_>>(),
+        [("pre", ("first", Some(digest(&first)))), ("pre", ("", None))]
     );
+    assert_eq!(rules[1].comment, None);
     assert_eq!(rules[1].expressions, ["counter", "immediate"]);
     let mut found = socket.elements(&table, "endpoints")?;
     found.sort();
     assert_eq!(found, [endpoint(0, 11), endpoint(1, 12)]);
     assert_eq!(socket.elements(&table, "counts")?, [two]);
-    let wanted = Chain::base("pre", ChainType::Nat, Hook::Prerouting, -100);
-    assert!(wanted.is_like(pre) && !Chain::regular("pre").is_like(pre));
+    let chain = |kind, hook, priority| Chain::base(kind, hook, priority, Vec::new());
+    let wanted = chain(ChainType::Nat, Hook::Prerouting, -100);
+    assert!(pre.is_like(&wanted) && !pre.is_like(&Chain::default()));
     for other in [
-        Chain::base("pre", ChainType::Filter, Hook::Prerouting, -100),
-        Chain::base("pre", ChainType::Nat, Hook::Output, -100),
-        Chain::base("pre", ChainType::Nat, Hook::Prerouting, -99),
-        Chain { name: "pre".into(), base: Some((ChainType::Nat, Hook::Prerouting, -100, Policy::Drop)) },
+        chain(ChainType::Filter, Hook::Prerouting, -100),
+        chain(ChainType::Nat, Hook::Output, -100),
+        chain(ChainType::Nat, Hook::Prerouting, -99),
     ] {
-        assert!(!other.is_like(pre), "{other:?}");
+        assert!(!pre.is_like(&other), "{other:?}");
     }
+    assert!(!ChainInfo { accepts: false, ..pre.clone() }.is_like(&wanted), "another policy");
     let sets = socket.sets(&table)?;
-    let is_like = |set: Set| sets.iter().any(|found| found.name == set.name && set.is_like(found));
-    assert!(is_like(Set::keys("ports", &[Type::Port])) && is_like(Set::verdicts("counts", &[Type::Mark])));
-    assert!(!is_like(Set::keys("ports", &[Type::Mark])) && !is_like(Set::keys("counts", &[Type::Mark])));
-    assert!(!is_like(Set::map("counts", &[Type::Mark], &[Type::Ipv4])));
+    let is_like = |name: &str, set: Set| sets.iter().any(|found| found.name == name && found.is_like(&set));
+    assert!(is_like("ports", Set::keys(&[Type::Port])) && is_like("counts", Set::verdicts(&[Type::Mark])));
+    assert!(!is_like("ports", Set::keys(&[Type::Mark])) && !is_like("counts", Set::keys(&[Type::Mark])));
+    assert!(!is_like("counts", Set::map(&[Type::Mark], &[Type::Ipv4])));
     assert_eq!(
         sets.iter().map(|s| (s.name.as_str(), s.map, s.key_len)).collect::<Vec<_>>(),
         [("endpoints", true, 16), ("ports", false, 2), ("counts", true, 4)]
@@ -136,7 +135,7 @@ fn a_failed_batch_changes_nothing_and_names_the_failed_message() -> Result<()> {
     let mut batch = Batch::new();
     batch
         .add_table(&table)
-        .add_set(&table, &endpoints())
+        .add_set(&table, "endpoints", &endpoints())
         .add_elements(&table, "endpoints", &[endpoint(0, 11)])
         .commit(&mut socket)?;
     let before = socket.generation()?.id;
@@ -173,15 +172,16 @@ fn changes_by_other_programs_are_detected() -> Result<()> {
     let table = skep();
     let seen = socket.generation()?.id;
     let mut batch = Batch::new();
-    batch.add_table(&table).add_chain(&table, &Chain::regular("one")).expect_generation(seen).commit(&mut socket)?;
+    batch.add_table(&table).add_chain(&table, "one", &Chain::default()).expect_generation(seen).commit(&mut socket)?;
     let own = socket.generation()?.id;
     assert_eq!(own, seen + 1, "one transaction, one generation");
 
     let mut foreign = Batch::new();
-    foreign.add_table(&Table::new(Family::Inet, "admin")).commit(&mut Socket::open(&namespace)?)?;
+    foreign.add_table(&TableId::new(Family::Inet, "admin")).commit(&mut Socket::open(&namespace)?)?;
     assert_ne!(socket.generation()?.id, own);
     let mut batch = Batch::new();
-    let error = batch.add_chain(&table, &Chain::regular("two")).expect_generation(own).commit(&mut socket).unwrap_err();
+    let error =
+        batch.add_chain(&table, "two", &Chain::default()).expect_generation(own).commit(&mut socket).unwrap_err();
     assert!(matches!(error, Error::Changed), "{error:?}");
     assert_eq!(socket.chains(&table)?.len(), 1);
     let now = socket.generation()?.id;
@@ -197,57 +197,57 @@ async fn the_kernel_accepts_every_expression() -> Result<()> {
     let handle = Handle::open(&namespace)?;
     let (a, b) = (VethEnd { name: "eth0", ..VethEnd::default() }, VethEnd { name: "peer", ..VethEnd::default() });
     handle.add_veth(&a, &b).await?;
-    let (ip, inet, netdev) = (skep(), Table::new(Family::Inet, "skep"), Table::new(Family::Netdev, "skep"));
+    let (ip, inet, netdev) = (skep(), TableId::new(Family::Inet, "skep"), TableId::new(Family::Netdev, "skep"));
     let mut batch = Batch::new();
     batch.add_table(&ip).add_table(&inet).add_table(&netdev);
-    batch.add_set(&ip, &endpoints()).add_set(&ip, &Set::keys("hairpin", &[Type::Ipv4, Type::Ipv4]));
-    batch.add_chain(&ip, &Chain::base("pre", ChainType::Nat, Hook::Prerouting, -100));
-    let balance = Rule::new()
-        .comment("balance")
+    batch.add_set(&ip, "endpoints", &endpoints()).add_set(&ip, "hairpin", &Set::keys(&[Type::Ipv4, Type::Ipv4]));
+    batch.add_chain(&ip, "pre", &Chain::base(ChainType::Nat, Hook::Prerouting, -100, Vec::new()));
+    let balance = Rule::tagged("balance")
         .iif_name("gw0")
         .l4proto(6)
-        .ip_destination(Ipv4Addr::new(10, 0, 0, 0), 16)
-        .load_ip_destination(Reg(4))
+        .destination_in("10.0.0.0/16".parse()?)
+        .load_destination(Family::Ip, Reg(4))
         .load_l4proto(Reg(5))
         .load_destination_port(Reg(6))
         .expr(Expr::Numgen { to: Reg(7), kind: Numgen::Random, modulus: 3, offset: 0 })
         .map("endpoints", Reg(4), Reg(8))
-        .dnat(Reg(8), Some(Reg(9)));
+        .dnat(Family::Ip, Reg(8), Some(Reg(9)));
     batch.add_rule(&ip, "pre", &balance);
     let sticky = Rule::new()
         .to_local_address()
-        .load_ip_source(Reg(0))
+        .load_source(Family::Ip, Reg(0))
         .expr(Expr::Jhash { from: Reg(0), len: 4, to: Reg(7), modulus: 3, seed: 7, offset: 0 })
         .expr(Expr::Counter)
-        .load(Reg(8), [10, 0, 0, 11])
+        .load(Reg(8), &[10, 0, 0, 11])
         .expr(Expr::Nat { kind: NatKind::Dnat, v6: false, address: Some(Reg(8)), port: None });
     batch.add_rule(&ip, "pre", &sticky);
-    batch.add_chain(&ip, &Chain::base("post", ChainType::Nat, Hook::Postrouting, 100));
+    batch.add_chain(&ip, "post", &Chain::base(ChainType::Nat, Hook::Postrouting, 100, Vec::new()));
     let hairpin = Rule::new()
         .oif_name("br0")
-        .load_ip_source(Reg(0))
-        .load_ip_destination(Reg(1))
+        .load_source(Family::Ip, Reg(0))
+        .load_destination(Family::Ip, Reg(1))
         .in_set("hairpin", Reg(0))
         .masquerade();
     batch.add_rule(&ip, "post", &hairpin);
     let snat = Rule::new()
         .expr(Expr::Lookup { set: "hairpin".into(), key: Reg(0), invert: true })
-        .ip_source(Ipv4Addr::LOCALHOST, 8)
-        .load(Reg(1), [10, 0, 0, 2])
+        .source_in("127.0.0.0/8".parse()?)
+        .load(Reg(1), &[10, 0, 0, 2])
         .expr(Expr::Nat { kind: NatKind::Snat, v6: false, address: Some(Reg(1)), port: None });
     // The kernel must refuse a lookup of registers that were not loaded.
     let mut wrong = batch.clone();
     wrong.add_rule(&ip, "post", &snat);
     ensure!(wrong.commit(&mut socket).is_err(), "a lookup of registers that were not loaded was accepted");
-    let snat = Rule::new().load_ip_source(Reg(0)).load_ip_destination(Reg(1));
-    let snat = snat.expr(Expr::Lookup { set: "hairpin".into(), key: Reg(0), invert: true }).load(Reg(1), [10, 0, 0, 2]);
+    let snat = Rule::new().load_source(Family::Ip, Reg(0)).load_destination(Family::Ip, Reg(1));
+    let snat =
+        snat.expr(Expr::Lookup { set: "hairpin".into(), key: Reg(0), invert: true }).load(Reg(1), &[10, 0, 0, 2]);
     batch.add_rule(
         &ip,
         "post",
         &snat.expr(Expr::Nat { kind: NatKind::Snat, v6: false, address: Some(Reg(1)), port: None }),
     );
 
-    batch.add_chain(&ip, &Chain::base("forward", ChainType::Filter, Hook::Forward, 0));
+    batch.add_chain(&ip, "forward", &Chain::base(ChainType::Filter, Hook::Forward, 0, Vec::new()));
     batch.add_rule(
         &ip,
         "forward",
@@ -260,7 +260,7 @@ async fn the_kernel_accepts_every_expression() -> Result<()> {
     batch.add_rule(&ip, "forward", &Rule::new().l4proto(6).expr(origin).expr(Expr::Reject(Reject::TcpReset)));
     batch.add_rule(&ip, "forward", &Rule::new().expr(Expr::Reject(Reject::PortUnreachable)));
 
-    batch.add_chain(&inet, &Chain::base("in", ChainType::Filter, Hook::Prerouting, -150));
+    batch.add_chain(&inet, "in", &Chain::base(ChainType::Filter, Hook::Prerouting, -150, Vec::new()));
     let remember = Rule::new()
         .iif_name("eth0")
         .ct_direction(false)
@@ -268,26 +268,26 @@ async fn the_kernel_accepts_every_expression() -> Result<()> {
         .expr(Expr::CtSet { key: CtKey::Mark, from: Reg(0) });
     batch.add_rule(&inet, "in", &remember);
     let source_is_local = Expr::FibType { address: FibAddress::Source, to: Reg(0) };
-    let known = Rule::new().expr(source_is_local).meta(Meta::NfProto, CmpOp::Eq, [2]).meta(
+    let known = Rule::new().expr(source_is_local).meta(Meta::NfProto, CmpOp::Eq, &[2]).meta(
         Meta::IifType,
         CmpOp::Eq,
-        1u16.to_ne_bytes(),
+        &1u16.to_ne_bytes(),
     );
     batch.add_rule(&inet, "in", &known);
-    batch.add_chain(&inet, &Chain::base("out", ChainType::Route, Hook::Output, -150));
+    batch.add_chain(&inet, "out", &Chain::base(ChainType::Route, Hook::Output, -150, Vec::new()));
     batch.add_rule(
         &inet,
         "out",
-        &Rule::new().load(Reg(0), 5u32.to_ne_bytes()).expr(Expr::MetaSet { key: Meta::Mark, from: Reg(0) }),
+        &Rule::new().load(Reg(0), &5u32.to_ne_bytes()).expr(Expr::MetaSet { key: Meta::Mark, from: Reg(0) }),
     );
 
-    batch.add_chain(&netdev, &Chain::base("eg", ChainType::Filter, Hook::Egress("eth0".into()), 0));
-    batch.add_chain(&netdev, &Chain::base("ig", ChainType::Filter, Hook::Ingress("eth0".into()), 0));
+    batch.add_chain(&netdev, "eg", &Chain::base(ChainType::Filter, Hook::Egress("eth0".into()), 0, Vec::new()));
+    batch.add_chain(&netdev, "ig", &Chain::base(ChainType::Filter, Hook::Ingress("eth0".into()), 0, Vec::new()));
     let write_mac = Expr::PayloadSet { base: Base::Link, offset: 2, len: 4, from: Reg(0), checksum: None };
     batch.add_rule(&netdev, "eg", &Rule::new().expr(Expr::Meta { key: Meta::Mark, to: Reg(0) }).expr(write_mac));
     let checksum = Some(Checksum { offset: 10, pseudo_header: true });
     let write_ip = Expr::PayloadSet { base: Base::Network, offset: 16, len: 4, from: Reg(0), checksum };
-    batch.add_rule(&netdev, "ig", &Rule::new().load(Reg(0), [10, 0, 0, 1]).expr(write_ip));
+    batch.add_rule(&netdev, "ig", &Rule::new().load(Reg(0), &[10, 0, 0, 1]).expr(write_ip));
     batch.commit(&mut socket)?;
 
     let Some(text) = listing(&namespace)? else {
@@ -295,7 +295,7 @@ async fn the_kernel_accepts_every_expression() -> Result<()> {
     };
     for expected in [
         r#"iifname "gw0" ip daddr 10.0.0.0/16 dnat ip to ip daddr . meta l4proto . tcp dport . numgen random mod 3 map @endpoints"#,
-        r#"comment "balance""#,
+        r#"comment "balance #"#,
         "fib daddr type 2",
         r#"oifname "br0" ip saddr . ip daddr @hairpin masquerade"#,
         "ip saddr . ip daddr != @hairpin snat to 10.0.0.2",
@@ -316,7 +316,7 @@ fn the_cost_of_a_change_does_not_depend_on_the_size_of_the_map() -> Result<()> {
     let (_namespace, mut socket) = open()?;
     let table = skep();
     let mut batch = Batch::new();
-    batch.add_table(&table).add_set(&table, &endpoints()).commit(&mut socket)?;
+    batch.add_table(&table).add_set(&table, "endpoints", &endpoints()).commit(&mut socket)?;
     let many: Vec<Element> = (0..100_000).map(|slot| endpoint(slot, 11)).collect();
     let start = Instant::now();
     let mut batch = Batch::new();
@@ -340,15 +340,18 @@ fn the_cost_of_a_change_does_not_depend_on_the_size_of_the_map() -> Result<()> {
 
 #[test]
 fn adding_to_a_full_set_fails() -> Result<()> {
-    let (_namespace, mut socket) = open()?;
-    let table = skep();
-    let small = Set { size: Some(1), ..Set::keys("small", &[Type::Ether]) };
-    let elements = [1, 2].map(|n| Element::key(&[Field::Ether(Mac([n; 6]))]));
-    let mut batch = Batch::new();
-    batch.add_table(&table).add_set(&table, &small).add_elements(&table, "small", &elements);
-    let error = batch.commit(&mut socket).unwrap_err();
+    let (namespace, mut socket) = open()?;
+    // Skep's own sets have no limit.
+    let limited = "table ip skep { set small { type mark; size 1; }; }";
+    let Ok(status) = namespace.run(|| Command::new("nft").arg(limited).status())? else {
+        println!("UNTESTED: a full set, as the nft program is not installed");
+        return Ok(());
+    };
+    ensure!(status.success(), "nft: {status}");
+    let elements = [1, 2].map(|n| (concatenate(&[Field::Mark(n)]), Value::None));
+    let error = Batch::new().add_elements(&skep(), "small", &elements).commit(&mut socket).unwrap_err();
     assert!(matches!(error, Error::Refused { errno: Errno::NFILE, .. }), "{error:?}");
-    assert_eq!(socket.tables()?, []);
+    assert_eq!(socket.elements(&skep(), "small")?, []);
     Ok(())
 }
 
@@ -377,7 +380,7 @@ fn dumps_during_changes_are_complete_or_fail() -> Result<()> {
     let mut batch = Batch::new();
     batch
         .add_table(&table)
-        .add_set(&table, &endpoints())
+        .add_set(&table, "endpoints", &endpoints())
         .add_elements(&table, "endpoints", &many)
         .commit(&mut socket)?;
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -385,7 +388,7 @@ fn dumps_during_changes_are_complete_or_fail() -> Result<()> {
         scope.spawn(|| {
             let mut foreign = Socket::open(&namespace).unwrap();
             let mut batch = Batch::new();
-            batch.remove_table(&Table::new(Family::Inet, "admin"));
+            batch.remove_table(&TableId::new(Family::Inet, "admin"));
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 batch.commit(&mut foreign).unwrap();
             }

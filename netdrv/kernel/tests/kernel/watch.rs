@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use skep_net_kernel::link::{Fdb, FdbTarget, Handle, IpNet, Mac, Neighbour, Route};
-use skep_net_kernel::nft::{self, Batch, Family, Table};
+use skep_net_kernel::nft::{self, Batch, Family, TableId};
 use skep_net_kernel::watch::{Token, Watcher};
 
 /// Waits for notifications and returns their namespaces.
@@ -50,7 +50,7 @@ async fn removals_are_reported_and_additions_are_not() -> Result<()> {
     handle.delete_link(device).await?;
     assert_eq!(notified(&mut watcher).await?, [a, b], "removing one end of a veth pair removes the other");
     watcher.remove(b);
-    Batch::new().add_table(&Table::new(Family::Ip, "x")).commit(&mut nft::Socket::open(&right)?)?;
+    Batch::new().add_table(&TableId::new(Family::Ip, "x")).commit(&mut nft::Socket::open(&right)?)?;
     assert_eq!(watcher.collect(), [], "the namespace is not watched any more");
     Ok(())
 }
@@ -61,7 +61,7 @@ async fn ruleset_changes_and_dropped_notifications_are_reported() -> Result<()> 
     let mut watcher = Watcher::new()?;
     let (a, b) = (watcher.add(&left, true)?, watcher.add(&right, true)?);
     let (mut here, mut there) = (nft::Socket::open(&left)?, nft::Socket::open(&right)?);
-    let table = Table::new(Family::Ip, "x");
+    let table = TableId::new(Family::Ip, "x");
     Batch::new().add_table(&table).commit(&mut there)?;
     assert_eq!(notified(&mut watcher).await?, [b]);
     // More notifications than the receive buffer can hold.

@@ -8,16 +8,16 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::host::PEERS;
-use super::{Balancing, Config, TABLE, Topology, ipv6_on, ipvs, set_element, set_or_remove};
+use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value, Verdict};
+
+use super::{Balancing, Config, Topology, ipv6_on, ipvs, set_element, set_or_remove};
 use skep_common::Mac;
 
 use crate::desired::{Attachment, Overlay, Protocol, addresses, interfaces};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags, Route, RouteKey};
-use crate::nft::{
-    Base, Chain, ChainKind, Chains, Data, Elements, Family, Field, Hook, PORT_SLOTS, Rule, Set, Table, VIP_SLOTS,
-    Value, key,
-};
+use crate::nft::rules::balancer::{self as rules, HAIRPIN, PORT_SLOTS, PORTS, VIP_SLOTS, VIPS};
+use crate::nft::rules::host::{PEERS, allow_fragments};
+use crate::nft::{key, table_id};
 use crate::owners::{OwnerId, OwnerMap};
 use crate::slots::{Backend, Frontend};
 use ipnet::IpNet;
@@ -28,12 +28,6 @@ pub(super) const BRIDGE: &str = "br0";
 pub(super) const VXLAN: &str = "vx0";
 /// Name of the link to the node's namespace; ingress networks only.
 pub(super) const UPLINK: &str = "gw0";
-/// Name of the map `proto . port -> chain`.
-const PORTS: &str = "ports";
-/// Name of the map `virtual address -> chain`.
-const VIPS: &str = "vips";
-/// Name of the set of containers that can reach themselves through a virtual address.
-const HAIRPIN: &str = "hairpin";
 
 /// The balancer of a network without containers.
 pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceState {
@@ -42,10 +36,10 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
     sysctls(network, &mut namespace);
     ipvs::sysctls(topology, &mut namespace);
     for family in families(network) {
-        namespace.tables.insert((family, TABLE.into()), table(topology.config.balancing, network, family));
+        namespace.tables.insert(table_id(family), table(topology.config.balancing, network, family));
     }
     if network.ingress && topology.underlay.address.is_ipv4() {
-        namespace.tables.insert((Family::Netdev, TABLE.into()), uplink_table(topology));
+        namespace.tables.insert(table_id(Family::Netdev), uplink_table(topology));
     }
     namespace
 }
@@ -53,9 +47,9 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
 /// Allows the fragmentation of datagrams from other nodes. The node's own table has the same rule, but Linux 7.3 ignores
 /// it there: only an ingress hook may change the flag.
 fn uplink_table(topology: &Topology) -> Table {
-    let base = Base { kind: ChainKind::Filter, hook: Hook::Ingress, priority: 0, device: Some(UPLINK.into()) };
-    let chain = Chain { base: Some(base), rules: vec![Rule::AllowFragments { port: topology.underlay.port }] };
-    let peers = Set { key: vec![Field::Ipv4], data: Data::None, elements: Elements::new() };
+    let rules = vec![allow_fragments(topology.underlay.port)];
+    let chain = Chain::base(ChainType::Filter, Hook::Ingress(UPLINK.into()), 0, rules);
+    let peers = Set::keys(&[Type::Ipv4]);
     Table { sets: BTreeMap::from([(PEERS.into(), peers)]), chains: Chains::from_iter([("uplink", chain)]) }
 }
 
@@ -206,14 +200,14 @@ fn update_family(
         };
         set_element(namespace, family, names.slots, key, wanted.get(i).and_then(endpoint));
     }
-    let goto = (!wanted.is_empty()).then(|| Value::Goto(names.chain.clone()));
+    let goto = (!wanted.is_empty()).then(|| Value::Verdict(Verdict::Goto(names.chain.clone())));
     set_element(namespace, family, names.frontends, names.key, goto);
-    let Some(table) = namespace.tables.get_mut(&(family, TABLE.into())) else { return };
+    let Some(table) = namespace.tables.get_mut(&table_id(family)) else { return };
     if wanted.is_empty() {
         return table.chains.remove(&names.chain);
     }
     let n = u32::try_from(wanted.len()).unwrap_or(u32::MAX);
-    let chain = Chain { base: None, rules: endpoint_rules(frontend, n) };
+    let chain = Chain { base: None, rules: endpoint_rules(frontend, family, n) };
     if table.chains.get(&names.chain) != Some(&chain) {
         table.chains.insert(names.chain, chain);
     }
@@ -250,10 +244,10 @@ impl FrontendNames {
 /// Each frontend has its own chain, and so its own counter. With a common counter, a client that calls two services in
 /// turn would always get the same endpoint of each. The second rule is for packets during a change, when a slot of the
 /// old count may not exist any more. Slot 0 always exists.
-fn endpoint_rules(frontend: Frontend, n: u32) -> Vec<Rule> {
+fn endpoint_rules(frontend: Frontend, family: Family, n: u32) -> Vec<Rule> {
     let pick = |n| match frontend {
-        Frontend::Port(..) => Rule::PickPort { n },
-        Frontend::Vip(_) => Rule::PickVip { n },
+        Frontend::Port(..) => rules::pick_port(family, n),
+        Frontend::Vip(_) => rules::pick_vip(family, n),
     };
     [pick(n)].into_iter().chain((n > 1).then(|| pick(1))).collect()
 }
@@ -280,22 +274,20 @@ fn sysctls(network: &Overlay, namespace: &mut NamespaceState) {
 }
 
 fn table(balancing: Balancing, network: &Overlay, family: Family) -> Table {
-    let address = if family == Family::Ip6 { Field::Ipv6 } else { Field::Ipv4 };
-    let set = |key: &[Field], data| Set { key: key.to_vec(), data, elements: Elements::new() };
-    let slots = |key: &[Field], data: &[Field]| set(key, Data::Value(data.to_vec()));
-    let mut sets = BTreeMap::from([(HAIRPIN.to_owned(), set(&[address, address], Data::None))]);
+    let address = Type::address(family);
+    let mut sets = BTreeMap::from([(HAIRPIN.to_owned(), Set::keys(&[address, address]))]);
     if balancing == Balancing::Ipvs {
         sets.extend(ipvs::sets(network, address));
         return Table { sets, chains: base_chains(balancing, network, family) };
     }
     sets.extend([
-        (VIPS.to_owned(), set(&[address], Data::Verdict)),
-        (VIP_SLOTS.to_owned(), slots(&[address, Field::Slot], &[address])),
+        (VIPS.to_owned(), Set::verdicts(&[address])),
+        (VIP_SLOTS.to_owned(), Set::map(&[address, Type::Mark], &[address])),
     ]);
     if network.ingress {
-        let port_slots = slots(&[Field::Proto, Field::Port, Field::Slot], &[address, Field::Port]);
+        let port_slots = Set::map(&[Type::Proto, Type::Port, Type::Mark], &[address, Type::Port]);
         sets.extend([
-            (PORTS.to_owned(), set(&[Field::Proto, Field::Port], Data::Verdict)),
+            (PORTS.to_owned(), Set::verdicts(&[Type::Proto, Type::Port])),
             (PORT_SLOTS.to_owned(), port_slots),
         ]);
     }
@@ -303,24 +295,17 @@ fn table(balancing: Balancing, network: &Overlay, family: Family) -> Table {
 }
 
 fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chains {
-    let chain = |kind, hook, priority, rules| Chain { base: Some(Base { kind, hook, priority, device: None }), rules };
-    let (bridge, uplink) = (|| BRIDGE.to_owned(), || UPLINK.to_owned());
     let marks = balancing == Balancing::Ipvs;
-    let vip = |link| if marks { Rule::MarkVip { link } } else { Rule::VipFront { link } };
-    let port = |link| if marks { Rule::MarkPort { link } } else { Rule::PortFront { link } };
-    let mut pre = vec![vip(bridge())];
+    let mut pre = vec![if marks { rules::mark_vip(family, BRIDGE) } else { rules::vip_front(family, BRIDGE) }];
     let own = addresses(network.balancer, network.ipv6).find(|address| Family::of(*address) == family);
-    let hairpin = own.map(|to| Rule::Hairpin { link: bridge(), to }).into_iter().collect();
-    let mut chains = Chains::from_iter([("post", chain(ChainKind::Nat, Hook::Postrouting, 100, hairpin))]);
+    let hairpin = own.map(|to| rules::hairpin(BRIDGE, to)).into_iter().collect();
+    let mut chains = Chains::from_iter([("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, hairpin))]);
     if network.ingress {
-        pre.push(port(uplink()));
-        let forward = vec![
-            Rule::AcceptReplies { from: bridge(), to: uplink() },
-            Rule::DropForward { from: bridge(), to: uplink() },
-        ];
-        chains.insert("forward", chain(ChainKind::Filter, Hook::Forward, 0, forward));
+        pre.push(if marks { rules::mark_port(UPLINK) } else { rules::port_front(UPLINK) });
+        let forward = vec![rules::accept_replies(BRIDGE, UPLINK), rules::drop_forward(BRIDGE, UPLINK)];
+        chains.insert("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, forward));
     }
-    let kind = if marks { ChainKind::Filter } else { ChainKind::Nat };
-    chains.insert("pre", chain(kind, Hook::Prerouting, -100, pre));
+    let kind = if marks { ChainType::Filter } else { ChainType::Nat };
+    chains.insert("pre", Chain::base(kind, Hook::Prerouting, -100, pre));
     chains
 }

@@ -5,11 +5,13 @@
 
 use std::net::IpAddr;
 
+use skep_nftables::{Family, Rule};
+
 use super::Topology;
 use skep_common::{Mac, Subnet};
 
 use crate::desired::{Attachment, Bridge, BridgeLink, Reached, Routing, SourceAddress, interfaces};
-use crate::nft::{Family, Rule};
+use crate::nft::rules::host as rules;
 use ipnet::IpNet;
 
 use crate::namespace::{Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
@@ -100,20 +102,19 @@ pub(super) fn publishes_at_node(bridge: &Bridge, family: Family) -> bool {
 
 /// Rules of the node's `forward` chain. Those of internal networks come first: a later rule may accept what they drop.
 pub(super) fn forward(topology: &Topology, family: Family) -> Vec<Rule> {
-    let link = |bridge: &Bridge| link_name(topology, bridge);
-    let internal = topology.bridges.values().filter(|b| b.internal).map(|b| Rule::Confine { link: link(b) });
+    let internal = topology.bridges.values().filter(|b| b.internal).map(|b| rules::confine(&link_name(topology, b)));
     let each = topology.bridges.values().flat_map(|bridge| {
-        let within = bridge.connected.then(|| Rule::AcceptWithin { link: link(bridge) });
-        let answers = [Rule::AcceptAnswers { out: link(bridge) }, Rule::AcceptTranslated { out: link(bridge) }];
-        let reached = match routing(bridge, family).reached {
+        let link = link_name(topology, bridge);
+        let mut all = Vec::from_iter(bridge.connected.then(|| rules::accept_within(&link)));
+        all.extend([rules::accept_answers(&link), rules::accept_translated(&link)]);
+        all.extend(match routing(bridge, family).reached {
             Reached::AtNode => None,
-            Reached::Everything => Some(Rule::AcceptOut { out: link(bridge) }),
-            Reached::AtContainer => Some(Rule::AcceptOpenPorts { from: None, out: link(bridge) }),
-        };
-        let trusted = bridge.trusted_links.iter();
-        let trusted = trusted.map(|from| Rule::AcceptOpenPorts { from: Some(from.clone()), out: link(bridge) });
-        let others = reached.into_iter().chain(trusted).chain([Rule::DropOut { out: link(bridge) }]);
-        within.into_iter().chain(answers).chain(others)
+            Reached::Everything => Some(rules::accept_out(&link)),
+            Reached::AtContainer => Some(rules::accept_open_ports(family, None, &link)),
+        });
+        all.extend(bridge.trusted_links.iter().map(|from| rules::accept_open_ports(family, Some(from), &link)));
+        all.push(rules::drop_out(&link));
+        all
     });
     internal.chain(each).collect()
 }
@@ -127,12 +128,12 @@ pub(super) fn translation(topology: &Topology, family: Family) -> Vec<Rule> {
             let (from, to) = (gateway.trunc(), gateway.addr());
             // The kernel never forwards packets from ::1.
             let loopback = to.is_ipv4() && !routing.without_gateway && bridge.link.is_ours();
-            let loopback = loopback.then(|| Rule::LoopbackSource { out: link.clone(), to });
-            let hairpin = Rule::BridgeHairpin { bridge: link.clone(), from };
+            let loopback = loopback.then(|| rules::loopback_source(&link, to));
+            let hairpin = rules::bridge_hairpin(&link, from);
             let egress = match routing.source {
                 SourceAddress::Container => None,
-                SourceAddress::Address(to) => Some(Rule::EgressFrom { bridge: link, from, to }),
-                SourceAddress::Link => Some(Rule::Egress { bridge: link, from }),
+                SourceAddress::Address(to) => Some(rules::egress_from(&link, from, to)),
+                SourceAddress::Link => Some(rules::egress(&link, from)),
             };
             loopback.into_iter().chain([hairpin]).chain(egress)
         });

@@ -7,24 +7,15 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::{TABLE, Topology, bridge, ipv6_on, set_element};
 use skep_common::{Mac, Subnet};
+use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value};
 
+use super::{Topology, bridge, ipv6_on, set_element};
 use crate::desired::{Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
-use crate::nft::{Base, Chain, ChainKind, Chains, Data, Elements, Family, Field, Hook, Rule, Set, Table, Value, key};
+use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
+use crate::nft::{key, table_id};
 
-/// Name of the map `proto . port -> balancer` of published ports with ready endpoints. The node itself refuses the
-/// others. These ports form the routing mesh, hence the name.
-const PUBLISHED_PORTS: &str = "mesh";
-/// Name of the map `proto . port -> container's address . port`.
-const HOST_PORTS: &str = "hostports";
-/// Name of the map `node's address . proto . port -> container's address . port`.
-const BOUND_PORTS: &str = "boundports";
-/// Name of the set `container's address . proto . port` of ports that other machines reach at that address.
-const OPEN_PORTS: &str = "openports";
-/// Name of the set of nodes that may send VXLAN to this one.
-pub(super) const PEERS: &str = "peers";
 /// Sysctls that enable forwarding.
 const FORWARD_IPV4: &str = "net/ipv4/ip_forward";
 const FORWARD_IPV6: &str = "net/ipv6/conf/all/forwarding";
@@ -42,10 +33,10 @@ pub(super) fn namespace(topology: &Topology) -> NamespaceState {
     topology.bridges.values().for_each(|network| bridge::add_bridge(topology, &mut namespace, network));
     let with_ipv6 = topology.has_ipv6() || (topology.member && topology.underlay.address.is_ipv6());
     for family in [Family::Ip].into_iter().chain(with_ipv6.then_some(Family::Ip6)) {
-        namespace.tables.insert((family, TABLE.into()), table(topology, family));
+        namespace.tables.insert(table_id(family), table(topology, family));
     }
     if topology.member && topology.bridged {
-        namespace.tables.insert((Family::Bridge, TABLE.into()), isolation(topology));
+        namespace.tables.insert(table_id(Family::Bridge), isolation(topology));
     }
     namespace
 }
@@ -53,14 +44,11 @@ pub(super) fn namespace(topology: &Topology) -> NamespaceState {
 /// Separates containers on the gateway bridge where ports can't be isolated (see `Facts::bridged`). The priority is
 /// before that of destination NAT, so that frames still have their original addresses.
 fn isolation(topology: &Topology) -> Table {
-    let rule =
-        Rule::GatewayOnly { ports: topology.config.gateway_link_prefix(), gateway: Mac::of(topology.gateway.host()) };
-    let chain = |hook, priority, rule| {
-        let base = Base { kind: ChainKind::Filter, hook, priority, device: None };
-        Chain { base: Some(base), rules: vec![rule] }
-    };
+    let ports = topology.config.gateway_link_prefix();
+    let rule = rules::gateway_only(&ports, Mac::of(topology.gateway.host()));
+    let chain = |hook, priority, rule| Chain::base(ChainType::Filter, hook, priority, vec![rule]);
     // ARP between containers and the node is not forwarded, so this chain does not see it.
-    let arp = Rule::ArpToGatewayOnly { ports: topology.config.gateway_link_prefix() };
+    let arp = rules::arp_to_gateway_only(&ports);
     let chains = [("isolation", chain(Hook::Prerouting, -350, rule)), ("arp", chain(Hook::Forward, 0, arp))];
     Table { sets: BTreeMap::new(), chains: Chains::from_iter(chains) }
 }
@@ -255,7 +243,7 @@ impl MemberRules {
         let known = Some(address).filter(|address| !address.is_loopback() && Family::of(*address) == family);
         let mut post = Vec::new();
         // The kernel never forwards packets from or to ::1.
-        let loopback = |out: &String, to| (family == Family::Ip).then(|| Rule::LoopbackSource { out: out.clone(), to });
+        let loopback = |out: &str, to| (family == Family::Ip).then(|| rules::loopback_source(out, to));
         for (network, _) in &topology.ingress {
             let out = topology.config.ingress_link(network);
             // Do not use the node's address on the gateway bridge: a container would reply to it directly, not through
@@ -263,25 +251,22 @@ impl MemberRules {
             let ends = topology.uplink(network).into_iter().map(|[own, _]| own.addr());
             if let Some(to) = known.or_else(|| ends.into_iter().find(|own| Family::of(*own) == family)) {
                 post.extend(loopback(&out, to));
-                post.push(Rule::GatewaySource { out, from, to });
+                post.push(rules::gateway_source(&out, from, to));
             }
         }
         post.extend(loopback(&bridge, gateway.addr()));
-        post.push(Rule::BridgeHairpin { bridge: bridge.clone(), from });
-        post.push(Rule::Egress { bridge: bridge.clone(), from });
+        post.push(rules::bridge_hairpin(&bridge, from));
+        post.push(rules::egress(&bridge, from));
         let ingress = topology.ingress.iter().map(|(id, _)| topology.config.ingress_link(id));
         let links: Vec<_> = ingress.chain([bridge.clone()]).collect();
         // The kernel accepts a VXLAN packet from any sender that knows the VNI.
         let networks = || topology.bridges.values().map(|network| bridge::link_name(topology, network));
-        let to_peers = networks().chain([bridge.clone()]).map(|link| Rule::VxlanToPeers { link, port });
-        let from_containers = links.iter().cloned().chain(networks()).map(|link| Rule::VxlanFrom { link, port });
-        let input = from_containers.chain([Rule::VxlanFromStrangers { port }]).collect();
+        let to_peers = networks().chain([bridge.clone()]).map(|link| rules::vxlan_to_peers(family, &link, port));
+        let from_containers = links.iter().cloned().chain(networks()).map(|link| rules::vxlan_from(&link, port));
+        let input = from_containers.chain([rules::vxlan_from_strangers(family, port)]).collect();
         // Another machine can route the gateway subnet through this node. It may reach published ports only.
-        let published_only = [
-            Rule::AcceptAnswers { out: bridge.clone() },
-            Rule::AcceptTranslated { out: bridge.clone() },
-            Rule::DropOut { out: bridge },
-        ];
+        let published_only =
+            [rules::accept_answers(&bridge), rules::accept_translated(&bridge), rules::drop_out(&bridge)];
         Self { post, forward: to_peers.chain(published_only).collect(), input, links }
     }
 }
@@ -291,9 +276,8 @@ fn no_routing_between_others(topology: &Topology) -> Vec<Rule> {
     if topology.router {
         return Vec::new();
     }
-    let (prefix, bridge) = (topology.config.prefix.clone(), topology.config.gateway_bridge.clone());
-    let accepted = [true, false].map(|incoming| Rule::AcceptBridges { incoming });
-    accepted.into_iter().chain([Rule::DropBetweenOthers { prefix, bridge }]).collect()
+    let others = rules::drop_between_others(&topology.config.prefix, &topology.config.gateway_bridge);
+    vec![rules::accept_bridges(true), rules::accept_bridges(false), others]
 }
 
 fn table(topology: &Topology, family: Family) -> Table {
@@ -310,41 +294,34 @@ fn table(topology: &Topology, family: Family) -> Table {
     let bridges = topology.bridges.values().map(|network| bridge::link_name(topology, network));
     let guarded = links.into_iter().chain(bridges).filter(|_| family == Family::Ip);
     let fragments = topology.member && family == Family::Ip && topology.underlay.address.is_ipv4();
-    let fragments = fragments.then_some(Rule::AllowFragments { port: topology.underlay.port });
-    let guard = guarded.map(|link| Rule::DropLoopback { link }).chain(fragments).collect();
-    let address = if family == Family::Ip6 { Field::Ipv6 } else { Field::Ipv4 };
+    let fragments = fragments.then(|| rules::allow_fragments(topology.underlay.port));
+    let guard = guarded.map(|link| rules::drop_loopback(&link)).chain(fragments).collect();
+    let address = Type::address(family);
 
-    let chain = |kind, hook, priority, rules| Chain { base: Some(Base { kind, hook, priority, device: None }), rules };
-    let map = |key: &[Field], data: &[Field]| Set {
-        key: key.to_vec(),
-        data: Data::Value(data.to_vec()),
-        elements: Elements::new(),
-    };
-    let accept = |own| vec![Rule::PublishedPorts, Rule::BoundPorts { own }, Rule::HostPorts];
-    let refuse = topology.sources.iter().map(|((protocol, port), ranges)| Rule::OnlyFrom {
-        protocol: *protocol,
-        port: *port,
-        from: ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect(),
+    let accept = |own| vec![rules::published_ports(family), rules::bound_ports(family, own), rules::host_ports(family)];
+    let refuse = topology.sources.iter().map(|((protocol, port), ranges)| {
+        let from: Vec<_> = ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
+        rules::only_from(*protocol, *port, &from)
     });
     let from_outside = refuse.chain(accept(false)).collect();
-    let own = (family == Family::Ip6).then_some(Rule::KeepLoopback).into_iter().chain(accept(true)).collect();
-    let open_ports = Set { key: vec![address, Field::Proto, Field::Port], data: Data::None, elements: Elements::new() };
+    let own = (family == Family::Ip6).then(rules::keep_loopback).into_iter().chain(accept(true)).collect();
+    let open_ports = Set::keys(&[address, Type::Proto, Type::Port]);
     let open_ports = bridge::has_open_ports(topology).then(|| (OPEN_PORTS.into(), open_ports));
     let sets = [
-        (PUBLISHED_PORTS.into(), map(&[Field::Proto, Field::Port], &[address])),
-        (HOST_PORTS.into(), map(&[Field::Proto, Field::Port], &[address, Field::Port])),
-        (BOUND_PORTS.into(), map(&[address, Field::Proto, Field::Port], &[address, Field::Port])),
-        (PEERS.into(), Set { key: vec![address], data: Data::None, elements: Elements::new() }),
+        (PUBLISHED_PORTS.into(), Set::map(&[Type::Proto, Type::Port], &[address])),
+        (HOST_PORTS.into(), Set::map(&[Type::Proto, Type::Port], &[address, Type::Port])),
+        (BOUND_PORTS.into(), Set::map(&[address, Type::Proto, Type::Port], &[address, Type::Port])),
+        (PEERS.into(), Set::keys(&[address])),
     ];
     Table {
         sets: sets.into_iter().chain(open_ports).collect(),
         chains: Chains::from_iter([
-            ("guard", chain(ChainKind::Filter, Hook::Prerouting, -300, guard)),
-            ("forward", chain(ChainKind::Filter, Hook::Forward, 0, forward)),
-            ("input", chain(ChainKind::Filter, Hook::Input, 0, input)),
-            ("pre", chain(ChainKind::Nat, Hook::Prerouting, -100, from_outside)),
-            ("out", chain(ChainKind::Nat, Hook::Output, -100, own)),
-            ("post", chain(ChainKind::Nat, Hook::Postrouting, 100, post)),
+            ("guard", Chain::base(ChainType::Filter, Hook::Prerouting, -300, guard)),
+            ("forward", Chain::base(ChainType::Filter, Hook::Forward, 0, forward)),
+            ("input", Chain::base(ChainType::Filter, Hook::Input, 0, input)),
+            ("pre", Chain::base(ChainType::Nat, Hook::Prerouting, -100, from_outside)),
+            ("out", Chain::base(ChainType::Nat, Hook::Output, -100, own)),
+            ("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, post)),
         ]),
     }
 }

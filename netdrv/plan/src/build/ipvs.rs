@@ -4,10 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
+use skep_nftables::{Family, Set, Type, Value};
+
 use super::{Topology, set_element, set_or_remove};
 use crate::desired::{Overlay, Protocol, addresses};
 use crate::namespace::NamespaceState;
-use crate::nft::{Data, Elements, Family, Field, Set, Value, key};
+use crate::nft::key;
+use crate::nft::rules::balancer::{PORT_MARKS, VIP_MARKS};
 use crate::slots::{Backend, Frontend};
 
 /// How a node selects an endpoint for a connection.
@@ -20,18 +23,12 @@ pub enum Balancing {
     Ipvs,
 }
 
-/// Name of the map `virtual address . proto -> mark`.
-const VIP_MARKS: &str = "vip-marks";
-/// Name of the map `proto . port -> mark`.
-const PORT_MARKS: &str = "port-marks";
-
 /// The maps of a balancer's table.
-pub(super) fn sets(network: &Overlay, address: Field) -> BTreeMap<String, Set> {
-    let map =
-        |key: &[Field]| Set { key: key.to_vec(), data: Data::Value(vec![Field::Slot]), elements: Elements::new() };
-    let mut sets = BTreeMap::from([(VIP_MARKS.to_owned(), map(&[address, Field::Proto]))]);
+pub(super) fn sets(network: &Overlay, address: Type) -> BTreeMap<String, Set> {
+    let map = |key: &[Type]| Set::map(key, &[Type::Mark]);
+    let mut sets = BTreeMap::from([(VIP_MARKS.to_owned(), map(&[address, Type::Proto]))]);
     if network.ingress {
-        sets.insert(PORT_MARKS.to_owned(), map(&[Field::Proto, Field::Port]));
+        sets.insert(PORT_MARKS.to_owned(), map(&[Type::Proto, Type::Port]));
     }
     sets
 }

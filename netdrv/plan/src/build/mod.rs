@@ -18,11 +18,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use skep_nftables::{Family, Value};
 
 use crate::desired::{Bridge, Desired, Direct, Ipv6, Overlay, Sources, Underlay, interfaces};
 use crate::names::NameTable;
 use crate::namespace::{NamespaceId, NamespaceState, ObservedState};
-use crate::nft::{Family, Value};
+use crate::nft::table_id;
 use crate::slots::Slots;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use skep_common::{Ipv6Range, Subnet};
@@ -82,9 +83,6 @@ fn node_range(subnet: Ipv4Net) -> Option<Ipv6Range> {
     let prefix = Ipv6Net::new(base.into(), NODE_PREFIX_LENGTH + subnet.prefix_len()).ok()?;
     Ipv6Range::new(prefix, subnet)
 }
-
-/// Name of Skep's nftables tables.
-pub(crate) const TABLE: &str = "skep";
 
 /// Names and address ranges that an installation can configure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -391,7 +389,7 @@ fn ipv6_on(namespace: &mut NamespaceState, link: &str) {
 
 /// Sets an element of an nftables set, or removes it (`None`).
 fn set_element(namespace: &mut NamespaceState, family: Family, name: &str, key: Vec<u8>, value: Option<Value>) {
-    let table = namespace.tables.get_mut(&(family, TABLE.into()));
+    let table = namespace.tables.get_mut(&table_id(family));
     if let Some(found) = table.and_then(|t| t.sets.get_mut(name)) {
         set_or_remove(&mut found.elements, key, value);
     }

@@ -12,12 +12,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
+use skep_nftables::Family;
 
 use super::{Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, sandbox};
 use crate::desired::{Attachment, BoundPort, Bridge, Callers, Desired, Network, Overlay, Protocol, Sandbox, Service};
 use crate::names::NameTable;
 use crate::namespace::{NamespaceId, NamespaceState};
-use crate::nft::Family;
 use crate::owners::{OwnerId, OwnerMap};
 use crate::slots::{Backend, Frontend, FrontendKey, Slots, assign_slots};
 

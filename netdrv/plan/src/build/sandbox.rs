@@ -4,11 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{DNS_ADDRESS, DNS_PORT, TABLE, Topology, bridge, ipv6_on};
+use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, TableId, Type, Value};
+
+use super::{DNS_ADDRESS, DNS_PORT, Topology, bridge, ipv6_on};
 use skep_common::{Mac, Subnet};
 
 use crate::desired::{Attachment, Bridge, Callers, Ipv6, Overlay, Sandbox, Sharing, addresses, interfaces};
-use crate::nft::{Base, Chain, ChainKind, Chains, Data, Family, Field, Hook, Rule, Set, Table, Value, key};
+use crate::nft::rules::sandbox::{self as rules, CALLERS};
+use crate::nft::{key, table_id};
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::namespace::{Link, LinkKind, NamespaceState, PolicyRule, PortFlags, Route, RouteKey};
@@ -21,6 +24,9 @@ const NEXT_HOP: [IpAddr; 2] =
 const REPLY_TABLE: u32 = 100;
 /// The main routing table.
 const MAIN: u32 = 254;
+
+/// A chain that translates addresses on the gateway link, with the family of its table and its name.
+type SourceChain = (Family, &'static str, Chain);
 
 /// The overlay networks of a sandbox that are planned on this node.
 pub(super) fn overlays<'a>(
@@ -207,14 +213,14 @@ fn bridge_link(namespace: &mut NamespaceState, dev: &str, network: &Bridge, at: 
     }
 }
 
-/// Connects the container to the gateway bridge. Returns rules that translate packets from the addresses in `from`.
+/// Connects the container to the gateway bridge. Returns chains that translate packets from the addresses in `from`.
 fn gateway_link(
     topology: &Topology,
     namespace: &mut NamespaceState,
     dev: &str,
     (lease, own): (Ipv4Addr, Vec<IpNet>),
     from: &[IpAddr],
-) -> Vec<Rule> {
+) -> Vec<SourceChain> {
     let link = Link {
         kind: LinkKind::End,
         mac: Some(Mac::of(lease)),
@@ -223,7 +229,7 @@ fn gateway_link(
         port: PortFlags::default(),
     };
     namespace.links.insert(dev.into(), link);
-    let mut rules = Vec::new();
+    let mut chains = Vec::new();
     for (address, gateway) in own.into_iter().zip(topology.gateways()) {
         let (keep, via) = (address.addr(), gateway.addr());
         let source = from.iter().copied().find(|source| source.is_ipv6() == keep.is_ipv6());
@@ -231,8 +237,10 @@ fn gateway_link(
         let route = Route { via, dev: dev.into(), onlink: false, source };
         namespace.routes.insert(RouteKey::default_route(MAIN, via.is_ipv6()), route);
         if let Some(to) = source {
-            let (link, subnet) = (dev.to_owned(), gateway.trunc());
-            rules.extend([Rule::SourceOf { link: link.clone(), keep }, Rule::ServedAt { link, subnet, to }]);
+            let source = Chain::base(ChainType::Nat, Hook::Postrouting, 100, vec![rules::source_of(dev, keep)]);
+            let served =
+                Chain::base(ChainType::Nat, Hook::Prerouting, -100, vec![rules::served_at(dev, gateway.trunc(), to)]);
+            chains.extend([(Family::of(to), "source", source), (Family::of(to), "served", served)]);
         }
         if via.is_ipv6() {
             // Rules that separate containers drop the neighbour solicitations for this address.
@@ -240,7 +248,7 @@ fn gateway_link(
             ipv6_on(namespace, dev);
         }
     }
-    rules
+    chains
 }
 
 /// Egress rules of a link to an overlay network: the container can only send from its own addresses. [`limit_callers`]
@@ -248,37 +256,33 @@ fn gateway_link(
 fn egress_rules(network: &Overlay, at: &Attachment) -> Vec<Rule> {
     let own = addresses(at.address, network.ipv6).flat_map(|address| {
         let neighbour = match address {
-            IpAddr::V6(address) => Some(Rule::OtherNeighbour { address }),
+            IpAddr::V6(address) => Some(rules::other_neighbour(address)),
             IpAddr::V4(_) => None,
         };
-        [Rule::OtherSource { address }].into_iter().chain(neighbour)
+        [rules::other_source(address)].into_iter().chain(neighbour)
     });
-    let link = [Rule::OtherFrame, Rule::OtherMac { mac: Mac::of(at.address) }, Rule::OtherArp { address: at.address }];
-    link.into_iter().chain(own).chain([Rule::MacFromMark]).collect()
+    let link = [rules::other_frame(), rules::other_mac(Mac::of(at.address)), rules::other_arp(at.address)];
+    link.into_iter().chain(own).chain([rules::mac_from_mark()]).collect()
 }
 
-fn tables(namespace: &mut NamespaceState, links: &[(String, Vec<Rule>)], sources: &[Rule], ipv6: bool) {
+fn tables(namespace: &mut NamespaceState, links: &[(String, Vec<Rule>)], sources: &[SourceChain], ipv6: bool) {
     for family in [Family::Ip].into_iter().chain(ipv6.then_some(Family::Ip6)) {
-        namespace.tables.insert((family, TABLE.into()), reply_table(links, sources, family));
+        namespace.tables.insert(table_id(family), reply_table(links, sources, family));
     }
     let egress = links.iter().map(|(link, rules)| {
-        let base = Base { kind: ChainKind::Filter, hook: Hook::Egress, priority: 0, device: Some(link.clone()) };
-        (format!("egress-{link}"), Chain { base: Some(base), rules: rules.clone() })
+        (format!("egress-{link}"), Chain::base(ChainType::Filter, Hook::Egress(link.clone()), 0, rules.clone()))
     });
     if !links.is_empty() {
         let chains = egress.collect();
-        namespace.tables.insert((Family::Netdev, TABLE.into()), Table { sets: BTreeMap::new(), chains });
+        namespace.tables.insert(table_id(Family::Netdev), Table { sets: BTreeMap::new(), chains });
     }
 }
-
-/// Name of the set of addresses that may call the container, or may not.
-const CALLERS: &str = "callers";
 
 /// Drops connections from other containers that may not call this one. Ingress networks are excluded: clients of
 /// published ports have any address, and other rules limit them.
 pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &mut NamespaceState, callers: &Callers) {
     let networks: Vec<_> = overlays(topology, sandbox).filter(|(network, _)| !network.ingress).collect();
-    for ((family, _), table) in namespace.tables.iter_mut().filter(|((family, _), _)| *family != Family::Netdev) {
+    for (TableId { family, .. }, table) in namespace.tables.iter_mut().filter(|(id, _)| id.family != Family::Netdev) {
         let known = |(network, _): &(&Overlay, &Attachment)| {
             let on_it =
                 callers.addresses.iter().filter(|address| network.ranges().any(|range| range.contains(*address)));
@@ -288,40 +292,30 @@ pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &
             shown.filter(|address| Family::of(*address) == *family).map(key::addr).collect::<Vec<_>>()
         };
         let elements = networks.iter().flat_map(known).map(|address| (address, Value::None)).collect();
-        let field = if *family == Family::Ip6 { Field::Ipv6 } else { Field::Ipv4 };
-        table.sets.insert(CALLERS.into(), Set { key: vec![field], data: Data::None, elements });
-        let rules = networks.iter().map(|(_, at)| Rule::Callers { link: link_name(at), only: callers.only }).collect();
-        let base = Base { kind: ChainKind::Filter, hook: Hook::Prerouting, priority: -140, device: None };
-        table.chains.insert(CALLERS, Chain { base: Some(base), rules });
+        table.sets.insert(CALLERS.into(), Set { elements, ..Set::keys(&[Type::address(*family)]) });
+        let rules = networks.iter().map(|(_, at)| rules::callers(*family, &link_name(at), callers.only)).collect();
+        table.chains.insert(CALLERS, Chain::base(ChainType::Filter, Hook::Prerouting, -140, rules));
     }
 }
 
 /// The table that returns replies to the balancer that sent the request, and redirects DNS queries to the resolver.
-fn reply_table(links: &[(String, Vec<Rule>)], sources: &[Rule], family: Family) -> Table {
-    let chain = |kind, hook, priority, rules| Chain { base: Some(Base { kind, hook, priority, device: None }), rules };
-    let zones = links.iter().map(|(link, _)| Rule::ZoneFromMac { link: link.clone() }).collect();
-    let marks = links.iter().map(|(link, _)| Rule::MarkFromMac { link: link.clone() }).collect();
-    let resolver = vec![Rule::Resolver { to: DNS_ADDRESS, port: DNS_PORT }];
+fn reply_table(links: &[(String, Vec<Rule>)], sources: &[SourceChain], family: Family) -> Table {
+    let zones = links.iter().map(|(link, _)| rules::zone_from_mac(link)).collect();
+    let marks = links.iter().map(|(link, _)| rules::mark_from_mac(link)).collect();
+    let resolver = vec![rules::resolver(DNS_ADDRESS, DNS_PORT)];
     let mut chains = Chains::from_iter([
-        ("zones", chain(ChainKind::Filter, Hook::Prerouting, -300, zones)),
+        ("zones", Chain::base(ChainType::Filter, Hook::Prerouting, -300, zones)),
         // Empty, but needed: with a NAT chain at this hook, the kernel gives one of two equal connections another
         // source port.
-        ("unique", chain(ChainKind::Nat, Hook::Input, 100, Vec::new())),
-        ("in", chain(ChainKind::Filter, Hook::Prerouting, -150, marks)),
-        ("out", chain(ChainKind::Route, Hook::Output, -150, vec![Rule::MarkReply])),
+        ("unique", Chain::base(ChainType::Nat, Hook::Input, 100, Vec::new())),
+        ("in", Chain::base(ChainType::Filter, Hook::Prerouting, -150, marks)),
+        ("out", Chain::base(ChainType::Route, Hook::Output, -150, vec![rules::mark_reply()])),
     ]);
     if family == Family::Ip {
-        chains.insert("names", chain(ChainKind::Nat, Hook::Output, -100, resolver));
+        chains.insert("names", Chain::base(ChainType::Nat, Hook::Output, -100, resolver));
     }
-    for rule in sources {
-        let (name, address, hook, priority) = match rule {
-            Rule::SourceOf { keep, .. } => ("source", keep, Hook::Postrouting, 100),
-            Rule::ServedAt { to, .. } => ("served", to, Hook::Prerouting, -100),
-            _ => continue,
-        };
-        if Family::of(*address) == family {
-            chains.insert(name, chain(ChainKind::Nat, hook, priority, vec![rule.clone()]));
-        }
+    for (_, name, chain) in sources.iter().filter(|(of, ..)| *of == family) {
+        chains.insert(*name, chain.clone());
     }
     Table { sets: BTreeMap::new(), chains }
 }

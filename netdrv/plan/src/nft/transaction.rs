@@ -4,41 +4,13 @@
 use std::collections::BTreeMap;
 
 use imbl::ordmap::DiffItem;
+use skep_nftables::{Elements, NftOp, Set, Table, TableId};
 
-use super::{Base, Data, Elements, Family, Field, ObservedTable, Rule, Set, Table, Value};
-
-/// One message of a transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are the table, set or chain by name and its content")]
-pub enum NftOp {
-    /// Create a table.
-    AddTable { table: (Family, String) },
-    /// Create a chain without rules.
-    AddChain { table: (Family, String), chain: String, base: Option<Base> },
-    /// Create a set without elements.
-    AddSet { table: (Family, String), set: String, key: Vec<Field>, data: Data },
-    /// Remove elements by key. The values are the observed ones.
-    DelElements { table: (Family, String), set: String, elements: Vec<(Vec<u8>, Value)> },
-    /// Add elements.
-    AddElements { table: (Family, String), set: String, elements: Vec<(Vec<u8>, Value)> },
-    /// Remove all rules of a chain.
-    FlushChain { table: (Family, String), chain: String },
-    /// Append a rule.
-    AddRule { table: (Family, String), chain: String, rule: Rule },
-    /// Remove a set.
-    DelSet { table: (Family, String), set: String },
-    /// Remove a chain without rules.
-    DelChain { table: (Family, String), chain: String },
-    /// Remove a table with its chains and sets.
-    DelTable { table: (Family, String) },
-}
+use super::ObservedTable;
 
 /// The transaction that changes the observed tables into the wanted ones. Empty if they are equal.
 #[must_use]
-pub fn diff_tables(
-    observed: &BTreeMap<(Family, String), ObservedTable>,
-    wanted: &BTreeMap<(Family, String), Table>,
-) -> Vec<NftOp> {
+pub fn diff_tables(observed: &BTreeMap<TableId, ObservedTable>, wanted: &BTreeMap<TableId, Table>) -> Vec<NftOp> {
     let mut ops = Vec::new();
     for table in observed.keys().filter(|k| !wanted.contains_key(*k)) {
         ops.push(NftOp::DelTable { table: table.clone() });
@@ -71,7 +43,7 @@ struct ChangedChains<'a> {
 
 fn changed_chains<'a>(observed: &'a ObservedTable, wanted: &'a Table) -> ChangedChains<'a> {
     let mut changed = ChangedChains::default();
-    for item in observed.chains.diff(&wanted.chains.tags) {
+    for item in observed.chains.diff(wanted.chains.tags()) {
         match item {
             DiffItem::Add(name, tags) => {
                 changed.new.push(name);
@@ -86,7 +58,7 @@ fn changed_chains<'a>(observed: &'a ObservedTable, wanted: &'a Table) -> Changed
     changed
 }
 
-fn diff_table(id: &(Family, String), observed: &ObservedTable, wanted: &Table, ops: &mut Vec<NftOp>) {
+fn diff_table(id: &TableId, observed: &ObservedTable, wanted: &Table, ops: &mut Vec<NftOp>) {
     let table = || id.clone();
     let changed = changed_chains(observed, wanted);
     for name in &changed.new {
@@ -119,7 +91,7 @@ fn diff_table(id: &(Family, String), observed: &ObservedTable, wanted: &Table, o
     }
 }
 
-fn diff_elements(id: &(Family, String), name: &str, observed: Option<&Elements>, wanted: &Set, ops: &mut Vec<NftOp>) {
+fn diff_elements(id: &TableId, name: &str, observed: Option<&Elements>, wanted: &Set, ops: &mut Vec<NftOp>) {
     let none = Elements::new();
     let (mut old, mut new) = (Vec::new(), Vec::new());
     for item in observed.unwrap_or(&none).diff(&wanted.elements) {

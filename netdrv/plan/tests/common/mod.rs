@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use skep_net_plan::*;
+use skep_nftables::{Elements, NftOp, TableId, Value, Verdict};
 
 pub const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 pub const FAR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
@@ -276,7 +277,7 @@ fn apply_op(kernel: &mut Kernel, namespace: &NamespaceId, op: &Op) {
     }
 }
 
-fn nft(tables: &mut BTreeMap<(Family, String), ObservedTable>, op: &NftOp) {
+fn nft(tables: &mut BTreeMap<TableId, ObservedTable>, op: &NftOp) {
     match op.clone() {
         NftOp::AddTable { table } => assert!(tables.insert(table, ObservedTable::default()).is_none()),
         NftOp::DelTable { table } => assert!(tables.remove(&table).is_some()),
@@ -293,7 +294,7 @@ fn nft(tables: &mut BTreeMap<(Family, String), ObservedTable>, op: &NftOp) {
         NftOp::AddElements { table, set, elements } => {
             let table = tables.get_mut(&table).unwrap();
             for (key, value) in elements {
-                if let Value::Goto(chain) = &value {
+                if let Value::Verdict(Verdict::Goto(chain)) = &value {
                     assert!(table.chains.contains_key(chain), "no chain {chain}");
                 }
                 assert!(table.sets.get_mut(&set).unwrap().insert(key, value).is_none(), "element exists");
@@ -301,12 +302,12 @@ fn nft(tables: &mut BTreeMap<(Family, String), ObservedTable>, op: &NftOp) {
         }
         NftOp::FlushChain { table, chain } => tables.get_mut(&table).unwrap().chains.get_mut(&chain).unwrap().clear(),
         NftOp::AddRule { table, chain, rule } => {
-            tables.get_mut(&table).unwrap().chains.get_mut(&chain).unwrap().push(rule.tag());
+            tables.get_mut(&table).unwrap().chains.get_mut(&chain).unwrap().push(rule.tag);
         }
         NftOp::DelSet { table, set } => assert!(tables.get_mut(&table).unwrap().sets.remove(&set).is_some()),
         NftOp::DelChain { table, chain } => {
             let table = tables.get_mut(&table).unwrap();
-            let gone = Value::Goto(chain.clone());
+            let gone = Value::Verdict(Verdict::Goto(chain.clone()));
             assert!(!table.sets.values().any(|s| s.values().any(|v| *v == gone)), "chain in use");
             assert!(table.chains.remove(&chain).unwrap().is_empty(), "chain has rules");
         }

@@ -4,16 +4,6 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Reg(pub u8);
 
-impl Reg {
-    /// Number of registers.
-    pub const COUNT: u8 = 16;
-
-    /// `NFT_REG32_00` and the following ones. The kernel refuses numbers above [`Reg::COUNT`].
-    pub(super) fn number(self) -> u32 {
-        8 + u32::from(self.0)
-    }
-}
-
 /// A verdict: what happens to the packet, or which rule is evaluated next.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Verdict {
@@ -132,11 +122,11 @@ pub enum Numgen {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub enum CtKey {
-    /// State of the packet ([`super::ct_state`]), 4 bytes in host byte order.
+    /// State of the packet ([`ct_state`]), 4 bytes in host byte order.
     State = 0,
     /// Direction of the packet, 1 byte: 0 is original, 1 reply.
     Direction = 1,
-    /// Status of the connection ([`super::ct_status`]), 4 bytes in host byte order.
+    /// Status of the connection ([`ct_status`]), 4 bytes in host byte order.
     Status = 2,
     /// Mark of the connection, 4 bytes in host byte order.
     Mark = 3,
@@ -347,5 +337,18 @@ pub enum Expr {
     Reject(Reject),
 }
 
-/// `RTN_LOCAL`: result of [`Expr::FibType`] for an address of this machine.
-pub(super) const ADDRESS_LOCAL: u32 = 2;
+/// Bits of `ct state`, in host byte order.
+pub mod ct_state {
+    /// Belongs to a connection with packets in both directions.
+    pub const ESTABLISHED: u32 = 2;
+    /// Starts a connection.
+    pub const NEW: u32 = 8;
+}
+
+/// Bits of `ct status`, in host byte order.
+pub mod ct_status {
+    /// Packets were seen in both directions.
+    pub const SEEN_REPLY: u32 = 1 << 1;
+    /// Its destination address is translated.
+    pub const DST_NAT: u32 = 1 << 5;
+}

@@ -1,0 +1,21 @@
+//! nftables as plain data: tables, chains, sets, rules, and the operations of a transaction.
+//!
+//! Pure. `skep-net-plan` builds and compares these values, and `skep-net-kernel` encodes them for netlink and decodes
+//! them.
+
+#![forbid(unsafe_code)]
+
+mod chain;
+mod expr;
+mod rule;
+mod set;
+mod table;
+
+pub use chain::{BaseChain, Chain, ChainType, Chains, Hook};
+pub use expr::{
+    Base, Checksum, CmpOp, CtDirection, CtKey, Expr, FibAddress, Meta, NatKind, Numgen, Reg, Reject, Verdict, ct_state,
+    ct_status,
+};
+pub use rule::{Rule, link_name};
+pub use set::{Data, Element, Elements, Field, Set, Type, Value, concatenate};
+pub use table::{Family, NftOp, Table, TableId};
