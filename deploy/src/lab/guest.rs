@@ -20,7 +20,9 @@ use rustix::mount::{MountFlags, mount, mount_move};
 use rustix::process::{WaitOptions, chroot};
 use serde::{Deserialize, Serialize};
 use skep_common::frames::{self, HEADER, Output};
-use skep_net_kernel::link::{Handle, IpNet};
+use skep_net_kernel::link::IpNet;
+
+use super::switch;
 
 /// First argument of all helper commands in this module.
 pub const GUEST: &str = "lab-guest";
@@ -126,13 +128,10 @@ fn boot(hostname: &str, address: &str, now: i64) -> Result<()> {
 fn links(address: &str) -> Result<()> {
     let lab: IpNet = address.parse().with_context(|| address.to_owned())?;
     let own: IpNet = format!("{ADDRESS}/24").parse()?;
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let handle = Handle::here()?;
-        handle.set_up(handle.index("lo").await?).await?;
-        for (name, address) in [("eth0", lab), ("eth1", own)] {
-            let index = handle.index(name).await.with_context(|| name.to_owned())?;
-            handle.set_up(index).await?;
-            handle.add_address(index, address).await?;
+    switch::run(None, async |handle| {
+        switch::set_up(handle, "lo").await?;
+        for (link, address) in [("eth0", lab), ("eth1", own)] {
+            switch::set_up_with_address(handle, link, address.addr(), address.prefix_len()).await?;
         }
         Ok(())
     })

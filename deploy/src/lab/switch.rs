@@ -1,13 +1,17 @@
 //! The lab's network: all machines connect to a bridge in the switch machine. A partition uses one bridge per side.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use skep_net_kernel::link::{Bridge, Handle, IpNet, Mac, VethEnd, absent_is_fine, present_is_fine};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth};
+use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 use skep_net_kernel::nft::{Batch, Chain, ChainType, Family, Hook, Rule, Socket, TableId, Verdict};
 use skep_net_kernel::ns::Namespace;
+use skep_net_kernel::rtnl::{self, Handle};
 
 use super::layout::PREFIX;
 use super::machine::Init;
@@ -16,49 +20,46 @@ use super::machine::Init;
 const MAIN_BRIDGE: &str = "sw0";
 
 /// The end of a machine's cable, on the machine.
-const INTERFACE: &str = "eth0";
+pub(super) const INTERFACE: &str = "eth0";
 
 /// Makes the switch.
 pub(super) fn make(switch: &Init) -> Result<()> {
-    on(switch, async |handle: Handle| add_bridge(&handle, MAIN_BRIDGE).await.map(|_| ()))
+    on(switch, async |handle| add_bridge(handle, MAIN_BRIDGE).await.map(|_| ()))
 }
 
 /// Connects a machine to the switch with a veth pair, and gives the machine its address.
 pub(super) fn plug_in(switch: &Init, machine: &Init, name: &str, address: Ipv4Addr) -> Result<()> {
     let far = network(machine)?;
-    let inside = far.clone();
     // A restarted machine keeps its MAC address, because the other machines have cached it.
     let [a, b, c, d] = address.octets();
-    let mac = Some(Mac([0x02, 0x53, a, b, c, d]));
-    on(switch, async move |handle: Handle| {
+    let mac = vec![0x02, 0x53, a, b, c, d];
+    on(switch, async |handle| {
         let port = port(name);
         // The veth pair of a killed machine still exists for a moment.
-        absent_is_fine(handle.delete_link_named(&port).await)?;
-        let end =
-            VethEnd { name: &port, master: Some(handle.index(MAIN_BRIDGE).await?), up: true, ..VethEnd::default() };
-        let other = VethEnd { name: INTERFACE, mac, up: true, namespace: Some(&far), ..VethEnd::default() };
-        Ok(handle.add_veth(&end, &other).await?)
+        rtnl::remove_link(handle, &port).await?;
+        let peer = LinkUnspec::new_with_name(INTERFACE).address(mac).setns_by_fd(far.as_fd().as_raw_fd()).build();
+        let bridge = rtnl::index(handle, MAIN_BRIDGE).await?;
+        let pair = LinkVeth::new(&port, INTERFACE).set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+        let added = handle.link().add(pair.controller(bridge).up().build()).execute().await;
+        added.with_context(|| format!("add veth pair {port} and {INTERFACE}"))
     })?;
-    run(async move {
-        let handle = Handle::open(&inside)?;
-        for device in ["lo", INTERFACE] {
-            handle.set_up(handle.index(device).await?).await?;
-        }
-        let device = handle.index(INTERFACE).await?;
-        Ok(handle.add_address(device, IpNet::new_assert(address.into(), PREFIX)).await?)
+    on(machine, async |handle| {
+        set_up(handle, "lo").await?;
+        set_up_with_address(handle, INTERFACE, address.into(), PREFIX).await
     })
 }
 
 /// Gives every side a bridge of its own; the first side keeps the old one.
 pub(super) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()> {
-    let sides = sides.to_vec();
-    on(switch, async move |handle: Handle| {
+    on(switch, async |handle| {
         for (i, side) in sides.iter().enumerate() {
-            let bridge = add_bridge(&handle, &format!("sw{i}")).await?;
+            let bridge = add_bridge(handle, &format!("sw{i}")).await?;
             for machine in side {
                 // A stopped machine has no link. It connects to the main bridge when it starts.
-                let Ok(port) = handle.index(&port(machine)).await else { continue };
-                handle.set_master(port, Some(bridge)).await?;
+                let port = port(machine);
+                if rtnl::index(handle, &port).await.is_ok() {
+                    attach(handle, &port, bridge).await?;
+                }
             }
         }
         Ok(())
@@ -96,9 +97,31 @@ fn port(machine: &str) -> String {
     format!("p-{machine}")
 }
 
-async fn add_bridge(handle: &Handle, name: &str) -> Result<u32> {
-    present_is_fine(handle.add_bridge(&Bridge { name, up: true, ..Bridge::default() }).await)?;
-    Ok(handle.index(name).await?)
+/// Creates a bridge, unless it exists. Returns its index.
+pub(super) async fn add_bridge(handle: &Handle, name: &str) -> Result<u32> {
+    let bridge = LinkBridge::new(name).mcast_snooping(false).up().build();
+    match handle.link().add(bridge).execute().await {
+        Err(rtnetlink::Error::NetlinkError(error)) if error.to_io().kind() == ErrorKind::AlreadyExists => {}
+        added => added.with_context(|| format!("add bridge {name}"))?,
+    }
+    Ok(rtnl::index(handle, name).await?)
+}
+
+/// Makes a link a port of the bridge with this index.
+pub(super) async fn attach(handle: &Handle, link: &str, bridge: u32) -> Result<()> {
+    let attached = handle.link().set(LinkUnspec::new_with_name(link).controller(bridge).build()).execute().await;
+    attached.with_context(|| format!("add link {link} to a bridge"))
+}
+
+pub(super) async fn set_up(handle: &Handle, link: &str) -> Result<()> {
+    let changed = handle.link().set(LinkUnspec::new_with_name(link).up().build()).execute().await;
+    changed.with_context(|| format!("set link {link} up"))
+}
+
+pub(super) async fn set_up_with_address(handle: &Handle, link: &str, address: IpAddr, prefix: u8) -> Result<()> {
+    set_up(handle, link).await?;
+    let added = handle.address().add(rtnl::index(handle, link).await?, address, prefix).execute().await;
+    added.with_context(|| format!("add address {address}/{prefix} to link {link}"))
 }
 
 fn network(machine: &Init) -> Result<Namespace> {
@@ -107,15 +130,11 @@ fn network(machine: &Init) -> Result<Namespace> {
 }
 
 /// Talks to the kernel about the links of one machine.
-pub(super) fn on<F>(machine: &Init, work: F) -> Result<()>
-where
-    F: AsyncFnOnce(Handle) -> Result<()>,
-{
-    let namespace = network(machine)?;
-    run(async move { work(Handle::open(&namespace)?).await })
+pub(super) fn on<T>(machine: &Init, requests: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
+    run(Some(&network(machine)?), requests)
 }
 
-/// The lab's commands are synchronous; netlink is not.
-fn run(work: impl Future<Output = Result<()>>) -> Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+/// Blocks until the requests are answered, because the lab's commands are synchronous. `None` = the caller's namespace.
+pub(super) fn run<T>(namespace: Option<&Namespace>, requests: impl AsyncFnOnce(&Handle) -> Result<T>) -> Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(rtnl::connect(namespace, requests))
 }

@@ -10,12 +10,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
+use rtnetlink::AddressMessageBuilder;
 use skep_guest::{Kernel, Tree};
-use skep_net_kernel::link::{Bridge, Handle, IpNet};
+use skep_net_kernel::rtnl;
 
 use super::guest::{ADDRESS, GUEST, PORT, PROGRAM};
 use super::layout::{Layout, PREFIX};
-use super::{Lab, disk, output, switch};
+use super::machine::Init;
+use super::switch::{self, INTERFACE};
+use super::{Lab, disk, output, until};
 
 const EMULATOR: &str = "qemu-system-x86_64";
 /// Names the directory of an unpacked kernel package.
@@ -252,8 +255,7 @@ impl Lab {
             .stdout(Stdio::null())
             .stderr(fs::File::create(directory.join("emulator"))?);
         emulator.spawn().with_context(|| format!("{EMULATOR} could not be started"))?;
-        let joined = switch::on(&machine, async move |handle| join(&handle, address).await);
-        joined.with_context(|| {
+        join(&machine, address).with_context(|| {
             let words = fs::read_to_string(directory.join("emulator")).unwrap_or_default();
             format!("the virtual machine of {node} did not start: {}", words.trim())
         })
@@ -274,22 +276,23 @@ impl Lab {
 }
 
 /// Moves the node's address from its link to the guest.
-async fn join(handle: &Handle, address: Ipv4Addr) -> Result<()> {
-    let until = tokio::time::Instant::now() + PROBE_TIMEOUT;
-    let tap = loop {
-        match handle.index("tap0").await {
-            Ok(index) => break index,
-            Err(error) if tokio::time::Instant::now() > until => return Err(error.into()),
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+fn join(machine: &Init, address: Ipv4Addr) -> Result<()> {
+    let find_tap = || switch::on(machine, async |handle| Ok(rtnl::index(handle, "tap0").await.ok())).transpose();
+    until(PROBE_TIMEOUT, "the emulator's link tap0", find_tap)??;
+    switch::on(machine, async |handle| {
+        let cable = rtnl::index(handle, INTERFACE).await?;
+        let own = AddressMessageBuilder::<Ipv4Addr>::new().index(cable).address(address, PREFIX).build();
+        handle
+            .address()
+            .del(own)
+            .execute()
+            .await
+            .with_context(|| format!("delete address {address} of link {INTERFACE}"))?;
+        let bridge = switch::add_bridge(handle, "br0").await?;
+        for port in ["tap0", INTERFACE] {
+            switch::attach(handle, port, bridge).await?;
+            switch::set_up(handle, port).await?;
         }
-    };
-    let cable = handle.index("eth0").await?;
-    handle.delete_address(cable, IpNet::new_assert(address.into(), PREFIX)).await?;
-    handle.add_bridge(&Bridge { name: "br0", up: true, ..Bridge::default() }).await?;
-    let bridge = handle.index("br0").await?;
-    for port in [tap, cable] {
-        handle.set_master(port, Some(bridge)).await?;
-        handle.set_up(port).await?;
-    }
-    Ok(())
+        Ok(())
+    })
 }

@@ -15,5 +15,6 @@ mod netlink;
 pub mod nft;
 pub mod ns;
 pub mod path;
+pub mod rtnl;
 pub mod tap;
 pub mod watch;

@@ -4,6 +4,9 @@
 //! Notifications about added objects are ignored, because they do not change the wanted ones. When a socket's queue is
 //! full, the kernel drops notifications, which counts as a change. One epoll descriptor contains the sockets of all
 //! namespaces (two each), so the async runtime has to watch only one.
+//!
+//! The `rtnetlink` crate does not fit here. The driver must get all notifications about its own steps directly after them,
+//! and that crate delivers some later. It also queues messages without a limit, and has no notifications of nftables.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

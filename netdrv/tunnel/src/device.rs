@@ -11,10 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
+use rtnetlink::packet_route::address::AddressHeaderFlags;
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
-use skep_net_kernel::link::{ALL_V4, ALL_V6, Change, Handle, IpNet, Route};
 use skep_net_kernel::ns::Namespace;
+use skep_net_kernel::rtnl;
 use skep_net_kernel::tap::{Tap, VirtioHeader};
 
 use crate::gso::{Coalescer, MAX_PACKET, segment_packet};
@@ -61,21 +63,39 @@ pub(crate) async fn start(namespace: &Path, own: &Own) -> Result<Arc<Device>> {
 async fn create_link(namespace: &Path, own: &Own) -> Result<Tap> {
     let namespace = Namespace::open(namespace)?;
     let link = Tap::create(&namespace, LINK).context("load the kernel module tun")?;
-    let handle = Handle::open(&namespace)?;
     // Without ARP, the kernel uses the link's own Ethernet address for all destinations.
-    let change = Change { mac: Some(Tap::MAC), arp: Some(false), ..Change::default() };
-    handle.change(handle.index(LINK).await?, &change).await?;
-    configure_link(&handle, own).await?;
+    let settings = LinkUnspec::new_with_name(LINK).address(Tap::MAC.0.to_vec()).arp(false);
+    configure_link(&namespace, settings, own).await?;
     Ok(link)
 }
 
-/// Sets the link up with the node's address and the default route of the namespace.
-pub(crate) async fn configure_link(handle: &Handle, own: &Own) -> Result<()> {
-    let index = handle.index(LINK).await?;
-    handle.change(index, &Change { up: Some(true), mtu: Some(own.mtu.into()), ..Change::default() }).await?;
-    handle.add_address(index, IpNet::from(own.address)).await?;
-    let all = if own.address.is_ipv4() { ALL_V4 } else { ALL_V6 };
-    Ok(handle.add_route(&Route { device: Some(index), ..Route::to(all) }).await?)
+/// Sets the link up with these `settings`, the node's address and the default route of the namespace.
+pub(crate) async fn configure_link(
+    namespace: &Namespace,
+    settings: LinkMessageBuilder<LinkUnspec>,
+    own: &Own,
+) -> Result<()> {
+    rtnl::connect(Some(namespace), async |handle| {
+        let index = rtnl::index(handle, LINK).await?;
+        handle
+            .link()
+            .set(settings.mtu(own.mtu.into()).up().build())
+            .execute()
+            .await
+            .context("set the tunnel's link up")?;
+
+        let mut address = handle.address().add(index, own.address, if own.address.is_ipv4() { 32 } else { 128 });
+        let route = if own.address.is_ipv4() {
+            RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index).build()
+        } else {
+            // The address could not be used until duplicate address detection is complete.
+            address.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index).build()
+        };
+        address.execute().await.with_context(|| format!("add address {} to the tunnel's link", own.address))?;
+        handle.route().add(route).execute().await.context("add the default route to the tunnel's link")
+    })
+    .await
 }
 
 /// Waits for an event on a descriptor. Returns false after the deadline.

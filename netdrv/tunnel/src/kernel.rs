@@ -1,6 +1,7 @@
 //! Configures WireGuard in the kernel. Packets do not pass through this process.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
@@ -11,8 +12,9 @@ use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute, WireguardCmd,
     WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
-use skep_net_kernel::link::{Handle, absent_is_fine};
+use rtnetlink::{LinkUnspec, LinkWireguard};
 use skep_net_kernel::ns::Namespace;
+use skep_net_kernel::rtnl;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::device::{self, LINK};
@@ -31,19 +33,19 @@ impl Kernel {
     /// # Errors
     /// The kernel has no WireGuard, or it refuses the configuration.
     pub(crate) async fn start(namespace: &Path, own: &Own) -> Result<Self> {
-        let namespace = Namespace::open(namespace)?;
-        let inside = Handle::open(&namespace)?;
+        let kernel = Self { namespace: Namespace::open(namespace)?, port: own.port, peers: Vec::new() };
         // The link of an earlier process that was killed still exists.
-        absent_is_fine(inside.delete_link_named(LINK).await)?;
-        Handle::here()?.add_wireguard(LINK, &namespace).await?;
-        let kernel = Self { namespace, port: own.port, peers: Vec::new() };
+        kernel.remove().await?;
+        let link = LinkWireguard::new(LINK).setns_by_fd(kernel.namespace.as_fd().as_raw_fd()).build();
+        rtnl::connect(None, async |handle| handle.link().add(link).execute().await.context("add the WireGuard link"))
+            .await?;
         let started = async {
             let key = WireguardAttribute::PrivateKey(own.key.secret().to_bytes());
             kernel.change(vec![key, WireguardAttribute::ListenPort(own.port)]).await?;
-            device::configure_link(&inside, own).await
+            device::configure_link(&kernel.namespace, LinkUnspec::new_with_name(LINK), own).await
         };
         if let Err(error) = started.await {
-            absent_is_fine(inside.delete_link_named(LINK).await)?;
+            kernel.remove().await?;
             return Err(error);
         }
         Ok(kernel)
@@ -67,7 +69,7 @@ impl Kernel {
 
     /// Removes the link.
     pub(crate) async fn remove(&self) -> Result<()> {
-        Ok(absent_is_fine(Handle::open(&self.namespace)?.delete_link_named(LINK).await)?)
+        Ok(rtnl::connect(Some(&self.namespace), async |handle| rtnl::remove_link(handle, LINK).await).await?)
     }
 
     async fn change(&self, mut attributes: Vec<WireguardAttribute>) -> Result<()> {

@@ -104,8 +104,6 @@ pub enum SharedMode {
 pub struct Change<'a> {
     /// Up or down.
     pub up: Option<bool>,
-    /// Whether the link uses ARP.
-    pub arp: Option<bool>,
     /// MTU in bytes.
     pub mtu: Option<u32>,
     /// Ethernet address.
@@ -273,10 +271,6 @@ impl Handle {
         if let Some(up) = change.up {
             message.header.change_mask = LinkFlags::Up;
             message.header.flags = if up { LinkFlags::Up } else { LinkFlags::empty() };
-        }
-        if let Some(arp) = change.arp {
-            message.header.change_mask |= LinkFlags::Noarp;
-            message.header.flags |= if arp { LinkFlags::empty() } else { LinkFlags::Noarp };
         }
         if let Some(name) = change.name {
             check_name(name, what)?;

@@ -4,9 +4,9 @@
 //! [`Handle`] for each namespace.
 //!
 //! Calls on one handle are combined: if several are polled together (`futures::join!`, `join_all`), the kernel receives
-//! them in one system call, in the order of their first poll. For this reason Skep has its own socket: the `rtnetlink`
-//! crate sends each request separately and receives its answer in another task, which takes longer than the kernel's
-//! work.
+//! them in one system call, in the order of their first poll. For this reason the driver has its own socket: the
+//! `rtnetlink` crate sends each request separately and receives its answer in another task, which takes longer than the
+//! kernel's work. Where speed does not matter, use that crate through [`crate::rtnl`].
 
 mod address;
 mod device;
