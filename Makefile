@@ -47,6 +47,11 @@ CURRENT_BUILDX      := 0.34.1
 TRAEFIK             := 3.7.1
 COMPOSE        := 2.26.1-4
 
+# Checks licences. Debian has no package of it, so it is compiled if it is not on the PATH.
+DENY_VERSION := 0.22.3
+DENY_ROOT    := $(OUT)/tools/cargo-deny-$(DENY_VERSION)
+DENY         := $(or $(shell command -v cargo-deny),$(DENY_ROOT)/bin/cargo-deny)
+
 # The commit that the built programs show. An archive of the sources has it in a file.
 COMMIT = $(shell grep -v Format deploy/release/commit || git describe --always --dirty=+ --abbrev=12 --exclude='*' 2>/dev/null)
 build dist release: export SKEP_COMMIT = $(COMMIT)
@@ -67,7 +72,7 @@ FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-m
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
 	-C llvm-args=-sanitizer-coverage-trace-compares
 
-.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-arm64 test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz verify bench bench-net install uninstall clean
+.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-arm64 test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz licences verify bench bench-net install uninstall clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -285,7 +290,15 @@ fuzz: setup-build ## feed damaged and hostile input to parsers, each for SECONDS
 			-artifact_prefix="$(OUT)/fuzz/$$target-" "$$found" $$seeds || exit 1; \
 	done
 
-verify: setup-build ## format, tidy, clippy with warnings as errors, documentation
+$(DENY_ROOT)/bin/cargo-deny: | setup-build
+	@echo "compiling cargo-deny $(DENY_VERSION); this takes about two minutes, once"
+	CARGO_PROFILE_DEV_DEBUG=0 "$(CARGO)" install --quiet --locked --debug --root "$(DENY_ROOT)" --target-dir "$(DENY_ROOT)/build" cargo-deny@$(DENY_VERSION)
+	@rm -rf "$(DENY_ROOT)/build"
+
+licences: setup-build $(DENY) ## check the licences and sources of all dependencies: deny.toml
+	CARGO="$(CARGO)" "$(DENY)" --locked check licenses sources
+
+verify: licences ## licences, format, tidy, clippy with warnings as errors, documentation
 	"$(CARGO)" xtask verify
 
 bench: setup-test dist compile-tests ## measure, side by side with Docker Swarm; the results go to docs/benchmarks.md (root)

@@ -19,7 +19,7 @@ env:
 
 jobs:
   verify:
-    name: Format, rules, clippy, documentation
+    name: Licences, format, rules, clippy, documentation
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

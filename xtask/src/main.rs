@@ -1,4 +1,4 @@
-//! Checks of the repository. `cargo xtask verify` runs all checks except the tests, `fix` applies automatic corrections, and `tidy`
+//! Checks of the repository. `cargo xtask verify` runs all checks except tests and licences, `fix` applies automatic corrections, and `tidy`
 //! checks the rules of this repository.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
@@ -17,7 +17,7 @@ usage: cargo xtask COMMAND
 
   verify   format, clippy with warnings as errors, tidy, documentation; stops at the first failure
   fix      format, and apply what clippy can repair by itself
-  tidy     rules that the compiler does not know: dependencies between crates, purity, unsafe code, module docs, licences, paths, words
+  tidy     rules that the compiler does not know: dependencies between crates, purity, unsafe code, module docs, paths, words
   doc      documentation of our crates, warnings as errors
   parts TARGET DIRECTORY
            writes the bill of materials of the program for TARGET, and the licences of its libraries

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::tidy;
 use crate::world::World;
 
-/// Runs all checks except the tests.
+/// Runs all checks except the tests and the check of licences, which `make verify` adds.
 pub(crate) fn verify() -> Result<()> {
     step("format", || cargo(&["fmt", "--all", "--check"], &[]))?;
     step("tidy", tidy)?;

@@ -1,6 +1,5 @@
 //! Reads the input of all checks once: the crates from cargo, and the files from git.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -31,17 +30,6 @@ pub(crate) struct Crate {
     pub(crate) roots: Vec<String>,
 }
 
-/// An external crate.
-#[derive(Debug, Clone)]
-pub(crate) struct Foreign {
-    /// Name and version.
-    pub(crate) name: String,
-    /// The licence expression in its manifest.
-    pub(crate) license: Option<String>,
-    /// Its registry or repository.
-    pub(crate) source: String,
-}
-
 /// The input of all checks.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct World {
@@ -50,7 +38,6 @@ pub(crate) struct World {
     /// The home directory of the user.
     pub(crate) home: String,
     pub(crate) crates: Vec<Crate>,
-    pub(crate) foreign: Vec<Foreign>,
     /// Text files that git tracks or does not ignore.
     pub(crate) files: Vec<TextFile>,
     /// All files and directories, relative to the root.
@@ -69,8 +56,7 @@ impl World {
         let root = Self::root();
         let metadata = MetadataCommand::new()
             .current_dir(&root)
-            // Otherwise cargo would download the dependencies for other systems.
-            .other_options(vec!["--filter-platform".to_owned(), host()?])
+            .no_deps()
             .exec()
             .context("cargo metadata failed")?;
         let (files, paths) = read_files(&root)?;
@@ -78,7 +64,6 @@ impl World {
             root: root.to_string_lossy().into_owned(),
             home: std::env::var("HOME").unwrap_or_default(),
             crates: crates(&metadata),
-            foreign: foreign(&metadata),
             files,
             paths,
         })
@@ -102,15 +87,6 @@ impl World {
     }
 }
 
-/// The target triple of this machine.
-fn host() -> Result<String> {
-    let rustc = std::env::var("RUSTC").unwrap_or_else(|_| "rustc".into());
-    let output = Command::new(rustc).arg("-vV").output().context("rustc could not be started")?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let host = text.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc -vV names no host")?;
-    Ok(host.to_owned())
-}
-
 fn crates(metadata: &Metadata) -> Vec<Crate> {
     let ours = metadata.workspace_packages();
     ours.into_iter().map(|package| one_crate(metadata, package)).collect()
@@ -132,18 +108,6 @@ fn one_crate(metadata: &Metadata, package: &CargoPackage) -> Crate {
         dev_dependencies: of_kind(DependencyKind::Development),
         roots: package.targets.iter().filter(|t| is_root(&t.kind)).map(|t| relative(&t.src_path)).collect(),
     }
-}
-
-fn foreign(metadata: &Metadata) -> Vec<Foreign> {
-    let used: BTreeMap<_, ()> =
-        metadata.resolve.iter().flat_map(|r| &r.nodes).map(|node| (node.id.clone(), ())).collect();
-    let packages = metadata.packages.iter().filter(|p| used.contains_key(&p.id));
-    packages
-        .filter_map(|p| {
-            let source = p.source.as_ref()?.repr.clone();
-            Some(Foreign { name: format!("{} {}", p.name, p.version), license: p.license.clone(), source })
-        })
-        .collect()
 }
 
 fn read_files(root: &Path) -> Result<(Vec<TextFile>, Vec<String>)> {

@@ -3,7 +3,6 @@
 mod architecture;
 mod arrows;
 mod docs;
-mod licences;
 mod places;
 mod purity;
 mod type_names;
@@ -29,7 +28,6 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));
     errors.extend(architecture::check(world));
-    errors.extend(licences::check(world));
     errors.extend(places::check(world));
     errors.extend(words::check(world));
     errors.extend(type_names::check(world));
@@ -61,7 +59,6 @@ mod testing {
             crates,
             paths: paths.collect(),
             files: files.iter().map(|(p, t)| TextFile { path: (*p).into(), text: (*t).into() }).collect(),
-            ..World::default()
         }
     }
 }
