@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use skep_deploy::lab::layout::OUTSIDE;
@@ -328,15 +328,8 @@ pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T
 }
 
 /// Like [`eventually`], with the given time limit and interval between attempts.
-pub fn retry<T>(limit: Duration, interval: Duration, what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let until = Instant::now() + limit;
-    loop {
-        match attempt() {
-            Ok(done) => return Ok(done),
-            Err(error) if Instant::now() > until => return Err(error.context(format!("{what}: not within {limit:?}"))),
-            Err(_) => std::thread::sleep(interval),
-        }
-    }
+pub fn retry<T>(limit: Duration, interval: Duration, what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    skep_deploy::lab::poll(limit, interval, attempt).with_context(|| format!("{what}: not within {limit:?}"))
 }
 
 /// Continuous requests in the background.

@@ -54,11 +54,7 @@ impl World {
     /// Reads crates and files.
     pub(crate) fn read() -> Result<Self> {
         let root = Self::root();
-        let metadata = MetadataCommand::new()
-            .current_dir(&root)
-            .no_deps()
-            .exec()
-            .context("cargo metadata failed")?;
+        let metadata = MetadataCommand::new().current_dir(&root).no_deps().exec().context("cargo metadata failed")?;
         let (files, paths) = read_files(&root)?;
         Ok(Self {
             root: root.to_string_lossy().into_owned(),

@@ -461,15 +461,21 @@ fn others() -> Vec<String> {
 
 /// Waits for a condition.
 fn until<T>(deadline: Duration, what: &str, mut condition: impl FnMut() -> Option<T>) -> Result<T> {
-    let end = Instant::now() + deadline;
+    let found = poll(deadline, Duration::from_millis(5), || condition().ok_or(())).ok();
+    found.with_context(|| format!("{what} did not come within {} s", deadline.as_secs()))
+}
+
+/// Repeats `attempt` until it succeeds, and sleeps for `interval` in between.
+///
+/// # Errors
+/// The error of the first attempt that fails after `limit`.
+pub fn poll<T, E>(limit: Duration, interval: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let end = Instant::now() + limit;
     loop {
-        if let Some(found) = condition() {
-            return Ok(found);
+        match attempt() {
+            Err(_) if Instant::now() <= end => std::thread::sleep(interval),
+            result => return result,
         }
-        if Instant::now() > end {
-            bail!("{what} did not come within {} s", deadline.as_secs());
-        }
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

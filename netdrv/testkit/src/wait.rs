@@ -16,11 +16,8 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// # Panics
 /// The condition is still false after [`DEADLINE`].
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < DEADLINE, "{what}: not reached within {DEADLINE:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let reached = eventually(what, || std::future::ready(condition().then_some(()).context("false"))).await;
+    assert!(reached.is_ok(), "{what}: not reached within {DEADLINE:?}");
 }
 
 /// Repeats `attempt` until it succeeds. After [`DEADLINE`], returns its last error.

@@ -32,7 +32,7 @@ pub use dump::{Kind, Link};
 pub use ipnet::IpNet;
 pub use neighbour::{Fdb, FdbTarget, Neighbour};
 pub use netlink_packet_route::link::{IpVlanMode, MacVlanMode};
-pub use route::{Route, RouteScope, RouteType, Rule, TABLE_LOCAL, TABLE_MAIN};
+pub use route::{Route, RouteScope, RouteType, Rule, TABLE_MAIN};
 pub use skep_common::Mac;
 
 /// How long to wait for an answer of the kernel, which usually takes microseconds.

@@ -13,8 +13,6 @@ use super::{ALL_V4, ALL_V6, Handle, IpNet, Result};
 
 /// The main routing table.
 pub const TABLE_MAIN: u32 = 254;
-/// The routing table of local addresses, managed by the kernel.
-pub const TABLE_LOCAL: u32 = 255;
 
 /// A route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
