@@ -43,7 +43,7 @@ pub struct Driver {
 
 #[derive(Debug)]
 struct Inner {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<DriverRequest>,
     status: watch::Receiver<Arc<Status>>,
     pins: Pins,
     opening: Opening,
@@ -51,7 +51,7 @@ struct Inner {
 }
 
 #[derive(Debug)]
-enum Request {
+enum DriverRequest {
     /// A sandbox was opened. Answered after the next round.
     Opened(Box<OpenedSandbox>, oneshot::Sender<Result<()>>),
     Close(String, oneshot::Sender<Result<()>>),
@@ -104,7 +104,7 @@ impl Driver {
         let opening = self.inner.opening.begin(id);
         let opened = pins::open_or_create(path.clone()).await?;
         let sandbox = Box::new(OpenedSandbox { id: id.to_owned(), opened, _opening: opening });
-        self.ask(|answer| Request::Opened(sandbox, answer)).await?;
+        self.ask(|answer| DriverRequest::Opened(sandbox, answer)).await?;
         Ok(path)
     }
 
@@ -113,10 +113,10 @@ impl Driver {
     /// # Errors
     /// A namespace or link can't be removed.
     pub async fn close_sandbox(&self, id: &str) -> Result<()> {
-        self.ask(|answer| Request::Close(id.to_owned(), answer)).await
+        self.ask(|answer| DriverRequest::Close(id.to_owned(), answer)).await
     }
 
-    async fn ask(&self, request: impl FnOnce(oneshot::Sender<Result<()>>) -> Request) -> Result<()> {
+    async fn ask(&self, request: impl FnOnce(oneshot::Sender<Result<()>>) -> DriverRequest) -> Result<()> {
         let (answer, answered) = oneshot::channel();
         let asked = async {
             self.inner.requests.send(request(answer)).await.map_err(|_| Error::Stopped)?;
@@ -129,7 +129,7 @@ impl Driver {
     pub async fn stop(self) {
         let task = self.inner.task.lock().unwrap_or_else(PoisonError::into_inner).take();
         // An error means that the loop has already stopped.
-        let _ = self.inner.requests.send(Request::Stop).await;
+        let _ = self.inner.requests.send(DriverRequest::Stop).await;
         if let Some(mut task) = task
             && timeout(REQUEST_TIMEOUT, &mut task).await.is_err()
         {
@@ -265,7 +265,7 @@ impl Timer {
 async fn run(
     mut reconciler: Reconciler,
     (mut desired, mut narrow_paths): (watch::Receiver<Arc<Desired>>, watch::Receiver<NarrowPaths>),
-    mut requests: mpsc::Receiver<Request>,
+    mut requests: mpsc::Receiver<DriverRequest>,
     status: watch::Sender<Arc<Status>>,
     interval: Duration,
 ) {
@@ -301,7 +301,7 @@ async fn run(
                     break timer.overdue();
                 }
                 request = requests.recv() => match request {
-                    None | Some(Request::Stop) => return,
+                    None | Some(DriverRequest::Stop) => return,
                     Some(request) => {
                         serve(&mut reconciler, request, &mut waiting).await;
                         break timer.overdue();
@@ -314,7 +314,7 @@ async fn run(
             }
         };
         while let Ok(request) = requests.try_recv() {
-            if matches!(request, Request::Stop) {
+            if matches!(request, DriverRequest::Stop) {
                 return;
             }
             serve(&mut reconciler, request, &mut waiting).await;
@@ -323,18 +323,18 @@ async fn run(
 }
 
 /// Handles a request. Callers that are answered after the next round are added to `waiting`.
-async fn serve(reconciler: &mut Reconciler, request: Request, waiting: &mut Vec<oneshot::Sender<Result<()>>>) {
+async fn serve(reconciler: &mut Reconciler, request: DriverRequest, waiting: &mut Vec<oneshot::Sender<Result<()>>>) {
     match request {
-        Request::Opened(sandbox, answer) => {
+        DriverRequest::Opened(sandbox, answer) => {
             let sandbox = *sandbox;
             reconciler.receive_sandbox(&sandbox.id, sandbox.opened);
             waiting.push(answer);
         }
-        Request::Close(id, answer) => match reconciler.close(&id).await {
+        DriverRequest::Close(id, answer) => match reconciler.close(&id).await {
             Ok(()) => waiting.push(answer),
             Err(error) => drop(answer.send(Err(error))),
         },
-        Request::Stop => {}
+        DriverRequest::Stop => {}
     }
 }
 

@@ -31,7 +31,7 @@ const TUNNEL_GSO: usize = 0x80 | 0x100;
 
 /// Argument of `SET_LINK`.
 #[repr(C)]
-struct Request {
+struct InterfaceRequest {
     name: [u8; 16],
     flags: u16,
     unused: [u8; 22],
@@ -68,7 +68,7 @@ impl Tap {
             }
             opened => opened?,
         };
-        let mut request = Request { name: [0; 16], flags: FLAGS, unused: [0; 22] };
+        let mut request = InterfaceRequest { name: [0; 16], flags: FLAGS, unused: [0; 22] };
         // The name ends with a zero byte.
         let place = request.name[..15].get_mut(..name.len()).ok_or(Errno::NAMETOOLONG)?;
         place.copy_from_slice(name.as_bytes());

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::process::{MAX_LINE, SOCKET};
-use crate::settings::{Request, Settings, TunnelResponse};
+use crate::settings::{ControlMessage, Settings, TunnelResponse};
 
 /// How long the process may take to start, and to answer: it may get little processor time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ impl Client {
             Some(connection) if is_open(&connection) => connection,
             _ => self.connect().await?,
         };
-        let request = Request::Set(settings.clone());
+        let request = ControlMessage::Set(settings.clone());
         let mut answer = ask(&mut connection, &request).await?;
         if matches!(answer, TunnelResponse::Differs) {
             self.connection = Some(connection);
@@ -92,7 +92,7 @@ impl Client {
         };
         self.confirmed = None;
         if let Some(mut connection) = connection
-            && let Ok(TunnelResponse::Done) = ask(&mut connection, &Request::Stop).await
+            && let Ok(TunnelResponse::Done) = ask(&mut connection, &ControlMessage::Stop).await
         {
             // The process closes the connection when it ends.
             let _ = timeout(RESPONSE_TIMEOUT, connection.next()).await;
@@ -139,7 +139,7 @@ async fn connect(directory: &Path) -> io::Result<Connection> {
     Ok(Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE)))
 }
 
-async fn ask(connection: &mut Connection, request: &Request) -> Result<TunnelResponse, Error> {
+async fn ask(connection: &mut Connection, request: &ControlMessage) -> Result<TunnelResponse, Error> {
     let asked = async {
         let request = serde_json::to_string(request).ok()?;
         connection.send(request).await.ok()?;

@@ -11,7 +11,7 @@ use tokio_util::codec::{Framed, LinesCodec};
 
 use crate::device::{self, Device};
 use crate::kernel::Kernel;
-use crate::settings::{Own, Peer, Request, Settings, TunnelResponse};
+use crate::settings::{ControlMessage, Own, Peer, Settings, TunnelResponse};
 
 /// File names of the socket and of the namespace in the directory.
 pub(crate) const SOCKET: &str = "socket";
@@ -93,10 +93,10 @@ async fn serve_connection(stream: UnixStream, directory: &Path, tunnel: &mut Tun
     let mut connection = Framed::new(stream, LinesCodec::new_with_max_length(MAX_LINE));
     while let Some(Ok(line)) = connection.next().await {
         let request = serde_json::from_str(&line);
-        let stop = matches!(request, Ok(Request::Stop));
+        let stop = matches!(request, Ok(ControlMessage::Stop));
         let answer = match request {
-            Ok(Request::Set(settings)) => configure(directory, tunnel, &settings).await,
-            Ok(Request::Stop) => match tunnel {
+            Ok(ControlMessage::Set(settings)) => configure(directory, tunnel, &settings).await,
+            Ok(ControlMessage::Stop) => match tunnel {
                 Some((_, Backend::Kernel(kernel))) => answer(kernel.remove().await),
                 _ => TunnelResponse::Done,
             },

@@ -39,7 +39,7 @@ pub struct Peer {
 
 /// A message to the process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum ControlMessage {
     /// Apply a configuration.
     Set(Settings),
     /// End the process.
