@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use skep_daemon::api::convert::{local_container, service};
+use skep_api::convert::{local_container, service};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(model) = serde_json::from_slice(bytes) {
