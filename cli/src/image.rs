@@ -346,6 +346,7 @@ pub(crate) async fn rm(client: &Client, args: &RmArgs) -> Result<()> {
                     }
                 }
             }
+            Err(error) if args.force && is_not_found(&error) => output::note(error_text(&error)),
             Err(error) => failed.push(error_text(&error)),
         }
     }

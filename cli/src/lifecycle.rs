@@ -480,6 +480,7 @@ async fn remove(client: &Client, containers: &[String], force: bool, volumes: bo
         let query = [("force", flag(force)), ("v", flag(volumes))];
         match client.delete(&format!("/containers/{}", escape(container)), &query).await {
             Ok(_) => line(container)?,
+            Err(error) if force && is_not_found(&error) => output::note(error_text(&error)),
             Err(error) => failed.push(error_text(&error)),
         }
     }

@@ -209,6 +209,10 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     run(&cluster, "kill n2/mine")?;
     ensure!(run(&cluster, "wait n2/mine")? == "137");
     cluster.skep("n1", &["rm", "n2/mine"])?;
+    for command in ["rm", "rmi"] {
+        ensure!(cluster.skep("n1", &[command, "mine"]).is_err());
+        ensure!(cluster.skep("n1", &[command, "--force", "mine"])?.is_empty());
+    }
 
     // The containers run on while the daemon of their node starts again, and a client of the manager still gets their events.
     let events = tempfile::NamedTempFile::new()?;
