@@ -1,6 +1,6 @@
 //! `skep run` and `skep create`: converts flags to the body of a create request.
 
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Map, Value, json};
@@ -358,7 +358,11 @@ impl Flags {
             Some("-1") => -1,
             _ => bytes(&limits.memory_swap)?,
         };
-        let mounts: Vec<Value> = storage.mount.iter().map(|mount| parse::mount(mount)).collect::<Result<_>>()?;
+        let mounts: Vec<Value> = storage.mount.iter().map(|text| mount(text)).collect::<Result<_>>()?;
+        let mut binds = Vec::new();
+        for (source, rest) in storage.volume.iter().filter_map(|volume| volume.split_once(':')) {
+            binds.push(format!("{}:{rest}", absolute_source(source)?));
+        }
         let tmpfs = storage.tmpfs.iter().map(|mount| {
             let (path, options) = mount.split_once(':').unwrap_or((mount, ""));
             (path.to_owned(), json!(options))
@@ -366,7 +370,7 @@ impl Flags {
         let rates =
             |list: &[String], bytes: bool| list.iter().map(|rate| device_rate(rate, bytes)).collect::<Result<Vec<_>>>();
         let mut host = json!({
-            "Binds": storage.volume.iter().filter(|volume| volume.contains(':')).collect::<Vec<_>>(),
+            "Binds": binds,
             "Mounts": mounts, "Tmpfs": tmpfs.collect::<Map<_, _>>(), "VolumesFrom": storage.volumes_from,
             "ReadonlyRootfs": storage.read_only, "ShmSize": bytes(&storage.shm_size)?,
             "PortBindings": bindings, "PublishAllPorts": network.publish_all, "NetworkMode": network.network,
@@ -504,6 +508,31 @@ fn security(option: &str) -> Result<String> {
     Ok(format!("seccomp={profile}"))
 }
 
+/// Parses the value of `--mount`.
+fn mount(text: &str) -> Result<Value> {
+    let mut mount = parse::mount(text)?;
+    if let (Some("bind"), Some(source)) = (mount["Type"].as_str(), mount["Source"].as_str()) {
+        mount["Source"] = absolute_source(source)?.into();
+    }
+    Ok(mount)
+}
+
+/// Makes the source of a mount absolute if it starts with a dot, as `docker` does. No name of a volume starts with one.
+fn absolute_source(source: &str) -> Result<String> {
+    if !source.starts_with('.') {
+        return Ok(source.to_owned());
+    }
+    let mut path = std::env::current_dir().context("the current directory can't be read")?;
+    for component in Path::new(source).components() {
+        match component {
+            Component::ParentDir => _ = path.pop(),
+            Component::Normal(name) => path.push(name),
+            Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
+        }
+    }
+    Ok(path.display().to_string())
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -524,7 +553,15 @@ mod tests {
 
     #[test]
     fn flags_are_converted_to_api_fields() {
+        let here = std::env::current_dir().unwrap();
         for (line, pointer, expected) in [
+            ("-v ./app:/app:ro img", "/HostConfig/Binds/0", json!(format!("{}/app:/app:ro", here.display()))),
+            ("-v .:/app img", "/HostConfig/Binds/0", json!(format!("{}:/app", here.display()))),
+            (
+                "--mount type=bind,src=../app,dst=/a img",
+                "/HostConfig/Mounts/0/Source",
+                json!(here.with_file_name("app")),
+            ),
             ("img sh -c x", "/Cmd", json!(["sh", "-c", "x"])),
             ("-it img", "/OpenStdin", json!(true)),
             ("-v data:/d -v /anon img", "/HostConfig/Binds", json!(["data:/d"])),
