@@ -134,6 +134,40 @@ fn use_sdk(cluster: &Cluster, container: &str, state: &str) -> Result<()> {
 }
 
 #[test]
+fn network_connect_and_commit_find_tasks_and_the_containers_of_other_nodes() -> Result<()> {
+    let cluster = Cluster::up("other-names", 2, 1)?;
+    cluster.load_shell("n1")?;
+    cluster.load_shell("n2")?;
+    run(&cluster, "network create --driver overlay --attachable open")?;
+    for (service, node) in [("near", "n1"), ("far", "n2")] {
+        let create =
+            format!("service create -d --name {service} --constraint node.hostname=={node} busybox sleep 1000");
+        run(&cluster, &create)?;
+        cluster.wait_for_tasks("n1", service, 1)?;
+    }
+    let id = cluster.skep("n2", &["run", "--detach", "--name", "mine", "busybox", "sleep", "1000"])?;
+    for (name, is_local) in
+        [("near.1", true), ("n1/near.1", true), ("far.1", false), ("n2/mine", false), (id.trim(), false)]
+    {
+        for (command, expected) in [("connect", true), ("disconnect", false)] {
+            run(&cluster, &format!("network {command} open {name}"))?;
+            let networks =
+                run(&cluster, &format!("container inspect --format {{{{.NetworkSettings.Networks}}}} {name}"))?;
+            ensure!(networks.contains("open:") == expected, "{command} {name}: {networks}");
+        }
+        match run(&cluster, &format!("commit {name} copy")) {
+            Ok(_) => ensure!(is_local, "{name} was committed"),
+            Err(error) => ensure!(!is_local && error.to_string().contains("is on node n2"), "{name}: {error}"),
+        }
+    }
+    for line in ["network connect open nosuch", "commit nosuch"] {
+        let error = run(&cluster, line).err().context(line)?;
+        ensure!(error.to_string().contains("No such container: nosuch"), "{line}: {error}");
+    }
+    cluster.down()
+}
+
+#[test]
 fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     let cluster = Cluster::up("other-nodes", 4, 1)?;
     cluster.load_shell("n1")?;

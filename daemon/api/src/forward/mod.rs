@@ -1,6 +1,6 @@
 //! On a manager, requests about a container or volume of another node go to that node.
 //!
-//! The manager finds the node, and passes the request and the response on without reading them. The node accepts such requests
+//! The manager finds the node, and passes the request and the response on. The node accepts such requests
 //! from managers only, and answers for its own containers.
 
 mod connection;
@@ -11,20 +11,26 @@ mod target;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::extract::{Extension, Request, State};
+use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http::{Method, StatusCode, Uri};
+use http::{Method, StatusCode, Uri, header};
+use serde_json::Value;
+use skep_common::Hinted;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use crate::body::JsonBody;
 use crate::facilities::{EngineNode, OtherNodes};
 use crate::{ApiError, ApiVersion};
 use connection::{SilentNodes, document, forward, get};
-use target::{ContainerPath, exec_id, is_id, take_filter, volume_path, with_path};
+use target::{
+    ContainerPath, exec_id, is_id, is_network_change, parameter, set_parameter, split_node, take_filter, volume_path,
+    with_path,
+};
 
 /// Lists, removals of unused objects, and requests about the daemon's program: with the filter `node`, another node answers them, as
 /// all requests about one volume. The lists of containers and volumes are in [`lists`].
@@ -142,6 +148,7 @@ async fn answer(
     match (request.method(), uri.path()) {
         (&Method::GET, "/events") if all_nodes => return events::events(forwarder, version, &uri, request).await,
         (&Method::GET, "/usage") => return lists::usage(forwarder, version, request).await,
+        (&Method::POST, path) if is_network_change(path) => return change_network(forwarder, version, request).await,
         (_, "/volumes") if !listed.is_empty() => return lists::volumes(forwarder, version, listed, request).await,
         _ if !listed.is_empty() => return lists::containers(forwarder, version, listed, request).await,
         _ => {}
@@ -190,37 +197,84 @@ async fn place(
         let uri = with_path(uri, &path).ok_or_else(|| ApiError::bad_request("invalid volume name"))?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
+    if method == Method::POST && uri.path() == "/commit" {
+        return commit_place(forwarder, version, uri).await;
+    }
     if let Some(id) = exec_id(uri.path()) {
         return exec_place(forwarder, version, id, uri).await;
     }
     let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Destination::Here(None)) };
-    let renamed = |container: &str| {
-        let uri = with_path(uri, &path.with_container(container));
-        uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))
-    };
-    let task = forwarder.others.task_container(&path.container);
-    if let Some(name) = &path.node {
+    let (node, container) = locate(forwarder, version, path.node.as_deref(), &path.container).await?;
+    let uri = with_path(uri, &path.with_container(&container));
+    let uri = uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))?;
+    Ok(match node {
+        Some(node) => Destination::Node(node, uri),
+        None => Destination::Here(Some(uri)),
+    })
+}
+
+/// Finds the node of a container, and the id or name by which that node knows it. The node is `None` if it is this one, or if no
+/// node has the container. `node_name`: the node that the client has named.
+async fn locate(
+    forwarder: &Forwarder,
+    version: ApiVersion,
+    node_name: Option<&str>,
+    container: &str,
+) -> Result<(Option<EngineNode>, String), ApiError> {
+    let other = |node: EngineNode| (!node.is_self).then_some(node);
+    let task = forwarder.others.task_container(container);
+    if let Some(name) = node_name {
         let node = node(forwarder, name)?;
         let task = task.filter(|task| task.node_id == node.id);
-        let uri = renamed(task.as_ref().map_or(&path.container, |task| &task.container_id))?;
-        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
+        return Ok((other(node), task.map_or_else(|| container.to_owned(), |task| task.container_id)));
     }
-    if !matches!(forwarder.engine.inspect(&path.container), Err(skep_engine::Error::NotFound { .. })) {
-        return Ok(Destination::Here(None));
+    if !matches!(forwarder.engine.inspect(container), Err(skep_engine::Error::NotFound { .. })) {
+        return Ok((None, container.to_owned()));
     }
     if let Some(task) = task {
-        let (node, uri) = (node(forwarder, &task.node_id)?, renamed(&task.container_id)?);
-        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
+        return Ok((other(node(forwarder, &task.node_id)?), task.container_id));
     }
-    if !is_id(&path.container) {
-        return Ok(Destination::Here(None));
+    if !is_id(container) {
+        return Ok((None, container.to_owned()));
     }
     // A container that a user created on another node.
-    let known = search(forwarder, version, &format!("/containers/{}/json", path.container)).await;
+    let known = search(forwarder, version, &format!("/containers/{container}/json")).await;
     // 404, because clients try the ids of images as containers, too.
-    let known =
-        known.map_err(|why| ApiError::not_found(format!("No such container: {}; but {why}", path.container)))?;
-    Ok(known.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
+    let known = known.map_err(|why| ApiError::not_found(format!("No such container: {container}; but {why}")))?;
+    Ok((known, container.to_owned()))
+}
+
+/// Answers `network connect` and `disconnect` on the node of the container, which the request's body names.
+async fn change_network(forwarder: &Forwarder, version: ApiVersion, request: Request) -> Result<Response, ApiError> {
+    let (mut parts, body) = request.into_parts();
+    let JsonBody::<Value>(mut body) = JsonBody::from_request(Request::from_parts(parts.clone(), body), &()).await?;
+    let mut node = None;
+    let mut fields = body.as_object_mut().into_iter().flatten();
+    if let Some((_, Value::String(name))) = fields.find(|(field, _)| field.eq_ignore_ascii_case("Container")) {
+        let (node_name, container) = split_node(name);
+        (node, *name) = locate(forwarder, version, node_name, container).await?;
+    }
+    parts.headers.remove(header::CONTENT_LENGTH);
+    let uri = parts.uri.clone();
+    let request = Request::from_parts(parts, body.to_string().into());
+    match node {
+        Some(node) => forward(forwarder, &node, version, &uri, request).await,
+        None => Ok(forwarder.here(request).await),
+    }
+}
+
+/// Places a commit. It is not forwarded: the image would be on the other node, and the client's next `run` or `push` would use an
+/// older image of this node with the same name.
+async fn commit_place(forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Result<Destination, ApiError> {
+    let name = parameter(uri, "container").unwrap_or_default();
+    let (node_name, container) = split_node(&name);
+    match locate(forwarder, version, node_name, container).await? {
+        (None, container) => Ok(Destination::Here(set_parameter(uri, "container", &container))),
+        (Some(node), container) => Err(ApiError::bad_request(Hinted::new(
+            format!("container {name} is on node {}, and only that node can make an image of it", node.name),
+            format!("run on {}: skep commit {container} IMAGE", node.name),
+        ))),
+    }
 }
 
 async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {

@@ -54,18 +54,25 @@ impl ContainerPath {
             None if method == Method::DELETE => (path.as_str(), String::new()),
             None => return None,
         };
-        let (node, container) = match name.split_once('/') {
-            Some((node, container)) => (Some(node.to_owned()), container),
-            None => (None, name),
-        };
+        let (node, container) = split_node(name);
         let is_name = !container.is_empty() && !container.contains('/');
-        is_name.then(|| Self { node, container: container.to_owned(), action })
+        is_name.then(|| Self { node: node.map(str::to_owned), container: container.to_owned(), action })
     }
 
     /// The path of the same request about a container's id or name on its own node.
     pub(super) fn with_container(&self, container: &str) -> String {
         format!("/containers/{container}{}", self.action)
     }
+}
+
+/// Splits `n2/web` into the node and the container; `web` and `/web` have no node.
+pub(super) fn split_node(name: &str) -> (Option<&str>, &str) {
+    name.split_once('/').map_or((None, name), |(node, container)| ((!node.is_empty()).then_some(node), container))
+}
+
+/// Whether a path is that of `network connect` or `network disconnect`.
+pub(super) fn is_network_change(path: &str) -> bool {
+    matches!(path.strip_prefix("/networks/").and_then(|rest| rest.split_once('/')), Some((_, "connect" | "disconnect")))
 }
 
 /// The path suffixes that can follow a volume's name in a path.
@@ -130,10 +137,15 @@ pub(super) fn change_filters(uri: &Uri, change: impl FnOnce(&mut Map<String, Val
     format!("{}?{query}", uri.path()).parse().ok()
 }
 
+/// The value of a query parameter, unless it is empty.
+pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    let mut pairs = form_urlencoded::parse(uri.query()?.as_bytes());
+    pairs.find(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value.into_owned())
+}
+
 /// Whether a URI has a query parameter with a value.
 pub(super) fn has_parameter(uri: &Uri, name: &str) -> bool {
-    let query = uri.query().unwrap_or_default();
-    form_urlencoded::parse(query.as_bytes()).any(|(key, value)| key == name && !value.is_empty())
+    parameter(uri, name).is_some()
 }
 
 /// Replaces a query parameter of a URI.
@@ -159,6 +171,7 @@ mod tests {
             (Method::GET, "/containers/json/top", Some((None, "json", "/top"))),
             (Method::DELETE, "/containers/web", Some((None, "web", ""))),
             (Method::DELETE, "/containers/n2/web", Some((Some("n2"), "web", ""))),
+            (Method::DELETE, "/containers/%2Fweb", Some((None, "web", ""))),
             (Method::GET, "/containers/json", None),
             (Method::POST, "/containers/create", None),
             (Method::GET, "/containers//json", None),
