@@ -160,7 +160,7 @@ fn network_connect_and_commit_find_tasks_and_the_containers_of_other_nodes() -> 
             Err(error) => ensure!(!is_local && error.to_string().contains("is on node n2"), "{name}: {error}"),
         }
     }
-    for line in ["network connect open nosuch", "commit nosuch"] {
+    for line in ["network connect open nosuch", "commit nosuch", "run --network container:nosuch busybox true"] {
         let error = run(&cluster, line).err().context(line)?;
         ensure!(error.to_string().contains("No such container: nosuch"), "{line}: {error}");
     }

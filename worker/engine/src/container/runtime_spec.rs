@@ -172,10 +172,11 @@ impl Engine {
 
     /// The first process of a container that runs.
     async fn process_of(&self, reference: &str) -> Result<i32> {
-        let id = self.find(reference).map_or_else(|_| reference.to_owned(), |entry| entry.record().id.clone());
-        match self.0.runtime.state(&id).await {
-            Ok(State::Running { pid, .. }) => Ok(pid),
-            _ => Err(Error::Conflict(format!("cannot join the namespace of a non running container: {reference}"))),
+        let id = self.find(reference).map(|entry| entry.record().id.clone());
+        if let Ok(State::Running { pid, .. }) = self.0.runtime.state(id.as_deref().unwrap_or(reference)).await {
+            return Ok(pid);
         }
+        id?;
+        Err(Error::Conflict(format!("cannot join the namespace of a non running container: {reference}")))
     }
 }
