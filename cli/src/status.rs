@@ -162,7 +162,10 @@ impl Cluster {
 
     /// A summary, then each problem with the command that shows more. `width`: that of the terminal.
     fn summary(&self, width: usize, max_lines: usize) -> String {
-        let running = self.tasks.iter().filter(|task| task.text("Status.State") == "running").count();
+        // A task keeps its last reported state while its node is down.
+        let down: Vec<&Value> = self.nodes.iter().filter(|node| node.text("Status.State") == "down").collect();
+        let is_lost = |task: &Value| down.iter().any(|node| node["ID"] == task["NodeID"]);
+        let running = self.tasks.iter().filter(|task| task.text("Status.State") == "running" && !is_lost(task)).count();
         let managers = self.nodes.iter().filter(|node| node.text("Spec.Role") == "manager").count();
         // Drained nodes come last, because a user has requested that state.
         let (drained, others): (Vec<_>, Vec<_>) =
@@ -288,7 +291,7 @@ mod tests {
                 (_, "n1") => "",
                 _ => "no heartbeat since the leader changed",
             };
-            json!({ "Description": { "Hostname": name }, "Status": { "State": state, "Message": message },
+            json!({ "ID": name, "Description": { "Hostname": name }, "Status": { "State": state, "Message": message },
                     "Spec": { "Role": "manager", "Availability": availability } })
         };
         let service = |id: &str, name: &str, running: i64, desired: i64| {
@@ -305,6 +308,7 @@ mod tests {
                 task("a", "rejected", long),
                 task("b", "failed", "task: non-zero exit (1)"),
                 task("c", "running", ""),
+                json!({ "ServiceID": "c", "NodeID": "n2", "Status": { "State": "running" } }),
             ],
         };
         let shown = [80, 160].map(|width| format!("{width} columns\n{}", cluster.summary(width, MAX_LINES)));

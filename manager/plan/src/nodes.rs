@@ -314,7 +314,7 @@ pub fn node_problem(state: &State, task: &Task) -> Option<String> {
 }
 
 /// Whether the state of a task can't be determined, because its node is down or was removed.
-pub(crate) fn is_lost(state: &State, task: &Task) -> bool {
+pub fn is_lost(state: &State, task: &Task) -> bool {
     !task.node_id.is_empty() && state.node(&task.node_id).is_none_or(|n| node_state(&n) == NodeState::Down)
 }
 

@@ -1,5 +1,6 @@
 //! Calls for services. They change only the service; the leader's plans then change its tasks.
 
+use skep_plan::nodes::is_lost;
 use skep_plan::validate;
 use skep_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
@@ -157,7 +158,8 @@ fn count(state: &State, service: &Service) -> ServiceView {
     let mut shown = ServiceView { service: Some(service.clone()), ..ServiceView::default() };
     for task in state.tasks_of_service(&service.id).filter(|task| !task.job || service.is_in_run(task)) {
         let in_service = task.in_service();
-        shown.running += u64::from(in_service && task.observed() == TaskState::Running);
+        // A task that can't move, such as one of a global service, stays in service while its node is down.
+        shown.running += u64::from(in_service && task.observed() == TaskState::Running && !is_lost(state, task));
         shown.completed += u64::from(task.observed() == TaskState::Complete);
         shown.desired += u64::from(in_service);
     }

@@ -168,6 +168,23 @@ fn network_connect_and_commit_find_tasks_and_the_containers_of_other_nodes() -> 
 }
 
 #[test]
+fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
+    let cluster = Cluster::up("other-down", 2, 1)?;
+    cluster.load_shell("n1")?;
+    run(&cluster, "service create -d --name each --mode global busybox sleep 1000")?;
+    cluster.wait_for_tasks("n1", "each", 2)?;
+    cluster.lab.kill("n2")?;
+    eventually("the outage in the list of services", || {
+        let replicas = run(&cluster, "service ls --format {{.Replicas}}")?;
+        ensure!(replicas == "1/2", "{replicas}");
+        Ok(())
+    })?;
+    let status = String::from_utf8(cluster.lab.skep("n1", &["status"])?.stdout)?;
+    ensure!(status.contains("1 task runs") && status.contains("1 of 2 tasks run; node n2 is down"), "{status}");
+    cluster.down()
+}
+
+#[test]
 fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     let cluster = Cluster::up("other-nodes", 4, 1)?;
     cluster.load_shell("n1")?;
