@@ -298,7 +298,7 @@ macro_rules! secrets_and_configs {
                 let users = users(state, TaskState::Running, |spec| uses(spec, &object.id));
                 let name = object.name();
                 let services = if users.len() == 1 { "service" } else { "services" };
-                check_unused(&users, |users| {
+                check_unused(&users, |user| user.name.clone(), |users| {
                     format!("{} '{name}' is in use by the following {services}: {users}", $word)
                 })
             }
@@ -316,30 +316,43 @@ secrets_and_configs! {
     |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id == id);
 }
 
-/// A service that uses an object.
+/// A service or a user's container that uses an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct User {
+    /// `service` or `container`.
+    kind: &'static str,
     name: String,
     /// The service is being removed, and its tasks will end soon.
     removing: bool,
 }
 
 impl User {
-    fn of(service: &Service) -> Self {
-        let name = match service.attached_container() {
-            Some(container) => format!("of container {}", container.chars().take(12).collect::<String>()),
-            None => service.name().to_owned(),
+    fn of(state: &State, service: &Service) -> Self {
+        let removing = service.removing;
+        let Some(id) = service.attached_container() else {
+            return Self { kind: "service", name: service.name().to_owned(), removing };
         };
-        Self { name, removing: service.removing }
+        // The first alias is the container's name.
+        let alias = service.spec().task().networks.iter().flat_map(|network| &network.aliases).next();
+        let name = alias.map_or(id, String::as_str);
+        let node_id = service.attached_node().unwrap_or_default();
+        let node = state.node(node_id);
+        let node = node.as_ref().map_or(node_id, |node| &node.description().hostname);
+        Self { kind: "container", name: format!("{name} ({id:.12}) on node {node}"), removing }
+    }
+
+    /// The kind and the name: `service web`.
+    fn described(&self) -> String {
+        format!("{} {}", self.kind, self.name)
     }
 }
 
-/// Fails if there are users. `text` creates the message from their names.
-fn check_unused(users: &[User], text: impl FnOnce(String) -> String) -> Result<(), Error> {
+/// Fails if there are users. `text` creates the message from the list of their names, which `name` creates.
+fn check_unused(users: &[User], name: fn(&User) -> String, text: impl FnOnce(String) -> String) -> Result<(), Error> {
     // Names users that are being removed only if there are no others.
     let ending = users.iter().all(|user| user.removing);
     let named = users.iter().filter(|user| ending || !user.removing);
-    let names = named.map(|user| user.name.as_str()).collect::<Vec<_>>().join(", ");
+    let names = named.map(name).collect::<Vec<_>>().join(", ");
     match users {
         [] => Ok(()),
         _ if ending => Err(Error::Draining(text(names))),
@@ -360,7 +373,7 @@ fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> V
                 .any(|t| state.task_spec(&t.service_id, t.spec_version).is_some_and(|s| uses(&s)))
         };
         if current || running() {
-            users.push(User::of(service));
+            users.push(User::of(state, service));
         }
     }
     // A service is removed before its tasks on nodes that are down.
@@ -369,6 +382,7 @@ fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> V
         if state.task_spec(&task.service_id, task.spec_version).is_some_and(|spec| uses(&spec)) {
             let name = task.name.split('.').next().unwrap_or_default();
             users.push(User {
+                kind: "service",
                 name: format!("{name}, which was removed while node {} was down", task.node_id),
                 removing: true,
             });

@@ -250,7 +250,8 @@ fn user_containers_can_join_attachable_networks() -> Result<()> {
         ensure!(shown.contains("\"far\"") && shown.contains("\"down\""), "{shown}");
         Ok(())
     })?;
-    ensure!(on("n1", &["network", "rm", "inner"]).is_err(), "a network in use was removed");
+    let refused = on("n1", &["network", "rm", "inner"]).err().context("a network in use was removed")?.to_string();
+    ensure!(refused.contains("in use by container far (") && refused.contains(") on node n2"), "{refused}");
     cluster.skep("n1", &["node", "rm", "n2"])?;
     for network in ["open", "inner", "closed"] {
         eventually("the network is free", || on("n1", &["network", "rm", network]).map(drop))?;

@@ -286,8 +286,7 @@ pub(super) fn check_address(state: &State, network: &Network, address: &str, con
 /// The name of a service for messages, or of the container whose attachment it represents.
 fn user(state: &State, service_id: &str) -> String {
     let Some(service) = state.service(service_id) else { return format!("service {service_id}") };
-    let name = User::of(&service).name;
-    if service.attached_container().is_some() { name.replacen("of ", "", 1) } else { format!("service {name}") }
+    User::of(state, &service).described()
 }
 
 /// Checks that the network is not in use.
@@ -295,12 +294,12 @@ pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
     let mut users = users(state, TaskState::Complete, |task| task.networks.iter().any(|n| n.target == network.id));
     if network.spec().ingress {
         let publishes = |s: &&Arc<Service>| !s.removing && s.spec().endpoint().ports.iter().any(is_mesh);
-        users.extend(state.services().filter(publishes).map(|s| User { name: s.name().to_owned(), removing: false }));
+        users.extend(state.services().filter(publishes).map(|s| User::of(state, s)));
     }
-    users.extend(state.services().filter(|s| s.removing && has_address(s, &network.id)).map(|s| User::of(s)));
+    users.extend(state.services().filter(|s| s.removing && has_address(s, &network.id)).map(|s| User::of(state, s)));
     users.sort();
     users.dedup();
-    check_unused(&users, |users| format!("network {} is in use by service {users}", network.name()))
+    check_unused(&users, User::described, |users| format!("network {} is in use by {users}", network.name()))
 }
 
 /// Whether the service has a virtual IP address on the network. A service that is being removed keeps it until the planner removes
