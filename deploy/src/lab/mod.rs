@@ -349,6 +349,7 @@ impl Lab {
     /// Kills a machine: everything on it ends at once. A stopped one stays stopped.
     pub fn kill(&self, machine: &str) -> Result<()> {
         self.known(machine)?;
+        teardown::thaw(&self.layout.node_cgroup(machine));
         self.init(machine).map_or(Ok(()), |init| init.kill())
     }
 

@@ -16,9 +16,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 
 /// Removes everything that belongs to the lab. `say` gets a line before each step that may take long.
 pub(super) fn remove(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<()> {
-    for root in cgroup_roots() {
-        thaw(&root.join(layout.cgroup()));
-    }
+    thaw(&layout.cgroup());
     let mut errors = Vec::new();
     let machines = machines(layout);
     if !machines.is_empty() {
@@ -127,8 +125,12 @@ fn cgroup_roots() -> Vec<PathBuf> {
     roots
 }
 
-/// Thaws paused containers, because even SIGKILL does not end frozen processes.
-fn thaw(dir: &Path) {
+/// Thaws the paused containers below a cgroup, because even SIGKILL does not end frozen processes.
+pub(super) fn thaw(cgroup: &str) {
+    cgroup_roots().iter().for_each(|root| thaw_tree(&root.join(cgroup)));
+}
+
+fn thaw_tree(dir: &Path) {
     for (file, value) in [("freezer.state", "THAWED"), ("cgroup.freeze", "0")] {
         // Each kind of hierarchy has one of the files.
         let _ = fs::OpenOptions::new()
@@ -136,7 +138,7 @@ fn thaw(dir: &Path) {
             .open(dir.join(file))
             .and_then(|mut file| file.write_all(value.as_bytes()));
     }
-    subdirectories(dir).iter().for_each(|child| thaw(child));
+    subdirectories(dir).iter().for_each(|child| thaw_tree(child));
 }
 
 /// Removes a cgroup and all below it, once their processes have ended.

@@ -173,6 +173,8 @@ fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
     cluster.load_shell("n1")?;
     run(&cluster, "service create -d --name each --mode global busybox sleep 1000")?;
     cluster.wait_for_tasks("n1", "each", 2)?;
+    // A paused container must not keep the machine alive.
+    cluster.skep("n2", &["pause", cluster.skep("n2", &["ps", "--quiet"])?.trim()])?;
     cluster.lab.kill("n2")?;
     eventually("the outage in the list of services", || {
         let replicas = run(&cluster, "service ls --format {{.Replicas}}")?;
