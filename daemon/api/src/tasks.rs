@@ -18,6 +18,8 @@ use super::params::{Params, Path};
 use super::{ApiError, ApiVersion, Swarm, convert, logs, networks, nodes};
 
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
+/// The label with the name of a service's stack.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 pub(super) fn routes(swarm: Swarm, logs: Arc<dyn TaskLogs>) -> Router {
     Router::new()
@@ -53,6 +55,13 @@ async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Val
             && matches_filters(task, view, &filters)
     });
     let mut chosen: Vec<v1::TaskView> = chosen.cloned().collect();
+    // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum exceeds the length
+    // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
+    if filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL)) {
+        let existing = services_by_id(&swarm, control.as_ref()).await?;
+        let is_over = |task: &v1::Task| task.observed().is_terminal() && !existing.contains_key(&task.service_id);
+        chosen.retain(|view| !view.task.as_ref().is_some_and(is_over));
+    }
     if let Some(services) = &watched {
         inherit_errors(&mut chosen);
         // Clients that watch a job expect slots that start at 0.
@@ -170,8 +179,13 @@ async fn watched(
     if filters.flag("_up-to-date")? != Some(true) {
         return Ok(None);
     }
+    services_by_id(swarm, control).await.map(Some)
+}
+
+/// All services, except those that are being removed.
+async fn services_by_id(swarm: &Swarm, control: &Control) -> Result<BTreeMap<String, v1::Service>, ApiError> {
     let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
-    Ok(Some(views.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect()))
+    Ok(views.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect())
 }
 
 async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {

@@ -230,7 +230,12 @@ fn tasks_stay_with_their_volume(docker: &Docker<'_>) -> Result<()> {
         assert_eq!(node, home, "the task doesn't run on its volume's node");
         task = next;
     }
-    docker.run("n1", &["stack", "rm", "kept"])?;
+    if docker.run("n1", &["stack", "rm", "--help"])?.contains("--detach") {
+        docker.run("n1", &["stack", "rm", "--detach=false", "kept"])?;
+        assert_eq!(docker.run(&home, &["ps", "--quiet", "--filter", "name=kept_kept"])?, "", "it returned too early");
+    } else {
+        docker.run("n1", &["stack", "rm", "kept"])?;
+    }
     eventually("the volume is unused", || docker.run(&home, &["volume", "rm", "kept_data"]))?;
     Ok(())
 }
