@@ -232,7 +232,7 @@ impl Worker {
             attachments::report(&current, &self.0.statuses, &self.0.engine, &mut reported);
             // Only after the first assignment is it known which containers are not wanted any more.
             if !adopted.load(Ordering::Acquire) && current.is_confirmed() {
-                adopted.store(self.0.containers.adopt_leftovers().await, Ordering::Release);
+                adopted.store(self.0.containers.remove_leftovers().await, Ordering::Release);
             }
             tokio::select! {
                 changed = assigned.changed() => if changed.is_err() { return },
@@ -372,7 +372,7 @@ impl Worker {
     /// Ends the session and the supervisors. Containers and networks are kept.
     pub async fn shutdown(&self) {
         self.0.background.stop.cancel();
-        self.0.containers.drain(DRAIN_TIMEOUT).await;
+        self.0.containers.stop_supervisors(DRAIN_TIMEOUT).await;
         self.0.background.tasks.close();
         self.0.background.tasks.wait().await;
         let assignments = self.assignments();

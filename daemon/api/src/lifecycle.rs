@@ -247,10 +247,10 @@ async fn prune(
     let filters = params.filters(&["until", "label", "label!"])?;
     let until = filters.get("until").first().map(|t| super::clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
     let (mut deleted, mut freed) = (Vec::new(), 0);
-    for ContainerInfo { record, life, .. } in engine.list() {
+    for ContainerInfo { record, run_state, .. } in engine.list() {
         let labels = record.spec.clone().unwrap_or_default().labels;
         let kept = filters.has("label!") && filters.labels("label!", &labels);
-        if kept || record.created_ns > until || !filters.labels("label", &labels) || life.phase.is_running() {
+        if kept || record.created_ns > until || !filters.labels("label", &labels) || run_state.phase.is_running() {
             continue;
         }
         let size = engine.size(&record.id).await.unwrap_or(0);

@@ -56,7 +56,7 @@ impl Stats {
         node: &dyn NodeInfo,
         container: &ContainerInfo,
     ) -> Result<Option<Self>, ApiError> {
-        let Phase::Running { pid, .. } = container.life.phase else { return Ok(None) };
+        let Phase::Running { pid, .. } = container.run_state.phase else { return Ok(None) };
         let used = engine.runtime().stats(&container.record.id).await.map_err(|e| ApiError::internal(e.to_string()))?;
         let of_machine = u64::try_from(node.facts().await.resources.memory_bytes).unwrap_or_default();
         Ok(Some(Self {

@@ -60,7 +60,7 @@ impl UsageHistory {
             let mut newest = Vec::new();
             for container in engine.list() {
                 // A container may end meanwhile.
-                if let Phase::Running { pid, .. } = container.life.phase
+                if let Phase::Running { pid, .. } = container.run_state.phase
                     && let Ok(used) = engine.runtime().stats(&container.record.id).await
                 {
                     let reading = Reading::new(clock::now_ns(), used.cpu_ns, used.memory_bytes, &network_use(pid));

@@ -1,4 +1,4 @@
-//! Decides whether and when a task that ended by itself is restarted: another task is created in its slot.
+//! Decides whether and when a task that ended by itself is replaced: another task is created in its slot.
 //!
 //! Each task stores the restart history of its slot, so that decisions do not depend on the number of ended tasks that
 //! are kept.

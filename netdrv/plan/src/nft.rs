@@ -1,8 +1,8 @@
 //! Skep's nftables tables: their [`rules`], the [`key`]s of their sets, and the observed state. [`diff_tables`] computes
 //! the operations that change an observed table into a wanted one.
 //!
-//! Rules with the same tag are equal. The driver reports a rule without a tag if its expressions are not those of this
-//! version.
+//! A tag names a rule and its arguments, so rules with the same tag are equal. The driver reports an empty tag for a
+//! rule whose expressions differ from those that this version of Skep writes.
 
 pub mod key;
 pub(crate) mod rules;
@@ -27,7 +27,7 @@ pub fn table_id(family: Family) -> TableId {
 
 /// Whether an observed table prevents forwarding between links that Skep did not create.
 #[must_use]
-pub fn confines_others(table: &ObservedTable) -> bool {
+pub fn drops_between_other_links(table: &ObservedTable) -> bool {
     table.chains.get("forward").is_some_and(|tags| tags.iter().any(|tag| tag.starts_with(DROP_BETWEEN_OTHERS)))
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use skep_net_kernel::nft::{Batch, Chain, ChainType, Hook, TableId};
 use skep_net_plan::{
-    Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, confines_others, slots_of,
+    Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, drops_between_other_links, slots_of,
 };
 use tokio::task::spawn_blocking;
 
@@ -158,7 +158,7 @@ impl Reconciler {
         }
         let own = observed.and_then(|observed| observed.tables.iter().find(|(id, _)| id.family == Family::Ip));
         let router = match own {
-            Some((_, table)) => !confines_others(table),
+            Some((_, table)) => !drops_between_other_links(table),
             None => {
                 let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
                 let namespace = node.namespace.clone();

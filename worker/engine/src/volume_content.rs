@@ -135,7 +135,7 @@ impl Engine {
         let users = self.0.volumes.users(volume).into_iter();
         users
             .filter_map(|id| self.inspect(&id).ok())
-            .filter(|container| matches!(container.life.phase, skep_lifecycle::Phase::Running { .. }))
+            .filter(|container| matches!(container.run_state.phase, skep_lifecycle::Phase::Running { .. }))
             .collect()
     }
 }

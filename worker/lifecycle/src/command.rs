@@ -23,7 +23,7 @@ pub enum Command {
     AwaitReady,
     /// Wait until the process ends, or a task is unhealthy.
     AwaitExit,
-    /// Wait until the balancers have removed the task.
+    /// Wait a fixed time, so that the balancers can remove the task.
     AwaitDrained,
     /// Ask the process to stop; kill it after the grace period; wait until it has ended.
     StopContainer,
@@ -64,8 +64,8 @@ impl Command {
         matches!(self, Self::AwaitReady | Self::AwaitExit | Self::AwaitDrained | Self::AwaitRestart(_) | Self::Rest)
     }
 
-    /// Whether a failure of the command means that the container could not be started. Other commands are repeated, or else a
-    /// process, namespace or file would be left.
+    /// Whether a failure of the command means that the container could not be started. Other commands are repeated after a
+    /// failure, so that no process, namespace or file remains.
     pub fn is_part_of_start(self) -> bool {
         match self {
             Self::BeginRun

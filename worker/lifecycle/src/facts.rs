@@ -116,8 +116,9 @@ pub struct Facts {
     pub process: Process,
     /// Whether the process of a task accepts connections.
     pub readiness: Readiness,
-    /// The process was asked to stop, by this daemon or an earlier one.
-    pub stop_sent: bool,
+    /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count, so that
+    /// the managers replace the task.
+    pub stop_ordered: bool,
     /// A run has ended, and clients have not been told yet.
     pub end_unreported: bool,
     /// Restarts by the restart policy.

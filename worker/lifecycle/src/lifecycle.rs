@@ -131,8 +131,8 @@ impl Lifecycle {
         let Self { goal, facts } = self;
         let run = Run {
             code: exit.code,
-            // A container that is stopped because it is unhealthy has ended by itself.
-            was_stopped: goal.desired != Desired::Running || (facts.stop_sent && !facts.is_unhealthy()),
+            // The restart policy also applies after a stop for a failed health check.
+            was_stopped: goal.desired != Desired::Running || (facts.stop_ordered && !facts.is_unhealthy()),
             lasted: skep_proto::time::duration(exit.at_ns.saturating_sub(facts.process.started_ns)),
             delay: facts.restarts.delay,
             restarts: facts.restarts.count,
@@ -182,8 +182,8 @@ impl Lifecycle {
         }
     }
 
-    /// Records that a command has succeeded. Commands with a result call [`Self::started`] or [`Self::exited`] instead, or set
-    /// [`Facts::readiness`].
+    /// Records that a command has succeeded. The caller records its result first, with [`Self::started`], [`Self::exited`]
+    /// or [`Facts::readiness`].
     pub fn completed(&mut self, command: Command) {
         let facts = &mut self.facts;
         match command {
@@ -197,7 +197,8 @@ impl Lifecycle {
             Command::ReportEnd(after) => self.end_reported(after),
             Command::AwaitRestart(_) => facts.restarts.is_due = true,
             Command::RenewContainer => {
-                (facts.container, facts.readiness, facts.stop_sent) = (Container::Created, Readiness::Pending, false);
+                (facts.container, facts.readiness, facts.stop_ordered) =
+                    (Container::Created, Readiness::Pending, false);
                 facts.restarts = Restarts { count: facts.restarts.count + 1, ..Restarts::default() };
             }
             Command::RemoveContainer => facts.container = Container::Absent,
@@ -244,9 +245,9 @@ impl Lifecycle {
         (self.facts.container, self.facts.process) = (Container::Running, process);
     }
 
-    /// Records that the stop signal is sent. A task that a user stops counts as having ended by itself.
+    /// Records the reason of a stop that begins: see [`Facts::stop_ordered`].
     pub fn stopping(&mut self) {
-        self.facts.stop_sent |= self.goal.desired >= Desired::Stopped || self.facts.is_unhealthy();
+        self.facts.stop_ordered |= self.goal.desired >= Desired::Stopped || self.facts.is_unhealthy();
     }
 
     /// Records the exit of the process.
@@ -255,8 +256,9 @@ impl Lifecycle {
         (self.facts.end_unreported, self.facts.restarts.is_due) = (true, false);
     }
 
-    /// Records that a command has failed. A failed start is permanent. A failed stop or removal cancels the user's request. In
-    /// all other cases, [`Self::next`] gives the same command again.
+    /// Records that a command has failed. After a failed start, a task ends, and a user's container waits for the next request.
+    /// A failed stop or removal cancels the user's request. In all other cases,
+    /// [`Self::next`] gives the same command again.
     pub fn failed(&mut self, command: Command, failure: Failure) {
         if command.is_part_of_start() {
             // The sandbox or the container may exist partly, so they must be cleaned up.

@@ -17,7 +17,7 @@ impl Lifecycle {
             _ if goal.desired == Desired::Gone => TaskState::Remove,
             (Container::Exited(exit), _) if is_at_rest => match exit.code {
                 _ if facts.is_unhealthy() => TaskState::Failed,
-                _ if facts.stop_sent => TaskState::Shutdown,
+                _ if facts.stop_ordered => TaskState::Shutdown,
                 0 => TaskState::Complete,
                 _ => TaskState::Failed,
             },

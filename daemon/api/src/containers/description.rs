@@ -128,7 +128,7 @@ impl Containers {
 
     /// A container as the API shows it.
     async fn describe(&self, container: ContainerInfo) -> Container {
-        let ContainerInfo { owner, record, life } = &container;
+        let ContainerInfo { owner, record, run_state } = &container;
         let wanted = record.spec.clone().unwrap_or_default();
         let made = self.engine.runtime().inspect(&record.id).await.ok().map(|made| made.spec);
         let made = made.unwrap_or_else(|| {
@@ -138,7 +138,7 @@ impl Containers {
         });
         let selinux = self.engine.runtime().labels(&made);
         let networks = self.engine.networks();
-        let running = matches!(life.phase, Phase::Running { .. });
+        let running = matches!(run_state.phase, Phase::Running { .. });
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
             if let Owner::Task(task_id) = owner
@@ -160,7 +160,7 @@ impl Containers {
         Container {
             image: wanted.image,
             labels: wanted.labels,
-            status: status(life, paused, self.engine.health(&record.id), self.engine.execs_of(&record.id)),
+            status: status(run_state, paused, self.engine.health(&record.id), self.engine.execs_of(&record.id)),
             command: made.process.args,
             hostname: made.names.hostname,
             selinux,
@@ -214,15 +214,15 @@ impl Containers {
 }
 
 /// The state of a container.
-fn status(life: &RunState, paused: bool, health: Option<Health>, execs: Vec<String>) -> ContainerStatus {
-    let mut status = ContainerStatus { error: life.error.clone(), health, execs, ..ContainerStatus::default() };
-    if let Some(exit) = &life.exit {
+fn status(run_state: &RunState, paused: bool, health: Option<Health>, execs: Vec<String>) -> ContainerStatus {
+    let mut status = ContainerStatus { error: run_state.error.clone(), health, execs, ..ContainerStatus::default() };
+    if let Some(exit) = &run_state.exit {
         status.exit_code = exit.code;
         status.oom_killed = exit.oom_killed;
         status.started_ns = exit.started_ns;
         status.finished_ns = exit.at_ns;
     }
-    match life.phase {
+    match run_state.phase {
         Phase::Created => status.state = ContainerState::Created,
         Phase::Running { pid, started_ns } => {
             status.state = if paused { ContainerState::Paused } else { ContainerState::Running };

@@ -23,9 +23,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// How long balancers may take to remove an unhealthy task, before the task is stopped.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
-/// Describes a command for errors and for a task's status; `None` if the command may wait indefinitely.
+/// Describes a command for errors and for a task's status; `None`: a long duration is normal, and needs no explanation.
 pub(crate) fn describe(command: Command) -> Option<&'static str> {
     Some(match command {
         Command::EnsureImage => "reading the image",
@@ -79,7 +79,8 @@ impl<S: Steps + TaskSteps> Executor<S> {
         } else {
             // Boxed, so that the supervisor of an idle container stays small.
             let work = Box::pin(self.change(command, lifecycle, task, request, options));
-            // Each part of an image's transfer has its own deadline. Two tasks must never write to one volume.
+            // `EnsureImage` has a deadline for each part of the transfer. `Reserve` must wait until the other task has
+            // released the volume, however long that takes.
             match describe(command).filter(|_| !matches!(command, Command::EnsureImage | Command::Reserve)) {
                 Some(step) => timeout(STEP_TIMEOUT, work).await.unwrap_or_else(|_| {
                     Err(Error::Failed(format!("{step} took longer than {} s", STEP_TIMEOUT.as_secs())))
@@ -156,7 +157,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         options: RequestOptions,
     ) -> Result<()> {
         // A stop that is repeated, also by the next daemon, sends no second signal.
-        if !lifecycle.facts.stop_sent || lifecycle.goal.stop_requested {
+        if !lifecycle.facts.stop_ordered || lifecycle.goal.stop_requested {
             let own = self.steps.stop_signal(&self.entry).await;
             options.signal.or(own).inspect(|&signal| self.emit(Action::Kill { signal }));
         }
@@ -180,7 +181,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             self.emit(Action::Die { exit_code: *code });
             self.steps.emit_attachment_events(&self.entry, false);
         }
-        let was_stopped = lifecycle.facts.stop_sent || lifecycle.goal.stop_requested;
+        let was_stopped = lifecycle.facts.stop_ordered || lifecycle.goal.stop_requested;
         if was_stopped && !matches!(request, Some(Request::Remove { .. })) {
             self.emit(Action::Stop);
         }
@@ -207,7 +208,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         match command {
             Command::AwaitReady => self.await_ready(task, started_ns).await,
             Command::AwaitDrained => {
-                sleep(DRAIN_TIMEOUT).await;
+                sleep(DRAIN_DELAY).await;
                 Readiness::Drained
             }
             _ => {

@@ -221,8 +221,8 @@ impl Engine {
         self.0.execs.forget(id);
         self.0.checks.forget(id);
         self.containers().remove(id);
-        drop(entry.take_waiting());
-        entry.life.send_modify(|life| life.phase = Phase::Removed);
+        drop(entry.take_waiting_clients());
+        entry.run_state.send_modify(|run_state| run_state.phase = Phase::Removed);
         Ok(())
     }
 
@@ -262,14 +262,14 @@ impl Engine {
     /// `NotFound`.
     pub async fn wait(&self, reference: &str, condition: WaitCondition) -> Result<(i32, String)> {
         let entry = self.find(reference)?;
-        let mut life = entry.life.subscribe();
-        let ends = life.borrow().ends;
-        let met = |life: &RunState| match condition {
-            WaitCondition::NotRunning => !life.phase.is_active() || life.ends > ends,
-            WaitCondition::NextExit => life.ends > ends || life.phase == Phase::Removed,
-            WaitCondition::Removed => life.phase == Phase::Removed,
+        let mut run_state = entry.run_state.subscribe();
+        let ends = run_state.borrow().ends;
+        let met = |run_state: &RunState| match condition {
+            WaitCondition::NotRunning => !run_state.phase.is_active() || run_state.ends > ends,
+            WaitCondition::NextExit => run_state.ends > ends || run_state.phase == Phase::Removed,
+            WaitCondition::Removed => run_state.phase == Phase::Removed,
         };
-        let last = life.wait_for(met).await.map_err(|_| Error::container(reference))?;
+        let last = run_state.wait_for(met).await.map_err(|_| Error::container(reference))?;
         Ok((last.exit.as_ref().map_or(0, |exit| exit.code), last.error.clone()))
     }
 

@@ -131,7 +131,9 @@ impl Engine {
         }
         if let Some(exit) = facts.exit() {
             self.release_after_exit(entry);
-            entry.life.send_modify(|life| (life.phase, life.exit) = (Phase::Exited, Some(exit.clone())));
+            entry
+                .run_state
+                .send_modify(|run_state| (run_state.phase, run_state.exit) = (Phase::Exited, Some(exit.clone())));
         } else if facts.container == Container::Running {
             // The check still runs if only the agent was restarted.
             if self.0.checks.health(&record.id).is_none() {

@@ -74,8 +74,8 @@ impl Engine {
         self.request(&entry, entry.lock().await, Request::Restart, options).await
     }
 
-    /// Sends a signal to a container's process. SIGKILL and the stop signal also prevent restarts. Waits for the exit
-    /// only after SIGKILL.
+    /// Sends a signal to a container's process. For a user's container, SIGKILL and the stop signal also prevent restarts.
+    /// Waits for the exit only after SIGKILL.
     ///
     /// # Errors
     /// `Conflict` if the container does not run.
@@ -92,7 +92,7 @@ impl Engine {
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
             self.change(&entry, |record| record.wanted = false)?;
         }
-        let (mut life, ends) = (entry.life.subscribe(), entry.life.borrow().ends);
+        let (mut run_state, ends) = (entry.run_state.subscribe(), entry.run_state.borrow().ends);
         self.0.runtime.signal(&record.id, signal).await.map_err(|error| match error {
             // The process has just exited.
             skep_runtime::Error::NotRunning(_) => cannot_kill(refused(&record, Refusal::NotRunning)),
@@ -100,7 +100,7 @@ impl Engine {
         })?;
         self.emit(&record, Action::Kill { signal });
         if signal == SIGKILL {
-            let ended = life.wait_for(|life| life.ends > ends || life.phase == Phase::Removed);
+            let ended = run_state.wait_for(|run_state| run_state.ends > ends || run_state.phase == Phase::Removed);
             if tokio::time::timeout(KILL_TIMEOUT, ended).await.is_err() {
                 let name = &record.name;
                 return Err(Error::Failed(format!(
@@ -115,7 +115,7 @@ impl Engine {
     /// removes its anonymous volumes. A task's container that runs is only killed, because the managers need its exit status.
     ///
     /// # Errors
-    /// `Conflict` if it runs.
+    /// `Conflict` if it runs and `force` is false.
     pub async fn remove(&self, reference: &str, force: bool, volumes: bool) -> Result<()> {
         let entry = self.find(reference)?;
         let lock = if force { self.lock_within(&entry, FORCED_LOCK_TIMEOUT).await } else { entry.lock().await };
@@ -148,7 +148,7 @@ impl Engine {
         }
         if request != Request::Start && entry.phase() == Phase::Restarting {
             // There is no process whose end the supervisor could report.
-            entry.life.send_modify(|life| life.phase = Phase::Exited);
+            entry.run_state.send_modify(|run_state| run_state.phase = Phase::Exited);
             if matches!(request, Request::Stop | Request::Restart) {
                 self.emit(&entry.record(), Action::Stop);
             }

@@ -33,7 +33,7 @@ pub struct ContainerInfo {
     /// Its specification.
     pub record: Arc<LocalContainer>,
     /// Its state.
-    pub life: RunState,
+    pub run_state: RunState,
 }
 
 /// The lock of a container. Its holder may change the container.
@@ -44,16 +44,16 @@ pub(crate) type ContainerLock = OwnedMutexGuard<()>;
 pub(crate) struct ContainerEntry {
     pub(crate) owner: Owner,
     record: watch::Sender<Arc<LocalContainer>>,
-    pub(crate) life: watch::Sender<RunState>,
+    pub(crate) run_state: watch::Sender<RunState>,
     lock: Arc<tokio::sync::Mutex<()>>,
     /// Holds at most one request, because each request has the lock.
     requests: mpsc::Sender<Box<UserRequest>>,
     /// Clients that read the output of its current run.
     pub(crate) readers: watch::Sender<usize>,
-    pending: Mutex<SupervisorInputs>,
+    supervisor_inputs: Mutex<SupervisorInputs>,
 }
 
-/// What the supervisor takes later.
+/// Values that are stored until the supervisor needs them.
 #[derive(Debug)]
 struct SupervisorInputs {
     requests: Option<mpsc::Receiver<Box<UserRequest>>>,
@@ -68,17 +68,21 @@ impl ContainerEntry {
         Self {
             owner,
             record: watch::Sender::new(Arc::new(record)),
-            life: watch::Sender::default(),
+            run_state: watch::Sender::default(),
             lock: Arc::default(),
             requests,
             readers: watch::Sender::new(0),
-            pending: Mutex::new(SupervisorInputs { requests: Some(receiver), clients: Vec::new(), health_check: None }),
+            supervisor_inputs: Mutex::new(SupervisorInputs {
+                requests: Some(receiver),
+                clients: Vec::new(),
+                health_check: None,
+            }),
         }
     }
 
-    fn pending(&self) -> MutexGuard<'_, SupervisorInputs> {
+    fn supervisor_inputs(&self) -> MutexGuard<'_, SupervisorInputs> {
         // Each field is still valid after a panic.
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.supervisor_inputs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until no other request or change has the container's lock.
@@ -104,30 +108,30 @@ impl ContainerEntry {
 
     /// The requests for the container's one supervisor.
     pub(crate) fn take_requests(&self) -> mpsc::Receiver<Box<UserRequest>> {
-        let requests = self.pending().requests.take();
+        let requests = self.supervisor_inputs().requests.take();
         debug_assert!(requests.is_some(), "container {} has two supervisors", self.record().id);
         requests.unwrap_or_else(|| mpsc::channel(1).1)
     }
 
-    pub(crate) fn wait_for_streams(&self, client: WaitingClient) {
-        let clients = &mut self.pending().clients;
+    pub(crate) fn add_waiting_client(&self, client: WaitingClient) {
+        let clients = &mut self.supervisor_inputs().clients;
         clients.retain(WaitingClient::is_connected);
         clients.push(client);
     }
 
     /// The clients that wait for the next run.
-    pub(crate) fn take_waiting(&self) -> Vec<WaitingClient> {
-        std::mem::take(&mut self.pending().clients)
+    pub(crate) fn take_waiting_clients(&self) -> Vec<WaitingClient> {
+        std::mem::take(&mut self.supervisor_inputs().clients)
     }
 
     /// Reads the health check from the labels of the runtime's record.
     pub(crate) fn set_health_check(&self, labels: &[(String, String)]) {
-        self.pending().health_check =
+        self.supervisor_inputs().health_check =
             spec::label(labels, HEALTH_LABEL).and_then(|text| serde_json::from_str(text).ok());
     }
 
     pub(crate) fn health_check(&self) -> Option<Check> {
-        self.pending().health_check.clone()
+        self.supervisor_inputs().health_check.clone()
     }
 
     pub(crate) fn record(&self) -> Arc<LocalContainer> {
@@ -135,7 +139,7 @@ impl ContainerEntry {
     }
 
     pub(crate) fn info(&self) -> ContainerInfo {
-        ContainerInfo { owner: self.owner.clone(), record: self.record(), life: self.life.borrow().clone() }
+        ContainerInfo { owner: self.owner.clone(), record: self.record(), run_state: self.run_state.borrow().clone() }
     }
 
     /// Replaces the record in memory. The caller writes it to disk first.
@@ -152,14 +156,14 @@ impl ContainerEntry {
     }
 
     pub(crate) fn phase(&self) -> Phase {
-        self.life.borrow().phase
+        self.run_state.borrow().phase
     }
 
     /// Records that the container's process runs.
     pub(crate) fn started(&self, Process { pid, started_ns }: Process) {
-        self.life.send_modify(|life| {
-            life.phase = Phase::Running { pid, started_ns };
-            life.error.clear();
+        self.run_state.send_modify(|run_state| {
+            run_state.phase = Phase::Running { pid, started_ns };
+            run_state.error.clear();
         });
     }
 }

@@ -28,13 +28,14 @@ const NOT_CREATED: i32 = 128;
 pub(crate) trait Steps: Send + Sync + 'static {
     /// Stores that a user's container is about to run, and how often its restart policy has started it.
     fn begin_run(&self, entry: &ContainerEntry, restarts: u64) -> Result<()>;
-    /// Allocates addresses and ports, and creates the network namespace. Fails if a port of the node is in use.
+    /// Allocates the addresses and ports that the container still lacks, and creates the network namespace. Fails if a port of
+    /// the node is in use.
     fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Waits until the networks are connected.
     fn await_networks(&self, entry: &ContainerEntry) -> impl StepFuture<()>;
     /// Creates the container in the runtime. Keeps the files and the log of an earlier run.
     fn create(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl StepFuture<()>;
-    /// Creates a container that has exited again, with a new writable layer. Keeps its log.
+    /// Recreates an exited container with a new writable layer. Keeps its log.
     fn renew(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> impl StepFuture<()>;
     /// Starts the process and its health check.
     fn start(&self, entry: &ContainerEntry) -> impl StepFuture<Process>;
@@ -101,7 +102,7 @@ impl NodeSteps {
 
     /// The exit status of a container that could not be started.
     async fn failed_start(&self, entry: &ContainerEntry) -> Exit {
-        drop(entry.take_waiting());
+        drop(entry.take_waiting_clients());
         let id = entry.record().id.clone();
         self.0.0.volumes.ended(&id);
         match self.0.runtime().state(&id).await {
@@ -160,7 +161,7 @@ impl Steps for NodeSteps {
 
     async fn start(&self, entry: &ContainerEntry) -> Result<Process> {
         let (id, runtime) = (&entry.record().id, self.0.runtime());
-        streams::connect(runtime, id, entry.take_waiting()).await;
+        streams::connect(runtime, id, entry.take_waiting_clients()).await;
         let started = runtime.start(id).await.map_err(|error| start_error(entry, Operation::Start, &error))?;
         let started_ns = started.started_at.map_or_else(|| unix_ns(SystemTime::now()), timestamp_ns);
         let process = Process { pid: started.pid, started_ns };
@@ -176,7 +177,7 @@ impl Steps for NodeSteps {
     async fn wait(&self, entry: &ContainerEntry) -> Result<Exit> {
         self.recover_pid(entry).await;
         match self.0.runtime().wait(&entry.record().id).await {
-            // The managers would replace a task that may still run.
+            // Not an exit: the process may still run, and the managers would replace the task.
             Err(error) if entry.owner.is_task() && !matches!(error, skep_runtime::Error::NotFound(_)) => {
                 Err(Error::Failed(error_chain(&error)))
             }
@@ -223,15 +224,15 @@ impl Steps for NodeSteps {
         {
             tracing::warn!(container.id = entry.record().id, %error, "the end of the container can't be saved");
         }
-        entry.life.send_modify(|life| {
-            life.phase = match (after, life.phase) {
+        entry.run_state.send_modify(|run_state| {
+            run_state.phase = match (after, run_state.phase) {
                 (AfterRun::Restart(_), _) => Phase::Restarting,
-                (_, Phase::Created | Phase::Removed) => life.phase,
+                (_, Phase::Created | Phase::Removed) => run_state.phase,
                 (_, Phase::Running { .. } | Phase::Restarting | Phase::Exited) => Phase::Exited,
             };
-            life.error = facts.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
-            life.exit = Some(exit);
-            life.ends += 1;
+            run_state.error = facts.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
+            run_state.exit = Some(exit);
+            run_state.ends += 1;
         });
     }
 

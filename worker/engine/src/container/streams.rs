@@ -57,7 +57,7 @@ impl Attachment {
     /// Waits for the next run of a container.
     pub(crate) fn waiting(entry: Arc<ContainerEntry>, wanted: Attach) -> Self {
         let (client, stream) = oneshot::channel();
-        entry.wait_for_streams(WaitingClient { wanted, client });
+        entry.add_waiting_client(WaitingClient { wanted, client });
         Self { stream, _reader: ReaderGuard::new(entry) }
     }
 

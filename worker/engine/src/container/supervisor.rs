@@ -1,8 +1,8 @@
 //! The supervisor of one container: asks `skep-lifecycle` for the next command, carries it out, and asks again.
 //!
-//! Every container has a supervisor, and only the supervisor starts, stops and restarts it. The goal comes from users'
-//! requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its container is gone or when the
-//! daemon stops. In the second case the container runs on, and the next daemon supervises it.
+//! Every container has a supervisor, which starts, stops and restarts it. Only signals bypass the supervisor. The goal
+//! comes from users' requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its container
+//! is gone or when the daemon stops. In the second case the container runs on, and the next daemon supervises it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -26,6 +26,7 @@ pub(crate) struct TaskChanges {
 
 impl TaskChanges {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
+        // The directory keeps its name from earlier versions, although it also has limits.
         let (records, stored) = Records::<LocalContainer>::open(dir.join("task-connections"), |record| &record.id)?;
         stored.lost.iter().try_for_each(|id| records.remove(id))?;
         let by_container = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
@@ -107,7 +108,7 @@ impl Engine {
         });
     }
 
-    /// Restores the connections of tasks whose network namespaces still exist, and deletes the other records.
+    /// Restores the networks that users have connected to tasks. Deletes the records of tasks without a network namespace.
     pub(crate) fn recover_task_changes(&self, local: &mut Local) {
         let tasks = self.0.network.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
         let mut tasks: BTreeMap<String, String> = tasks.collect();

@@ -22,7 +22,7 @@ use crate::container::state::ContainerEntry;
 use crate::container::supervisor::{CommandOutcome, RETRY, RETRY_MAX};
 use crate::error::{Error, Result};
 
-/// How long the state of a task from an earlier daemon may be unreadable before the task is removed. Its shim may only be slow,
+/// How long the state of a task from an earlier daemon may be unreadable before the task fails. Its shim may only be slow,
 /// so it is asked several times.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// A step that takes longer is named in the task's status.
@@ -69,7 +69,7 @@ impl AssignedTask {
         });
     }
 
-    /// Describes what a slow command waits for; `None` if the command may wait indefinitely.
+    /// Describes what a slow command waits for; `None`: a long duration is normal.
     fn waits_for(&self, command: Command) -> Option<String> {
         let task = &self.container;
         let particular = match command {
@@ -107,7 +107,7 @@ impl ManagerLink {
         AssignedTask { container: Arc::clone(&self.wanted.borrow()), context: Arc::clone(&self.context) }
     }
 
-    /// Reads the existing state of the task. If it stays unreadable, the task is removed and never started. `None`: the
+    /// Reads the existing state of the task. If it stays unreadable, its container is removed, and the task fails. `None`: the
     /// daemon stops.
     pub(super) async fn find(&mut self, steps: &impl TaskSteps, entry: &Arc<ContainerEntry>) -> Option<Facts> {
         let begun = Instant::now();
@@ -120,7 +120,7 @@ impl ManagerLink {
             };
             let id = &task.container.task_id;
             if self.wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
-                tracing::warn!(task.id = id, %error, "the task's state is unreadable; removing the task");
+                tracing::warn!(task.id = id, %error, "the task's state is unreadable; removing its container");
                 let failure = Some(Failure { message: error.to_string(), rejected: false });
                 return Some(Facts {
                     container: Container::Created,
@@ -175,8 +175,8 @@ impl ManagerLink {
         }
     }
 
-    /// Runs the work of a command with the permit that it needs. A new assignment interrupts commands that wait, but not
-    /// commands that change something.
+    /// Runs the work of a command with the permit that it needs. A new assignment interrupts idle commands, and the
+    /// waits for the image, for exclusive resources and for networks.
     pub(crate) async fn perform(&mut self, command: Command, work: impl Future<Output = Result<()>>) -> CommandOutcome {
         match self.acquire_permit(command).await {
             CommandOutcome::Done(Ok(())) => {}

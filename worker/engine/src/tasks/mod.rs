@@ -45,11 +45,11 @@ pub struct TaskContainer {
     pub desired: Desired,
     /// The container, described like those of users. Its id is [`task_container_id`].
     pub container: LocalContainer,
-    /// Volumes, ports and addresses that no other task of this node may use at the same time, in words.
+    /// Volumes, ports and addresses that no other task of this node may use at the same time.
     pub exclusive: Exclusive,
     /// The reason, if the task can never run on this node.
     pub invalid: Option<String>,
-    /// Whether the node starts it again while no manager can replace it.
+    /// The restart policy that the node applies while it has no session with a manager.
     pub restart: Policy,
     /// Addresses, in its own namespace, that have to accept connections before it receives traffic.
     pub ready_at: Vec<SocketAddr>,
@@ -140,11 +140,11 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         let mut wanted = self.wanted();
         for (_, sender) in wanted.iter().filter(|(id, _)| !ids.contains(id.as_str())) {
             let gone = |task: &mut Arc<TaskContainer>| {
-                let news = task.desired != Desired::Gone;
-                if news {
+                let changed = task.desired != Desired::Gone;
+                if changed {
                     Arc::make_mut(task).desired = Desired::Gone;
                 }
-                news
+                changed
             };
             sender.send_if_modified(gone);
         }
@@ -160,7 +160,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
 
     /// Starts supervisors that remove unassigned tasks of an earlier daemon. Returns false if the tasks could not be
     /// listed.
-    async fn adopt_leftovers(&self) -> bool {
+    async fn remove_leftovers(&self) -> bool {
         let left = match self.steps.leftovers().await {
             Ok(left) => left,
             Err(error) => {
@@ -187,7 +187,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
     }
 
     /// Ends the supervisors; containers go on.
-    async fn drain(&self, within: Duration) {
+    async fn stop_supervisors(&self, within: Duration) {
         self.context.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(within, self.tasks.wait()).await.is_err() {
@@ -215,20 +215,20 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
     }
 }
 
-/// Updates the desired container. The desired state only moves forward.
-fn update(entry: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
-    if Arc::ptr_eq(entry, new) {
+/// Updates the desired container. The desired state only moves forward. Returns whether something has changed.
+fn update(current: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
+    if Arc::ptr_eq(current, new) {
         return false;
     }
-    let desired = new.desired.max(entry.desired);
+    let desired = new.desired.max(current.desired);
     let next = if desired == new.desired {
         Arc::clone(new)
     } else {
         Arc::new(TaskContainer { desired, ..TaskContainer::clone(new) })
     };
-    let news = **entry != *next;
-    *entry = next;
-    news
+    let changed = **current != *next;
+    *current = next;
+    changed
 }
 
 /// The tasks of the swarm that this node is in.
@@ -243,7 +243,7 @@ impl std::fmt::Debug for Tasks {
 }
 
 impl Engine {
-    /// Runs the containers of tasks, from now until [`Tasks::drain`]. `connected`: the manager with which a session is
+    /// Runs the containers of tasks, from now until [`Tasks::stop_supervisors`]. `connected`: the manager with which a session is
     /// open; without one the node restarts containers by itself.
     ///
     /// Call inside a Tokio runtime.
@@ -257,16 +257,16 @@ impl Engine {
 }
 
 impl Tasks {
-    /// Sets the desired containers, and removes containers that an earlier call had set. For containers of an earlier
-    /// daemon, see [`Tasks::adopt_leftovers`].
+    /// Sets the desired containers, and removes those that are no longer in `tasks`. For containers of an earlier
+    /// daemon, see [`Tasks::remove_leftovers`].
     pub fn reconcile(&self, tasks: &[Arc<TaskContainer>]) {
         self.supervisors.reconcile(tasks);
     }
 
     /// Removes the containers of tasks that an earlier daemon left and that are not wanted. `false`: they could not be
     /// listed.
-    pub async fn adopt_leftovers(&self) -> bool {
-        self.supervisors.adopt_leftovers().await
+    pub async fn remove_leftovers(&self) -> bool {
+        self.supervisors.remove_leftovers().await
     }
 
     /// Whether no task is left.
@@ -280,8 +280,8 @@ impl Tasks {
     }
 
     /// Ends the supervisors within a time; containers go on.
-    pub async fn drain(&self, within: Duration) {
-        self.supervisors.drain(within).await;
+    pub async fn stop_supervisors(&self, within: Duration) {
+        self.supervisors.stop_supervisors(within).await;
         self.supervisors.steps.0.forget_tasks();
     }
 }

@@ -86,7 +86,7 @@ impl TaskSteps for NodeSteps {
                 facts.sandbox = Sandbox::Attached;
             }
         }
-        (facts.image, facts.stop_sent) = (facts.container != Container::Absent, runtime.asked_to_stop(id));
+        (facts.image, facts.stop_ordered) = (facts.container != Container::Absent, runtime.asked_to_stop(id));
         // The container has exited while no daemon ran.
         facts.end_unreported = facts.exit().is_some() && facts.sandbox.is_open();
         Ok(facts)

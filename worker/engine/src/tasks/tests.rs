@@ -302,7 +302,7 @@ async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
 async fn leftover_tasks_are_stopped_and_removed() {
     let found = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
-    assert!(world.supervisors.adopt_leftovers().await);
+    assert!(world.supervisors.remove_leftovers().await);
     assert!(!world.supervisors.idle());
     world.gone().await;
     assert_eq!(*world.steps.done.lock().unwrap(), ["stop", "remove", "close"]);
@@ -368,7 +368,7 @@ async fn reported_times_survive_a_restart_of_the_daemon() {
 async fn a_stop_request_survives_a_restart_of_the_daemon() {
     let exit = Exit { code: 143, ..Exit::default() };
     let container = Container::Exited(exit);
-    let found = Facts { container, sandbox: Sandbox::Attached, image: true, stop_sent: true, ..Facts::default() };
+    let found = Facts { container, sandbox: Sandbox::Attached, image: true, stop_ordered: true, ..Facts::default() };
     let world = World::new(Fake { found, ..Fake::default() });
     // What that daemon remembered is older than the request to stop it, and no manager is there.
     world.connected.send_replace(None);

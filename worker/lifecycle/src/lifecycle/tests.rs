@@ -88,16 +88,17 @@ fn the_straight_path() {
 
 #[test]
 fn how_a_task_ends_says_why() {
-    let ended = |desired, code, stop_sent| {
+    let ended = |desired, code, stop_ordered| {
         let container = Container::Exited(Exit { code, ..Exit::default() });
-        next(desired, &Facts { stop_sent, ..facts(true, Sandbox::Closed, container) }).state
+        next(desired, &Facts { stop_ordered, ..facts(true, Sandbox::Closed, container) }).state
     };
     assert_eq!(ended(Desired::Running, 0, false), TaskState::Complete);
     assert_eq!(ended(Desired::Running, 1, false), TaskState::Failed);
     assert_eq!(ended(Desired::Stopped, 143, true), TaskState::Shutdown);
     assert_eq!(ended(Desired::Stopped, 1, false), TaskState::Failed, "it failed before it was asked to stop");
     let container = Container::Exited(Exit { code: 143, ..Exit::default() });
-    let unhealthy = Facts { stop_sent: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
+    let unhealthy =
+        Facts { stop_ordered: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
     assert_eq!(next(Desired::Running, &unhealthy).state, TaskState::Failed, "its node stopped it, nobody else");
     let refused = |rejected| {
         let failure = Some(Failure { message: "no such image".into(), rejected });

@@ -11,7 +11,7 @@ use super::{ARP, ETHERTYPE, IPV4, after_address, dnat_to_address, dnat_to_addres
 use crate::desired::Protocol;
 
 /// Name of the map `proto . port -> balancer` of published ports with ready endpoints. The node itself refuses the
-/// others. These ports form the routing mesh, hence the name.
+/// others. These ports form the routing mesh.
 pub(crate) const PUBLISHED_PORTS: &str = "mesh";
 /// Name of the map `proto . port -> container's address . port`.
 pub(crate) const HOST_PORTS: &str = "hostports";
