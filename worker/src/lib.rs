@@ -13,6 +13,7 @@ pub mod images;
 mod leftovers;
 pub mod logs;
 pub mod network_config;
+mod network_loop;
 mod permissions;
 mod ports;
 mod reachability;
@@ -32,9 +33,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use skep_engine::{Engine, NodeNetwork, Tasks, listeners};
+use skep_engine::{Engine, Tasks, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
-use skep_netdrv::Driver;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
@@ -49,6 +49,7 @@ use tonic::Status;
 
 use assignments::Assignments;
 use images::Images;
+use network_loop::{RemoteNodes, acknowledge, configure_network};
 use removed_nodes::RemovedNodes;
 use skep_registry::Registries;
 use statuses::Statuses;
@@ -532,78 +533,5 @@ impl skep_engine::Agent for TaskAgent {
             drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
             translate::files(&self.assigned.borrow(), task_id, &self.node)
         })
-    }
-}
-
-/// The other nodes that have tasks of services, and those that are not reachable.
-struct RemoteNodes {
-    others: watch::Sender<BTreeSet<IpAddr>>,
-    lost: watch::Receiver<BTreeSet<IpAddr>>,
-}
-
-/// Updates the desired network configuration when assignments or open sandboxes change.
-async fn configure_network(
-    mut assigned: watch::Receiver<Arc<Assignments>>,
-    mut sandboxes: watch::Receiver<Vec<String>>,
-    mut nodes: RemoteNodes,
-    network: NodeNetwork,
-    facts: network_config::Facts,
-) {
-    let mut builder = network_config::ConfigBuilder::new(facts);
-    let mut published = BTreeSet::new();
-    loop {
-        let current = Arc::clone(&assigned.borrow_and_update());
-        let open = sandboxes.borrow_and_update().clone();
-        let (mut desired, problems) = builder.desired(&current, &open);
-        let others = reachability::others(&desired);
-        nodes.others.send_if_modified(|before| std::mem::replace(before, others) != *before);
-        reachability::leave_out(&mut desired, &nodes.lost.borrow_and_update());
-        for problem in problems {
-            tracing::error!(
-                problem,
-                generation = current.generation,
-                "the network configuration of an assignment is invalid"
-            );
-        }
-        let ports: BTreeSet<_> = current.kinds().flat_map(network_config::ingress_ports).collect();
-        // Before the first assignment, the network configuration of the earlier daemon is kept, unless the stored
-        // assignments contain all open sandboxes.
-        if current.generation > 0 && current.covers(&open) {
-            network.set_swarm(Arc::new(desired), attachments::attachments(&current));
-        }
-        let new_ports: Vec<_> = ports.difference(&published).copied().collect();
-        published = ports;
-        if !new_ports.is_empty() {
-            for taken in tokio::task::spawn_blocking(move || listeners::taken(new_ports)).await.unwrap_or_default() {
-                tracing::warn!(
-                    problem = taken,
-                    "a service publishes a port on which a program listens; the service gets the traffic"
-                );
-            }
-        }
-        tokio::select! {
-            changed = assigned.changed() => if changed.is_err() { return },
-            changed = sandboxes.changed() => if changed.is_err() { return },
-            changed = nodes.lost.changed() => if changed.is_err() { return },
-        }
-    }
-}
-
-/// Publishes the generation that the network driver has applied.
-async fn acknowledge(driver: Driver, node_id: String, applied: watch::Sender<u64>) {
-    let mut status = driver.status();
-    loop {
-        let generation = {
-            let status = status.borrow_and_update();
-            if status.swarm.as_ref() == Some(&node_id) { status.applied } else { 0 }
-        };
-        applied.send_if_modified(|held| {
-            let news = *held != generation;
-            *held = generation;
-            news
-        });
-        if status.changed().await.is_err() {
-            return;
-        }
     }
 }

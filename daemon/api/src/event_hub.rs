@@ -28,14 +28,14 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 /// The scope of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// This node.
+    /// The event is about an object of this node, such as a container.
     #[default]
     Local,
-    /// The swarm.
+    /// The event is about an object of the swarm, such as a service.
     Swarm,
 }
 
-/// An event.
+/// One entry of the stream that `GET /events` returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Event {
     /// Unix nanoseconds.
@@ -48,7 +48,7 @@ pub struct Event {
     pub id: String,
     /// Attributes of the object; nearly always with `name`.
     pub attributes: BTreeMap<String, String>,
-    /// Its scope.
+    /// Whether the object belongs to this node or to the swarm.
     pub scope: Scope,
 }
 

@@ -16,7 +16,7 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// A base chain.
+    /// Creates a base chain, which receives the packets of a netfilter hook.
     #[must_use]
     pub fn base(kind: ChainType, hook: Hook, priority: i32, rules: Vec<Rule>) -> Self {
         Self { base: Some(BaseChain { kind, hook, priority }), rules }
@@ -26,9 +26,9 @@ impl Chain {
 /// Where the kernel calls a base chain. Its policy is always `accept`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseChain {
-    /// The type.
+    /// Decides which statements the chain's rules may use.
     pub kind: ChainType,
-    /// The hook.
+    /// The point in the network stack at which the chain receives packets.
     pub hook: Hook,
     /// Lower is earlier: -300 raw, -150 mangle, -100 dnat, 0 filter, 100 snat.
     pub priority: i32,

@@ -13,7 +13,7 @@ pub struct Set {
     pub key: Vec<Type>,
     /// The type of its values.
     pub data: Data,
-    /// Its elements.
+    /// The keys of the set; in a map, each key has a value.
     pub elements: Elements,
 }
 
@@ -91,11 +91,11 @@ pub enum Value {
 /// One field of a key or value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Field {
-    /// An IP address.
+    /// An IPv4 or IPv6 address, encoded in network byte order.
     Address(IpAddr),
     /// A transport protocol: 6 is TCP, 17 UDP, 132 SCTP.
     Proto(u8),
-    /// A port.
+    /// A transport port, encoded in network byte order.
     Port(u16),
     /// A mark or a slot.
     Mark(u32),

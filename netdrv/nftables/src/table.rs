@@ -47,7 +47,7 @@ impl fmt::Display for Family {
 /// Identifies a table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableId {
-    /// Its family.
+    /// The address family, which decides which packets the table receives.
     pub family: Family,
     /// Its name, unique in the family.
     pub name: String,

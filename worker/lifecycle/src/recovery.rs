@@ -33,7 +33,7 @@ pub enum RecoveredState {
     Running,
     /// It has ended.
     Ended,
-    /// It was started, and nothing is left of it: the node was restarted, or somebody removed it.
+    /// It was started, and nothing is left of it: the node was restarted, or another program removed it.
     Lost,
 }
 

@@ -114,7 +114,9 @@ impl Engine {
             }
             (RecoveredState::Ended, Ok(State::Exited(exit))) => Container::Exited(exit_of(exit)),
             (RecoveredState::Ended | RecoveredState::Lost, _) if entry.owner.is_task() => {
-                let message = "the container was lost: the node was restarted, or somebody removed it".to_owned();
+                let message =
+                    "the container was lost: the node was restarted, or another program removed the container"
+                        .to_owned();
                 facts.failure = Some(Failure { message, rejected: false });
                 Container::Absent
             }

@@ -299,7 +299,7 @@ pub(crate) fn exit_of(exit: skep_runtime::Exit) -> Exit {
 /// The exit status of a container that the runtime can't find or read.
 pub(crate) fn lost_exit(error: &skep_runtime::Error) -> Exit {
     let error = match error {
-        skep_runtime::Error::NotFound(_) => "the container is gone: somebody removed it".to_owned(),
+        skep_runtime::Error::NotFound(_) => "the container no longer exists: another program removed it".to_owned(),
         other => other.to_string(),
     };
     Exit { code: 255, error: Some(error), at_ns: unix_ns(SystemTime::now()), ..Exit::default() }
