@@ -1,6 +1,7 @@
 //! A node that has no connection to a manager: its containers keep running, and ended ones are restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
@@ -40,6 +41,18 @@ fn wait_for_session_end(cluster: &Cluster, node: &str) -> Result<()> {
         ensure!(ended.is_some() && since.elapsed() >= LEADERLESS_SESSIONS, "another session may start");
         Ok(())
     })
+}
+
+/// Waits until a node has stored the assignment of a task. Returns the file and its content.
+fn wait_until_stored(cluster: &Cluster, node: &str, task_id: &str) -> Result<(PathBuf, Vec<u8>)> {
+    ensure!(!task_id.is_empty(), "the service has no task");
+    let file = cluster.lab.socket(node).with_file_name("r").join("assignments");
+    let content = eventually("the task to be stored", || {
+        let bytes = std::fs::read(&file)?;
+        ensure!(bytes.windows(task_id.len()).any(|window| window == task_id.as_bytes()), "the task is not stored yet");
+        Ok(bytes)
+    })?;
+    Ok((file, content))
 }
 
 /// Kills the first process of the only container of a node, and waits until the container was restarted.
@@ -121,6 +134,8 @@ fn a_container_that_ended_without_a_daemon_is_restarted_with_its_health_check() 
                   --health-cmd true --health-start-period 1h whoami";
     cluster.skep("n1", &create.split_whitespace().collect::<Vec<_>>())?;
     let first = eventually("a process", || process(&cluster, "n2"))?;
+    // Without a manager, the next daemon supervises only the tasks that this one has stored.
+    wait_until_stored(&cluster, "n2", cluster.tasks("n1", "web")?.first().map_or("", |task| &task.id))?;
     cluster.lab.kill_daemon("n1")?;
     cluster.lab.kill_daemon("n2")?;
     ensure!(cluster.lab.exec("n2", "kill")?.args(["-KILL", &first.to_string()]).status()?.success(), "not killed");
@@ -149,13 +164,7 @@ fn outdated_stored_assignments_stop_no_running_task() -> Result<()> {
     };
     create("--name first")?;
     let first = cluster.wait_for_tasks("n1", "first", 1)?;
-    let file = cluster.lab.socket("n2").with_file_name("r").join("assignments");
-    let remembered = eventually("the first task to be stored", || {
-        let bytes = std::fs::read(&file)?;
-        let id = first.keys().next().map(String::as_bytes).unwrap_or_default();
-        ensure!(bytes.windows(id.len()).any(|window| window == id), "the task is not stored yet");
-        Ok(bytes)
-    })?;
+    let (file, remembered) = wait_until_stored(&cluster, "n2", first.keys().next().map_or("", String::as_str))?;
     create("--name web --publish 8080:80")?;
     let web = cluster.wait_for_tasks("n1", "web", 1)?;
     let containers = || {
