@@ -104,7 +104,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xtask", &[]),
     // In place of a crate that openraft depends on.
     ("base2histogram", &[]),
-    ("display-more", &[]),
 ];
 
 /// Additional dependencies for tests.
