@@ -4,12 +4,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::host_ips;
+
 /// Only these services may call.
 pub const ALLOW_LABEL: &str = "skep.allow-callers";
 /// These services may not call.
 pub const DENY_LABEL: &str = "skep.deny-callers";
 /// The groups that a service is in.
 pub const GROUPS_LABEL: &str = "skep.groups";
+/// The subnets that may use the published ports. `skep.allow-from.8080` applies to port 8080 only.
+pub const ALLOW_FROM_LABEL: &str = "skep.allow-from";
+
+/// Whether a label is meant to limit the access to a service or container. It may be misspelt.
+pub fn limits_access(label: &str) -> bool {
+    label.starts_with("skep.allow") || label.starts_with("skep.deny")
+}
 
 /// Whether this is one of the labels of this module.
 pub fn is_label(label: &str) -> bool {
@@ -45,12 +54,16 @@ impl Callers {
     /// A message for the user if a label is not valid.
     pub fn of(labels: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
         // A misspelt label would allow all services.
-        let similar = |label: &&String| label.starts_with("skep.allow") || label.starts_with("skep.deny");
+        let similar = |label: &&String| limits_access(label);
         let known = |label: &&String| {
-            [ALLOW_LABEL, DENY_LABEL].contains(&label.as_str()) || label.starts_with("skep.allow-from")
+            let limits_sources = *label == ALLOW_FROM_LABEL || label.starts_with("skep.allow-from.");
+            [ALLOW_LABEL, DENY_LABEL].contains(&label.as_str()) || limits_sources || host_ips::is_label(label)
         };
         if let Some(label) = labels.keys().filter(similar).find(|label| !known(label)) {
-            return Err(format!("unknown label {label}: use {ALLOW_LABEL}, {DENY_LABEL} or skep.allow-from"));
+            return Err(format!(
+                "unknown label {label}: use {ALLOW_LABEL}, {DENY_LABEL}, {ALLOW_FROM_LABEL} or {}",
+                host_ips::LABEL
+            ));
         }
         let (allowed, denied) = (names(labels, ALLOW_LABEL)?, names(labels, DENY_LABEL)?);
         let limited = allowed.is_some() || denied.is_some();

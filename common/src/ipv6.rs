@@ -10,6 +10,8 @@ use ipnet::{Ipv4Net, Ipv6Net};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ipv6Range {
     prefix: Ipv6Net,
+    /// The first address of the part of the prefix that has these addresses.
+    first: Ipv6Addr,
     subnet: Ipv4Net,
 }
 
@@ -19,7 +21,14 @@ impl Ipv6Range {
     pub fn new(prefix: Ipv6Net, subnet: Ipv4Net) -> Option<Self> {
         let host_bits = u32::from(32 - subnet.prefix_len());
         let has_room = u32::from(prefix.prefix_len()) + host_bits <= 128;
-        has_room.then(|| Self { prefix: prefix.trunc(), subnet: subnet.trunc() })
+        has_room.then(|| Self { prefix: prefix.trunc(), first: prefix.network(), subnet: subnet.trunc() })
+    }
+
+    /// The same prefix, with its addresses in `part`. `None` if that is outside of the prefix, or too small for the host part.
+    #[must_use]
+    pub fn within(self, part: Ipv6Net) -> Option<Self> {
+        let first = Self::new(part, self.subnet)?.first;
+        self.prefix.contains(&part).then_some(Self { first, ..self })
     }
 
     /// The addresses of a network. `wanted`: the prefix that the user chose; if it is empty, a unique one is derived
@@ -55,13 +64,13 @@ impl Ipv6Range {
     #[must_use]
     pub fn address(&self, address: Ipv4Addr) -> Ipv6Addr {
         let host = u32::from(address) & u32::from(self.subnet.hostmask());
-        Ipv6Addr::from(u128::from(self.prefix.network()) | u128::from(host))
+        Ipv6Addr::from(u128::from(self.first) | u128::from(host))
     }
 
     /// The IPv4 address with the host part of this IPv6 address; `None` if that address is not in the range.
     #[must_use]
     pub fn ipv4(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
-        let host = u128::from(address).checked_sub(u128::from(self.prefix.network()))?;
+        let host = u128::from(address).checked_sub(u128::from(self.first))?;
         let host = u32::try_from(host).ok().filter(|host| *host <= u32::from(self.subnet.hostmask()))?;
         Some(Ipv4Addr::from(u32::from(self.subnet.network()) | host))
     }
@@ -117,5 +126,9 @@ mod tests {
         let subnet = "10.0.0.0/24".parse().unwrap();
         assert!(Ipv6Range::new("fd00::/120".parse().unwrap(), subnet).is_some());
         assert!(Ipv6Range::new("fd00::/121".parse().unwrap(), subnet).is_none());
+        let within = |part: &str| Ipv6Range::new("fd00::/64".parse().unwrap(), subnet)?.within(part.parse().unwrap());
+        let address = within("fd00::7:0/112").map(|range| range.address(Ipv4Addr::new(10, 0, 0, 9)));
+        assert_eq!(address, "fd00::7:9".parse().ok());
+        assert_eq!((within("fd00::/121"), within("fd01::/112")), (None, None));
     }
 }

@@ -7,6 +7,7 @@ pub mod debounce;
 pub mod file;
 pub mod frames;
 mod hint;
+pub mod host_ips;
 mod ipv6;
 pub mod log_driver;
 mod mac;

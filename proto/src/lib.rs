@@ -11,12 +11,14 @@ mod job;
 pub mod meta;
 pub mod network;
 mod placeholder;
+mod port;
 pub mod task_state;
 pub mod time;
 pub mod volume;
 
 pub use certificate::DEFAULT_CERTIFICATE_LIFE_NS;
 pub use placeholder::placeholder;
+pub use port::set_host_ips;
 
 /// gRPC metadata key of a temporary error: the object is in use by objects that are being removed.
 pub const DRAINING: &str = "skep-draining";

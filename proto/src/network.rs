@@ -13,7 +13,9 @@ pub const ENCRYPTED: &str = "encrypted";
 
 /// The IPv6 addresses of a network with this IPv4 subnet; `None` if it has none.
 pub fn ipv6_range(ipv6: Option<&Ipv6>, subnet: Ipv4Net) -> Option<Ipv6Range> {
-    Ipv6Range::new(ipv6?.prefix.parse().ok()?, subnet)
+    let all = Ipv6Range::new(ipv6?.prefix.parse().ok()?, subnet)?;
+    // A network of one node can have a smaller range: its node stores each address that it allocates.
+    Some(ipv6?.range.parse().ok().and_then(|part| all.within(part)).unwrap_or(all))
 }
 
 /// Derives a container's addresses from its allocated IPv4 address: IPv4, IPv6 or both, in this order. Empty if the
@@ -24,6 +26,16 @@ pub fn shown(ipv6: Option<&Ipv6>, subnet: &str, address: &str) -> Vec<IpNet> {
     let v6 = ipv6_range(ipv6, subnet)
         .map(|range| IpNet::new_assert(IpAddr::from(range.address(address)), range.prefix().prefix_len()));
     v4.into_iter().chain(v6).collect()
+}
+
+/// Like [`shown`], for a container or gateway that may have another IPv6 address than the derived one. `chosen`: that address, or
+/// empty.
+pub fn shown_with(ipv6: Option<&Ipv6>, subnet: &str, address: &str, chosen: &str) -> Vec<IpNet> {
+    let replace = |derived: IpNet| match (derived, chosen.parse()) {
+        (IpNet::V6(_), Ok(chosen)) => IpNet::new_assert(IpAddr::V6(chosen), derived.prefix_len()),
+        _ => derived,
+    };
+    shown(ipv6, subnet, address).into_iter().map(replace).collect()
 }
 
 /// The subnet of a network that holds an address: one of `more`, or else the first one.

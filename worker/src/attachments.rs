@@ -61,6 +61,7 @@ impl SwarmNetworks for Managers {
             network: attachment.network.clone(),
             aliases: attachment.aliases.clone(),
             address: attachment.wanted_address.clone(),
+            ipv6_address: attachment.wanted_ipv6_address.clone(),
             labels: labels.map(|(label, value)| (label.clone(), value.clone())).collect(),
         };
         Box::pin(async move {

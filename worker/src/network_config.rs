@@ -400,7 +400,7 @@ mod tests {
             network_id: "n".into(),
             address: address.into(),
             aliases: vec!["web".into()],
-            config: None,
+            ..Default::default()
         };
         // The task on this node is not ready yet; the task on the other node is.
         for (virtual_address, expected) in [("10.0.1.5", "10.0.1.5"), ("", "10.0.1.8")] {

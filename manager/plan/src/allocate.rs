@@ -279,7 +279,7 @@ fn addresses(
         };
         let aliases = network.aliases;
         let (network_id, shown) = (network.target, format_address(address));
-        given.push((TaskNetwork { network_id, address: shown, aliases, config: None }, address));
+        given.push((TaskNetwork { network_id, address: shown, aliases, ..TaskNetwork::default() }, address));
     }
     Ok(given.into_iter().map(|(network, _)| network).chain(configured_by_nodes).collect())
 }

@@ -12,9 +12,10 @@ mod node;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_common::host_ips;
 use skep_proto::v1::{
-    Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, Task, TaskAssignment, TaskSpec, TaskState,
-    assignment::Kind,
+    Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
+    TaskSpec, TaskState, assignment::Kind,
 };
 use skep_state::State;
 
@@ -107,12 +108,22 @@ fn is_assigned(task: &Task) -> bool {
 fn task_assignment(state: &State, task: &Task, spec: Option<&TaskSpec>) -> TaskAssignment {
     let service = state.service(&task.service_id);
 
+    let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
     TaskAssignment {
-        task: Some(task.clone()),
+        task: Some(Task { host_ports, ..task.clone() }),
+        bound_ports,
         spec: spec.cloned(),
         service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
-        service_labels: service.as_ref().map(|service| service.labels().clone()).unwrap_or_default(),
+        service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),
     }
+}
+
+/// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not apply the
+/// labels that limit callers if one with a similar name is unknown to it.
+fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
+    let mut labels = service.labels().clone();
+    labels.retain(|label, _| !host_ips::is_label(label));
+    labels
 }
 
 fn put_files(state: &State, set: &mut AssignmentSet, spec: &TaskSpec) {

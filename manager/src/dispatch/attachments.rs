@@ -49,7 +49,7 @@ pub(super) async fn attach(
     let service_id = request.service_id.clone();
     let spec = attachment_spec(node_id, &network.id, request);
     control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id: service_id })).await?;
-    Ok(AttachContainerResponse { network_id: network.id })
+    Ok(AttachContainerResponse { network_id: network.id, ..AttachContainerResponse::default() })
 }
 
 fn attachment_spec(node_id: &str, network_id: &str, request: AttachContainerRequest) -> ServiceSpec {

@@ -54,7 +54,7 @@ pub(crate) fn network(id: &str, name: &str, subnet: &str, vni: u32) -> Network {
 }
 
 fn address(network_id: &str, address: &str) -> TaskNetwork {
-    TaskNetwork { network_id: network_id.into(), address: address.into(), aliases: Vec::new(), config: None }
+    TaskNetwork { network_id: network_id.into(), address: address.into(), ..TaskNetwork::default() }
 }
 
 fn status(state: TaskState) -> Option<TaskStatus> {

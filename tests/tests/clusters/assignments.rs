@@ -67,9 +67,9 @@ fn with_generation(change: AssignmentChange, world: &World) -> AssignmentChange 
 /// The assignments without what workers report themselves, because the managers don't send it back.
 fn without_reports(held: &Assignments) -> Vec<Kind> {
     let kinds = held.kinds().cloned().map(|kind| match kind {
-        Kind::Task(TaskAssignment { task: Some(task), spec, service_name, service_labels }) => {
-            let task = Some(Task { meta: None, status: None, ..task });
-            Kind::Task(TaskAssignment { task, spec, service_name, service_labels })
+        Kind::Task(assigned) => {
+            let task = assigned.task.map(|task| Task { meta: None, status: None, ..task });
+            Kind::Task(TaskAssignment { task, ..assigned })
         }
         other => other,
     });

@@ -5,8 +5,7 @@ use skep_proto::v1::{AssignmentChange, ContainerSpec, ServiceAssignment, TaskNet
 use super::*;
 
 fn own(id: &str) -> Task {
-    let network =
-        TaskNetwork { network_id: "net".into(), address: "10.0.1.5".into(), aliases: Vec::new(), config: None };
+    let network = TaskNetwork { network_id: "net".into(), address: "10.0.1.5".into(), ..TaskNetwork::default() };
     Task {
         id: id.into(),
         name: "web.2.task-id".into(),

@@ -151,7 +151,7 @@ impl Containers {
                     network_id: attachment.network_id.clone(),
                     address: attachment.address.clone(),
                     aliases: attachment.aliases.clone(),
-                    config: None,
+                    ..Default::default()
                 }));
             }
             let network = networks.iter().find(|network| network.id == attachment.network_id)?;
@@ -185,7 +185,7 @@ impl Containers {
             network_id: place.network_id.clone(),
             address: address.map(|address| address.to_string()).unwrap_or_default(),
             aliases: place.aliases.clone(),
-            config: None,
+            ..Default::default()
         };
         let network = ContainerNetwork { wanted_address: place.wanted_address.clone(), ..self.network(&attached) };
         // While the container does not run, the node may not know the network.

@@ -96,9 +96,7 @@ pub(crate) fn port_in(model: models::EndpointPortConfig) -> Result<v1::PortConfi
         target_port,
         published_port: number("PublishedPort", model.published_port)?,
         mode: mode.into(),
-        host_address: String::new(),
-        last_port: 0,
-        sources: Vec::new(),
+        ..v1::PortConfig::default()
     })
 }
 

@@ -320,7 +320,7 @@ fn ipv6_in(
             "IPv6 addresses follow the IPv4 ones: give a range for IPv4 only",
         ));
     }
-    Ok(Some(v1::Ipv6 { prefix, only }))
+    Ok(Some(v1::Ipv6 { prefix, only, ..v1::Ipv6::default() }))
 }
 
 /// A bridge network as in `GET /networks/{id}`.

@@ -218,7 +218,7 @@ fn attachment_in(model: models::NetworkAttachmentConfig) -> Result<v1::NetworkAt
         target: target.ok_or_else(|| Error::value("TaskTemplate.Networks.Target", "give a network's name or id"))?,
         aliases: model.aliases.unwrap_or_default(),
         driver_options: map_in(model.driver_opts),
-        address: String::new(),
+        ..v1::NetworkAttachmentConfig::default()
     })
 }
 

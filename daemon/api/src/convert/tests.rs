@@ -507,7 +507,7 @@ fn tasks_show_their_state_their_ports_and_their_addresses() {
                 network_id: "net".to_owned(),
                 address: "10.0.1.5".to_owned(),
                 aliases: Vec::new(),
-                config: None,
+                ..Default::default()
             }],
             ..Default::default()
         }),

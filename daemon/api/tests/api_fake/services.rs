@@ -45,7 +45,7 @@ impl State {
                     network_id: "ingress0000000000000000000".to_owned(),
                     address: format!("10.0.0.{}", slot + 10),
                     aliases: Vec::new(),
-                    config: None,
+                    ..Default::default()
                 }],
                 ..Default::default()
             };

@@ -4,7 +4,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use skep_common::{callers, template};
 use skep_proto::v1::{
-    Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, Service,
+    Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
 };
 use skep_state::{Owner, State};
@@ -99,11 +99,14 @@ pub(super) fn service(service: &Service, network_id: &str) -> Option<Kind> {
     // Another service may already have the name and the ports of a service that is being removed. Open connections continue.
     let named = !service.removing;
     let attached = service.spec().task().networks.iter().find(|n| n.target == network_id).filter(|_| named);
+    let ports = endpoint.ports.iter().filter(|p| named && is_mesh(p)).cloned();
+    let (bound_ports, ports) = ports.partition(PortConfig::is_bound);
     Some(Kind::Service(ServiceAssignment {
         id: service.id.clone(),
         name: if named { service.name().to_owned() } else { String::new() },
         virtual_ip: virtual_ip.address.clone(),
-        ports: endpoint.ports.iter().filter(|p| named && is_mesh(p)).cloned().collect(),
+        ports,
+        bound_ports,
         aliases: attached.map(|n| n.aliases.clone()).unwrap_or_default(),
         groups: callers::groups(service.labels()).unwrap_or_default().into_iter().collect(),
     }))
@@ -119,6 +122,7 @@ pub(super) fn endpoint(state: &State, task: &Task, network_id: &str) -> Option<K
         node_id: task.node_id.clone(),
         data_path_address: state.node(&task.node_id).map(|n| data_path_address(&n).to_owned()).unwrap_or_default(),
         address: attached.address.clone(),
+        ipv6_address: attached.ipv6_address.clone(),
         ready: task.is_ready() && !state.node(&task.node_id).is_some_and(|node| is_unreachable(&node)),
         hostname: hostname(state, task).unwrap_or_default(),
     }))

@@ -148,7 +148,7 @@ fn ipv6(
         let text = format!("the gateway of {prefix} is {gateway}: it has the host part of the IPv4 gateway");
         return Err(invalid("IPAM.Config.Gateway", text));
     }
-    Ok(Ipv6 { prefix: prefix.to_string(), only: spec.ipv6_only })
+    Ok(Ipv6 { prefix: prefix.to_string(), only: spec.ipv6_only, ..Ipv6::default() })
 }
 
 fn network_of(id: &str, spec: NetworkSpec, plan: allocate::NetworkPlan, ipv6: Option<Ipv6>) -> Network {

@@ -1,0 +1,64 @@
+//! Published ports of services.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use skep_common::host_ips;
+
+use crate::v1::{PortConfig, Protocol, ServiceAssignment, TaskAssignment};
+
+impl Protocol {
+    /// The lower-case name.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+}
+
+impl PortConfig {
+    /// Whether the port is published on some addresses of the nodes only.
+    pub fn is_bound(&self) -> bool {
+        !self.host_ips.is_empty()
+    }
+
+    /// The addresses on which the port is published. `None` stands for all addresses. An invalid address is left out, so the port
+    /// stays closed.
+    pub fn addresses(&self) -> impl Iterator<Item = Option<IpAddr>> + '_ {
+        let bound = self.host_ips.iter().filter_map(|address| address.parse().ok()).map(Some);
+        bound.chain((!self.is_bound()).then_some(None))
+    }
+}
+
+impl ServiceAssignment {
+    /// All ingress ports of the service.
+    pub fn all_ports(&self) -> impl Iterator<Item = &PortConfig> + Clone {
+        self.ports.iter().chain(&self.bound_ports)
+    }
+}
+
+impl TaskAssignment {
+    /// All host-mode ports of the task.
+    pub fn host_ports(&self) -> impl Iterator<Item = &PortConfig> + Clone {
+        self.task.iter().flat_map(|task| &task.host_ports).chain(&self.bound_ports)
+    }
+}
+
+/// Sets the addresses of a service's ports from its labels.
+///
+/// # Errors
+/// A label is invalid, or applies to no port.
+pub fn set_host_ips(ports: &mut [PortConfig], labels: &BTreeMap<String, String>) -> Result<(), host_ips::Error> {
+    let named = |port: &PortConfig| host_ips::Port {
+        published: port.published_port,
+        target: port.target_port,
+        protocol: port.protocol().word(),
+    };
+    let all = host_ips::of_ports(labels, &ports.iter().map(named).collect::<Vec<_>>())?;
+    for (port, addresses) in ports.iter_mut().zip(all) {
+        port.host_ips = addresses.iter().map(ToString::to_string).collect();
+    }
+    Ok(())
+}
