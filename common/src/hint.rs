@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fmt::{self, Display, Formatter};
 
 /// Separates a message from its hint.
-const SEPARATOR: &str = "\nHint: ";
+pub(crate) const SEPARATOR: &str = "\nHint: ";
 
 /// An error message with a hint: a command to run, or something to change first. Values that a field can have belong to the
 /// message.

@@ -17,6 +17,7 @@ pub mod record;
 pub mod schedule_labels;
 mod subnet;
 pub mod template;
+pub mod text;
 pub mod timer;
 pub mod units;
 pub mod versions;

@@ -1,6 +1,7 @@
 //! Ids of objects: 25 characters of base 36, as in Docker Swarm. The proposer of a change generates them.
 
 use rand::Rng;
+use sha2::{Digest as _, Sha256};
 
 /// Length of an id in characters: 36^25 is just above 2^128.
 pub const LENGTH: usize = 25;
@@ -22,6 +23,17 @@ pub fn new() -> String {
 /// ```
 pub fn is_id(text: &str) -> bool {
     text.len() == LENGTH && text.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase())
+}
+
+/// Id of a task's container: 64 hexadecimal digits, the same on every attempt. Managers compute it too, so a node can't
+/// choose it.
+pub fn task_container_id(task_id: &str) -> String {
+    format!("{:x}", Sha256::digest(format!("skep container {task_id}")))
+}
+
+/// Whether a text has the form of the id of a container, or of a process in a container.
+pub fn is_container_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
+pub use skep_proto::id::task_container_id;
 use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
@@ -74,11 +74,6 @@ impl TaskContainer {
             was_started: false,
         }
     }
-}
-
-/// Id of a task's container: 64 hexadecimal digits, the same on every attempt.
-pub fn task_container_id(task_id: &str) -> String {
-    hex::encode(Sha256::digest(format!("skep container {task_id}")))
 }
 
 /// The functions of the agent that the engine calls.

@@ -1,0 +1,41 @@
+//! Makes texts of other nodes safe to print. A terminal executes control characters: they move the cursor, rewrite earlier
+//! lines and set the clipboard.
+
+use crate::hint::SEPARATOR;
+
+/// Whether a terminal shows a character as it is. Those that change the direction of the text can reorder a line.
+fn is_printable(c: char) -> bool {
+    !c.is_control() && !matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// At most `max_chars` characters of a text, on one line and without control characters.
+///
+/// ```
+/// assert_eq!(skep_common::text::line("a\n\x1b[2Jb", 6), "a \u{fffd}[2J");
+/// ```
+pub fn line(text: &str, max_chars: usize) -> String {
+    let replace = |c: char| match c {
+        c if is_printable(c) => c,
+        c if c.is_whitespace() => ' ',
+        _ => char::REPLACEMENT_CHARACTER,
+    };
+    text.chars().take(max_chars).map(replace).collect()
+}
+
+/// Like [`line()`], for an error message: its hint keeps a line of its own.
+pub fn message(text: &str, max_chars: usize) -> String {
+    match text.split_once(SEPARATOR) {
+        Some((message, hint)) => format!("{}{SEPARATOR}{}", line(message, max_chars), line(hint, max_chars)),
+        None => line(text, max_chars),
+    }
+}
+
+/// A text without control characters, except for tabs and line ends.
+///
+/// ```
+/// assert_eq!(skep_common::text::lines("a\r\n\tb\rc"), "a\r\n\tb\u{fffd}c");
+/// ```
+pub fn lines(text: &str) -> String {
+    let is_kept = |at: usize, c: char| is_printable(c) || c == '\n' || c == '\t' || text[at..].starts_with("\r\n");
+    text.char_indices().map(|(at, c)| if is_kept(at, c) { c } else { char::REPLACEMENT_CHARACTER }).collect()
+}
