@@ -1,206 +1,93 @@
 //! Encryption with a password, in the format of the program `age` (<https://age-encryption.org/v1>), so that a backup can also be
 //! opened without Skep: `age --decrypt FILE`.
-//!
-//! The `age` crate is not used, because it has 30 further dependencies, most of them for translations.
 
-use anyhow::{Result, bail};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD_NO_PAD;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
-use ring::{hkdf, hmac};
+use std::io::Read as _;
 
-const VERSION: &str = "age-encryption.org/v1";
+use age::secrecy::SecretString;
+use age::{DecryptError, Decryptor, scrypt};
+
+/// The start of each file.
+const VERSION: &[u8] = b"age-encryption.org/v1";
 /// The work factor of scrypt: the binary logarithm of its cost. 17 needs 128 MiB and some tenths of a second, as OWASP
-/// recommends.
+/// recommends. The library's default depends on the speed of the machine, so a small server might not open the file.
 const WORK_FACTOR: u8 = 17;
 /// A higher work factor would need more than 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
-/// Size of the encrypted pieces in bytes, without their tags.
-const CHUNK: usize = 64 << 10;
-/// Size limit of the header in bytes. That of a file with a password has about 150.
-const MAX_HEADER: usize = 16 << 10;
 
-type Key = [u8; 32];
-/// The random key of a file.
-type FileKey = [u8; 16];
-
-const DAMAGED: &str = "the file is damaged or incomplete";
-
-/// Encrypts `plain`.
-pub(super) fn encrypt(plain: &[u8], password: &str) -> Result<Vec<u8>> {
-    encrypt_with(plain, password, WORK_FACTOR, &random()?, &random()?, &random()?)
+/// Why a file can't be decrypted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("this is not an encrypted backup")]
+    NotEncrypted,
+    #[error("the file is not encrypted with a password")]
+    NoPassword,
+    #[error("the password is wrong, or the start of the file is damaged")]
+    WrongPassword,
+    #[error("the file needs too much memory to open (scrypt with a work factor of {0})")]
+    WorkFactor(u8),
+    #[error("the file is damaged or incomplete")]
+    Damaged,
 }
 
-fn random<const N: usize>() -> Result<[u8; N]> {
-    match ring::rand::generate(&ring::rand::SystemRandom::new()) {
-        Ok(random) => Ok(random.expose()),
-        Err(_) => bail!("the system provides no random numbers"),
-    }
-}
-
-fn encrypt_with(
-    plain: &[u8],
-    password: &str,
-    work_factor: u8,
-    salt: &[u8; 16],
-    file_key: &FileKey,
-    nonce: &[u8; 16],
-) -> Result<Vec<u8>> {
-    let mut wrapped = file_key.to_vec();
-    seal(&cipher(&password_key(password, salt, work_factor)?), [0; NONCE_LEN], &mut wrapped)?;
-    let (salt, wrapped) = (BASE64_STANDARD_NO_PAD.encode(salt), BASE64_STANDARD_NO_PAD.encode(wrapped));
-    let header = format!("{VERSION}\n-> scrypt {salt} {work_factor}\n{wrapped}\n---");
-    let tag = hmac::sign(&header_key(file_key), header.as_bytes());
-    let mut file = format!("{header} {}\n", BASE64_STANDARD_NO_PAD.encode(tag)).into_bytes();
-    file.extend_from_slice(nonce);
-    let key = cipher(&derive(file_key, nonce, b"payload"));
-    let mut chunks = plain.chunks(CHUNK).peekable();
-    let mut number = 0;
-    loop {
-        let mut chunk = chunks.next().unwrap_or_default().to_vec();
-        let is_last = chunks.peek().is_none();
-        seal(&key, chunk_nonce(number, is_last), &mut chunk)?;
-        file.extend_from_slice(&chunk);
-        number += 1;
-        if is_last {
-            return Ok(file);
+impl From<DecryptError> for Error {
+    fn from(error: DecryptError) -> Self {
+        match error {
+            DecryptError::NoMatchingKeys => Self::NoPassword,
+            DecryptError::DecryptionFailed | DecryptError::KeyDecryptionFailed => Self::WrongPassword,
+            DecryptError::ExcessiveWork { required, .. } => Self::WorkFactor(required),
+            _ => Self::Damaged,
         }
     }
+}
+
+/// Encrypts `plain`.
+pub(super) fn encrypt(plain: &[u8], password: &str) -> anyhow::Result<Vec<u8>> {
+    encrypt_with(plain, password, WORK_FACTOR)
+}
+
+fn encrypt_with(plain: &[u8], password: &str, work_factor: u8) -> anyhow::Result<Vec<u8>> {
+    let mut recipient = scrypt::Recipient::new(SecretString::from(password));
+    recipient.set_work_factor(work_factor);
+    Ok(age::encrypt(&recipient, plain)?)
 }
 
 /// Decrypts the content of a file.
-pub(super) fn decrypt(file: &[u8], password: &str) -> Result<Vec<u8>> {
-    if !file.starts_with(VERSION.as_bytes()) {
-        bail!("this is not an encrypted backup");
+pub(super) fn decrypt(file: &[u8], password: &str) -> Result<Vec<u8>, Error> {
+    if !file.starts_with(VERSION) {
+        return Err(Error::NotEncrypted);
     }
-    let (header, rest) = split_header(file)?;
-    let (file_key, tag) = open_header(header, password)?;
-    let Some(end) = header.rfind("---") else { bail!(DAMAGED) };
-    if hmac::verify(&header_key(&file_key), &header.as_bytes()[..end + 3], &tag).is_err() {
-        bail!(DAMAGED);
-    }
-    let Some((nonce, body)) = rest.split_first_chunk::<16>() else { bail!(DAMAGED) };
-    let key = cipher(&derive(&file_key, nonce, b"payload"));
-    let mut plain = Vec::with_capacity(body.len());
-    let mut chunks = body.chunks(CHUNK + MAX_TAG_LEN).enumerate().peekable();
-    if chunks.peek().is_none() {
-        bail!(DAMAGED);
-    }
-    while let Some((number, chunk)) = chunks.next() {
-        let nonce = chunk_nonce(number as u64, chunks.peek().is_none());
-        let mut chunk = chunk.to_vec();
-        match key.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut chunk) {
-            Ok(opened) => plain.extend_from_slice(opened),
-            Err(_) => bail!(DAMAGED),
-        }
-    }
+    let mut identity = scrypt::Identity::new(SecretString::from(password));
+    identity.set_max_work_factor(MAX_WORK_FACTOR);
+    let mut reader = Decryptor::new_buffered(file)?.decrypt(std::iter::once(&identity as _))?;
+    let mut plain = Vec::with_capacity(file.len());
+    reader.read_to_end(&mut plain).map_err(|_| Error::Damaged)?;
     Ok(plain)
-}
-
-/// The lines up to the one that starts with `---`, and the encrypted content after them.
-fn split_header(file: &[u8]) -> Result<(&str, &[u8])> {
-    let start = &file[..file.len().min(MAX_HEADER)];
-    let last_line = start.windows(5).position(|bytes| bytes == b"\n--- ").map(|at| at + 1);
-    let end = last_line.and_then(|at| Some(at + start[at..].iter().position(|byte| *byte == b'\n')?));
-    match end.map(|end| (std::str::from_utf8(&file[..end]), &file[end + 1..])) {
-        Some((Ok(header), rest)) => Ok((header, rest)),
-        _ => bail!(DAMAGED),
-    }
-}
-
-/// The key of the file, and the tag of the header.
-fn open_header(header: &str, password: &str) -> Result<(FileKey, Vec<u8>)> {
-    let lines: Vec<&str> = header.lines().collect();
-    let [_, recipient, wrapped, tag] = lines.as_slice() else { bail!("the file is not encrypted with a password") };
-    let ["->", "scrypt", salt, work_factor] = recipient.split(' ').collect::<Vec<_>>()[..] else {
-        bail!("the file is not encrypted with a password");
-    };
-    let decode = |text: &str| BASE64_STANDARD_NO_PAD.decode(text).unwrap_or_default();
-    let (Ok(salt), Ok(work_factor)) = (<[u8; 16]>::try_from(decode(salt)), work_factor.parse()) else { bail!(DAMAGED) };
-    if work_factor > MAX_WORK_FACTOR {
-        bail!("the file needs too much memory to open (scrypt with a work factor of {work_factor})");
-    }
-    let mut wrapped = decode(wrapped);
-    if wrapped.len() != size_of::<FileKey>() + MAX_TAG_LEN {
-        bail!(DAMAGED);
-    }
-    let key = cipher(&password_key(password, &salt, work_factor)?);
-    let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
-    let opened =
-        key.open_in_place(nonce, Aad::empty(), &mut wrapped).ok().and_then(|key| FileKey::try_from(&*key).ok());
-    let Some(file_key) = opened else { bail!("the password is wrong, or the start of the file is damaged") };
-    Ok((file_key, decode(tag.trim_start_matches("--- "))))
-}
-
-fn password_key(password: &str, salt: &[u8; 16], work_factor: u8) -> Result<Key> {
-    let mut key = Key::default();
-    let salt = [format!("{VERSION}/scrypt").as_bytes(), salt].concat();
-    let params = scrypt::Params::new(work_factor, 8, 1, key.len()).map_err(anyhow::Error::msg)?;
-    scrypt::scrypt(password.as_bytes(), &salt, &params, &mut key).map_err(anyhow::Error::msg)?;
-    Ok(key)
-}
-
-fn header_key(file_key: &FileKey) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, &derive(file_key, &[], b"header"))
-}
-
-/// Derives a key with HKDF and SHA-256.
-fn derive(file_key: &FileKey, salt: &[u8], purpose: &[u8]) -> Key {
-    let mut key = Key::default();
-    let derived = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(file_key);
-    // Fails only for keys of more than 8,160 bytes.
-    let _ = derived.expand(&[purpose], hkdf::HKDF_SHA256).and_then(|derived| derived.fill(&mut key));
-    key
-}
-
-#[expect(clippy::expect_used, reason = "fails only for a key of another length")]
-fn cipher(key: &Key) -> LessSafeKey {
-    LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key).expect("32 bytes"))
-}
-
-fn seal(key: &LessSafeKey, nonce: [u8; NONCE_LEN], bytes: &mut Vec<u8>) -> Result<()> {
-    match key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), bytes) {
-        Ok(()) => Ok(()),
-        Err(_) => bail!("the content can't be encrypted"),
-    }
-}
-
-/// The number of a piece, and whether it is the last one.
-fn chunk_nonce(number: u64, is_last: bool) -> [u8; NONCE_LEN] {
-    let mut nonce = [0; NONCE_LEN];
-    nonce[3..11].copy_from_slice(&number.to_be_bytes());
-    nonce[11] = u8::from(is_last);
-    nonce
 }
 
 #[cfg(test)]
 mod tests {
+    use anyhow::Result;
+
     use super::*;
 
-    fn quick(plain: &[u8]) -> Result<Vec<u8>> {
-        encrypt_with(plain, "open sesame", 4, &[1; 16], &[2; 16], &[3; 16])
-    }
+    /// Size of the encrypted pieces in bytes, without their tags.
+    const CHUNK: usize = 64 << 10;
+    const TAG: usize = 16;
+    const DAMAGED: &str = "the file is damaged or incomplete";
 
+    /// `sample.age` was made with `age --passphrase`, `earlier.age` with a version of Skep that had its own implementation.
     #[test]
-    fn content_of_any_length_is_decrypted() -> Result<()> {
-        for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK] {
-            let plain: Vec<u8> = (0..length).map(|n| n.to_le_bytes()[0]).collect();
-            assert_eq!(decrypt(&quick(&plain)?, "open sesame")?, plain, "{length} bytes");
-        }
-        Ok(())
-    }
-
-    /// `sample.age` was made with `age --passphrase`.
-    #[test]
-    fn a_file_of_the_program_age_is_decrypted() -> Result<()> {
+    fn files_of_the_program_age_and_of_earlier_versions_are_decrypted() -> Result<()> {
         assert_eq!(decrypt(include_bytes!("sample.age"), "open sesame")?, b"made by age\n");
+        skep_daemon::backup::read(&decrypt(include_bytes!("earlier.age"), "open sesame")?)
+            .map_err(anyhow::Error::msg)?;
         Ok(())
     }
 
     #[test]
     fn damage_is_detected_and_explained() -> Result<()> {
-        let whole = quick(&[7; 2 * CHUNK + 10])?;
-        let content = whole.len() - 2 * CHUNK - 10 - 3 * MAX_TAG_LEN;
+        let whole = encrypt_with(&[7; 2 * CHUNK + 10], "open sesame", 4)?;
+        let content = whole.len() - 2 * CHUNK - 10 - 3 * TAG;
         let changed = |at: usize| {
             let mut file = whole.clone();
             file[at] ^= 1;
