@@ -46,6 +46,8 @@ pub(crate) enum Command {
     Backup(swarm_backup::Backup),
     /// Make a swarm again from a backup, with this node as its first manager
     Restore(swarm_backup::Restore),
+    /// Give up this manager's state, and become a worker of the swarm that has replaced it
+    Follow,
 }
 
 /// Flags for addresses, shared by `init` and `join`.
@@ -192,6 +194,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ca(args) => ca::run(client, args).await,
         Command::Backup(args) => swarm_backup::backup(client, args).await,
         Command::Restore(args) => swarm_backup::restore(client, args).await,
+        Command::Follow => swarm_backup::follow(client).await,
     }
 }
 

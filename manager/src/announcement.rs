@@ -13,8 +13,9 @@ use crate::control::Control;
 /// How long a node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tells `node`, which serves other nodes at `port`, the address of this manager.
-pub(crate) async fn announce_leader(control: &Control, node: &Node, port: u16) {
+/// Tells `node`, which serves other nodes at `port`, the address of this manager. Returns whether the node answers that it is a manager
+/// of the swarm that this one replaces.
+pub(crate) async fn announce_leader(control: &Control, node: &Node, port: u16) -> bool {
     let told = async {
         let address: IpAddr =
             node.description().data_path_address.parse().map_err(|_| "it has no address".to_owned())?;
@@ -23,17 +24,21 @@ pub(crate) async fn announce_leader(control: &Control, node: &Node, port: u16) {
         let mut refusal = "there is no cluster".to_owned();
         for request in requests(control)? {
             match client.announce_leader(request).await {
-                Ok(_) => return Ok(()),
+                Ok(answer) => return Ok(answer.into_inner().manages_other_swarm),
                 Err(status) => status.message().clone_into(&mut refusal),
             }
         }
         Err(refusal)
     };
     match tokio::time::timeout(TIMEOUT, told).await {
-        Ok(Ok(_)) => tracing::debug!(node.id, "the node was told where the leader is"),
+        Ok(Ok(manages_other_swarm)) => {
+            tracing::debug!(node.id, manages_other_swarm, "the node was told where the leader is");
+            return manages_other_swarm;
+        }
         Ok(Err(error)) => tracing::debug!(node.id, error, "the node was not told where the leader is"),
         Err(_) => tracing::debug!(node.id, "the node did not answer"),
     }
+    false
 }
 
 /// One request for each root CA in the state. During a rotation, and after the restore of a backup that was made during one, a node may
@@ -54,6 +59,7 @@ pub(crate) fn requests(control: &Control) -> Result<Vec<AnnounceLeaderRequest>, 
             raft_id,
             proof: proof.map_err(|error| error.to_string())?.into(),
             generation_base: cluster.generation_base,
+            restored: cluster.restored,
         })
     };
     next.into_iter().chain(cluster.root_ca.as_ref()).map(request).collect()

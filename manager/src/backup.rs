@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_proto::formats;
-use skep_proto::v1::{Action, Command, Node, Role, object};
+use skep_proto::v1::{Action, Cluster, Command, Node, Role, object};
 use skep_state::State;
 
 use crate::action::put;
 use crate::force_new_cluster::sole_manager;
 use crate::raft::{self, Dialer, Raft};
-use crate::{Config, Error, Manager, control, raft_dialer};
+use crate::{Config, Error, Manager, ca, control, raft_dialer};
 
 /// The version of the format. Newer ones are refused.
 pub const FORMAT: u32 = 1;
@@ -57,6 +57,20 @@ pub enum ReadError {
     /// The state can't be decoded.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
+}
+
+/// Why the state of a backup can't be changed for a restore.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    /// The state has no cluster object.
+    #[error("it contains no swarm")]
+    NoSwarm,
+    /// The CA's certificate is invalid.
+    #[error(transparent)]
+    Token(#[from] ca::token::Error),
+    /// The change would break a rule of the state.
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// The content of a backup.
@@ -127,20 +141,63 @@ impl Backup {
     ///
     /// # Errors
     /// The state refuses the change.
-    pub fn with_sole_manager(mut self, node: Node, raft_id: u64, address: &str) -> Result<Self, String> {
+    pub fn with_sole_manager(mut self, node: Node, raft_id: u64, address: &str) -> Result<Self, ChangeError> {
         let node_id = node.id.clone();
         debug_assert!(node.spec().role() == Role::Manager && node.manager.is_none(), "a manager without a Raft id yet");
         self.apply(vec![put(object::Kind::Node(node))])?;
         let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now_ns());
         self.apply(actions)?;
+        self.apply(vec![put(object::Kind::Cluster(Cluster { restored: true, ..self.cluster()? }))])?;
         Ok(self)
     }
 
-    fn apply(&mut self, actions: Vec<Action>) -> Result<(), String> {
+    /// Replaces the join tokens, also those of a rotation of the CA that is in progress.
+    ///
+    /// # Errors
+    /// The backup has no valid CA.
+    pub fn renew_join_tokens(&mut self) -> Result<(), ChangeError> {
+        let mut cluster = self.cluster()?;
+        cluster.join_tokens = cluster.root_ca.as_ref().map(ca::new_tokens).transpose()?;
+        if let Some(rotation) = &mut cluster.root_rotation {
+            rotation.join_tokens = rotation.root_ca.as_ref().map(ca::new_tokens).transpose()?;
+        }
+        self.apply(vec![put(object::Kind::Cluster(cluster))])
+    }
+
+    /// Records that the volumes of the node `from` are on the node `to`.
+    ///
+    /// # Errors
+    /// The state refuses the change.
+    pub fn move_volumes(&mut self, from: &str, to: &str) -> Result<(), ChangeError> {
+        let services = self.state.services().filter(|service| service.volume_nodes.values().any(|id| id == from));
+        let actions = services.map(|service| {
+            let mut service = service.as_ref().clone();
+            service.volume_nodes.values_mut().filter(|id| *id == from).for_each(|id| to.clone_into(id));
+            put(object::Kind::Service(service))
+        });
+        let actions = actions.collect();
+        self.apply(actions)
+    }
+
+    /// Removes a worker with its tasks. The restored swarm refuses its certificate.
+    ///
+    /// # Errors
+    /// The state refuses the change.
+    pub fn remove_node(&mut self, id: &str) -> Result<(), ChangeError> {
+        let Some(node) = self.state.node(id) else { return Ok(()) };
+        debug_assert!(node.manager.is_none(), "the former managers are workers now");
+        self.apply(control::node_removal(&self.state, &node))
+    }
+
+    fn cluster(&self) -> Result<Cluster, ChangeError> {
+        self.state.cluster().map(Arc::unwrap_or_clone).ok_or(ChangeError::NoSwarm)
+    }
+
+    fn apply(&mut self, actions: Vec<Action>) -> Result<(), ChangeError> {
         self.index += 1;
         let command = Command { at_ns: control::now_ns(), actions, ..Command::default() };
         match self.state.apply(self.index, &command).0.refusal {
-            Some(refusal) => Err(refusal.message),
+            Some(refusal) => Err(ChangeError::Refused(refusal.message)),
             None => Ok(()),
         }
     }

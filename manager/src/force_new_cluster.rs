@@ -30,6 +30,7 @@ fn raise_generations(state: &State, node_id: &str, raft_id: u64, now_ns: i64) ->
     let seconds = u64::try_from(now_ns / 1_000_000_000).unwrap_or_default();
     let higher = cluster.generation_base.saturating_add(GENERATION_OFFSET);
     cluster.generation_base = higher.max(seconds << GENERATIONS_PER_SECOND);
+    cluster.restored = false;
     Some(put(object::Kind::Cluster(cluster)))
 }
 

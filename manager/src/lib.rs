@@ -27,6 +27,7 @@ mod raft_auth;
 mod reports;
 mod silent_nodes;
 pub mod store;
+pub mod successor;
 #[cfg(test)]
 mod testing;
 
@@ -39,7 +40,7 @@ use skep_proto::v1::control_server::ControlServer;
 use skep_proto::v1::dispatcher_server::DispatcherServer;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::peers_server::PeersServer;
-use skep_proto::v1::{Action, JoinRaftRequest, LeaveRaftRequest};
+use skep_proto::v1::{Action, AnnounceLeaderRequest, JoinRaftRequest, LeaveRaftRequest};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -403,12 +404,13 @@ impl Manager {
         &self.store
     }
 
-    /// Stops this manager if its cluster was replaced by one with a higher `generation_base`, for example one that was restored from
-    /// a backup. A cluster that works continues. Returns whether the cluster was replaced.
-    pub fn yield_to(&self, generation_base: u64) -> bool {
+    /// Stops this manager if the cluster of `leader` has replaced this one, for example after a restore from a backup. A cluster that
+    /// works continues, and reports its [`successor`]. Returns whether the cluster was replaced.
+    pub fn yield_to(&self, leader: &AnnounceLeaderRequest) -> bool {
         let cluster = self.store.view().state.cluster();
-        let is_replaced = cluster.is_some_and(|cluster| cluster.generation_base < generation_base);
+        let is_replaced = cluster.is_some_and(|cluster| cluster.generation_base < leader.generation_base);
         if is_replaced {
+            self.control.last_successor.record(leader, std::time::Instant::now());
             self.raft.supersede();
         }
         is_replaced

@@ -103,8 +103,8 @@ async fn probe_repeatedly(control: Control, id: String) {
         let is_same = last.replace(answer) == Some(answer);
         interval = if is_same { (interval * 2).min(PROBE_INTERVAL_MAX) } else { PROBE_INTERVAL };
         control.liveness.set_answer(&id, Some(answer));
-        if answer == PortAnswer::Accepted {
-            announce_leader(&control, &node, NODE_PORT).await;
+        if answer == PortAnswer::Accepted && announce_leader(&control, &node, NODE_PORT).await {
+            control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
         }
         let closed = async {
             match &stream {

@@ -8,7 +8,7 @@ use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::Value;
+use skep_api::facilities::Restored;
 use skep_daemon::backup::{Contents, read};
 
 use crate::client::Client;
@@ -45,6 +45,12 @@ pub(crate) struct Restore {
     password: Password,
     #[command(flatten)]
     addresses: AddressFlags,
+    /// Remove this node from the restored swarm, repeatable
+    #[arg(long, value_name = "NODE")]
+    without: Vec<String>,
+    /// Admit this node although it was removed after the backup, repeatable
+    #[arg(long, value_name = "NODE")]
+    with: Vec<String>,
 }
 
 /// Where the password of a backup comes from.
@@ -166,21 +172,34 @@ pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
     let file = read_file(&args.file)?;
     let (backup, contents) =
         open(&file, &args.password.read(false)?).with_context(|| args.file.display().to_string())?;
-    let answer = client.post_bytes("/swarm/restore", &args.addresses.query(), backup).await?;
-    let answer: Value = serde_json::from_slice(&answer)?;
+    let mut query = args.addresses.query().to_vec();
+    query.extend(args.with.iter().map(|node| ("with", node.as_str())));
+    query.extend(args.without.iter().map(|node| ("without", node.as_str())));
+    let restored: Restored = serde_json::from_slice(&client.post_bytes("/swarm/restore", &query, backup).await?)?;
     line(format!(
         "Restored the swarm as it was at {}: current node ({}) is its only manager.\n\n\
          Nodes that still run connect within a minute; `skep node ls` shows them. To add managers, run `skep node promote` for some \
          of them, or `skep swarm join-token manager` and follow the instructions.",
-        contents.header.created,
-        answer.text("NodeID")
+        contents.header.created, restored.node_id
     ))?;
     if contents.autolock {
         line(
             "\nThe swarm has autolock: after a restart, this manager needs the key that `skep swarm unlock-key` shows now.",
         )?;
     }
+    for warning in restored.warnings {
+        note(format!("WARNING: {warning}"));
+    }
     Ok(())
+}
+
+/// Gives up this manager's swarm for the one that has replaced it.
+pub(crate) async fn follow(client: &Client) -> Result<()> {
+    client.post("/swarm/follow", &[], None).await?;
+    line(
+        "This manager stops. Run the same command on the other managers of its swarm. After that, their nodes become workers of \
+         the other swarm within a minute.",
+    )
 }
 
 fn require_one_stream(file: &Path, password: &Password) -> Result<()> {

@@ -166,8 +166,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// The whole state of the swarm with its keys and secrets, encoded. `user`: who asks for it.
     fn backup(&self, user: String) -> BoxFuture<'_, Result<Vec<u8>, ApiError>>;
 
-    /// Creates a swarm with the state of a backup and this node as its only manager. Returns the node's id.
-    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<String, ApiError>>;
+    /// Creates a swarm with the state of a backup and this node as its only manager.
+    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<Restored, ApiError>>;
+
+    /// Stops this manager, so that its node becomes a worker of the swarm that has replaced this one.
+    fn follow_successor(&self) -> Result<(), ApiError>;
 
     /// Joins a swarm. Returns when the node is a member, or when joining has failed.
     fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>>;
@@ -297,6 +300,29 @@ pub struct Restore {
     pub availability: Availability,
     /// The result of [`Cluster::backup`].
     pub backup: Bytes,
+    /// Which nodes of the backup the swarm admits.
+    pub nodes: NodeChoices,
+}
+
+/// Nodes of a backup, by id or host name.
+#[derive(Clone, Debug, Default)]
+pub struct NodeChoices {
+    /// Nodes that may connect again, although they were removed after the backup.
+    pub with: Vec<String>,
+    /// Nodes that are removed from the restored swarm.
+    pub without: Vec<String>,
+}
+
+/// The response of `POST /swarm/restore`.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct Restored {
+    /// The id of the first manager.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// What the user has to check, because the backup may be outdated.
+    #[serde(rename = "Warnings")]
+    pub warnings: Vec<String>,
 }
 
 /// An object of another swarm that the new one does not get.

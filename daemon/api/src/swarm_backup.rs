@@ -1,4 +1,4 @@
-//! `/swarm/backup` and `/swarm/restore`: the whole state of the swarm, with the key of its CA and all secrets. Only Skep has these
+//! `/swarm/backup`, `/swarm/restore` and `/swarm/follow`: the whole state of the swarm, with the key of its CA and all secrets. Only Skep has these
 //! requests; `skep swarm backup` encrypts what it gets.
 //!
 //! A caller needs the same access as for a container with root's rights. `POST` also for reading, so that a proxy that passes only
@@ -9,9 +9,8 @@ use axum::routing::post;
 use axum::{Extension, Json, Router};
 use http::{StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use serde_json::{Value, json};
 
-use super::facilities::{Addresses, Restore};
+use super::facilities::{Addresses, NodeChoices, Restore, Restored};
 use super::params::Params;
 use super::serve::Caller;
 use super::{ApiError, Swarm, body, convert, swarm};
@@ -20,7 +19,11 @@ use super::{ApiError, Swarm, body, convert, swarm};
 const MAX_BACKUP: usize = 256 << 20;
 
 pub(super) fn routes(swarm: Swarm) -> Router {
-    Router::new().route("/swarm/backup", post(backup)).route("/swarm/restore", post(restore)).with_state(swarm)
+    Router::new()
+        .route("/swarm/backup", post(backup))
+        .route("/swarm/restore", post(restore))
+        .route("/swarm/follow", post(follow))
+        .with_state(swarm)
 }
 
 async fn backup(
@@ -36,7 +39,7 @@ async fn backup(
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], backup))
 }
 
-async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -> Result<Json<Value>, ApiError> {
+async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -> Result<Json<Restored>, ApiError> {
     if let Err(refused) = swarm::refuse_member(&swarm).await {
         body::discard(request.into_body()).await;
         return Err(refused);
@@ -46,7 +49,9 @@ async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     })?;
     let text = |name: &str| params.text(name).to_owned();
+    let all = |name: &str| params.all(name).map(str::to_owned).collect();
     let restore = Restore {
+        nodes: NodeChoices { with: all("with"), without: all("without") },
         addresses: Addresses {
             listen: text("listenAddr"),
             advertise: text("advertiseAddr"),
@@ -55,7 +60,11 @@ async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -
         availability: convert::cluster::availability_in(params.text("availability"))?,
         backup: backup.to_bytes(),
     };
-    let node_id = swarm.cluster.restore(restore).await?;
+    let restored = swarm.cluster.restore(restore).await?;
     swarm.follower.catch_up().await;
-    Ok(Json(json!({ "NodeID": node_id })))
+    Ok(Json(restored))
+}
+
+async fn follow(State(swarm): State<Swarm>) -> Result<(), ApiError> {
+    swarm.cluster.follow_successor()
 }

@@ -11,7 +11,7 @@ use tokio::io::DuplexStream;
 use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::facilities::{
-    Cluster, Control, EngineNode, Import, Init, Join, OtherNodes, Refused, Restore, TaskContainer,
+    Cluster, Control, EngineNode, Import, Init, Join, OtherNodes, Refused, Restore, Restored, TaskContainer,
 };
 
 /// Provides the swarm membership to the API.
@@ -38,8 +38,12 @@ impl Cluster for ClusterFacility {
         Box::pin(self.0.backup(user))
     }
 
-    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
+    fn restore(&self, request: Restore) -> BoxFuture<'_, Result<Restored, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).restore(request)))
+    }
+
+    fn follow_successor(&self) -> Result<(), ApiError> {
+        self.0.member().ok_or_else(|| ApiError::unavailable("this node is not part of a swarm"))?.follow_successor()
     }
 
     fn join(&self, request: Join) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -62,7 +62,9 @@ impl NodeInfo for InfoFacility {
                 Some(member) => member.worker().warnings().await,
                 None => Vec::new(),
             };
-            of_worker.into_iter().chain(self.address_warning()).collect()
+            let successor = self.0.manager().and_then(|manager| manager.control().successor());
+            let conflict = successor.map(|successor| successor.conflict().to_string());
+            of_worker.into_iter().chain(self.address_warning()).chain(conflict).collect()
         })
     }
 

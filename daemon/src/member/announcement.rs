@@ -1,8 +1,11 @@
 //! Receives the announcements with which a leader tells its address to a node that sends no heartbeats.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use skep_api::ApiError;
+use skep_common::Hinted;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
 use skep_proto::v1::manager_address_server::ManagerAddress;
@@ -21,7 +24,12 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader that called last.
-pub(crate) type Announced = watch::Sender<AnnounceLeaderRequest>;
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Announced {
+    leader: watch::Sender<AnnounceLeaderRequest>,
+    /// This node's manager has continued after the last announcement, although the caller's swarm replaces its own.
+    manages_other_swarm: Arc<AtomicBool>,
+}
 
 /// Receives the addresses of leaders, and tells which manager this node has.
 pub(crate) struct AnnouncementServer {
@@ -42,8 +50,9 @@ impl ManagerAddress for AnnouncementServer {
         if !ca::has_state(self.holder.current().authorities(), &peer.node_id, leader.raft_id, &leader.proof) {
             return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
         }
-        self.announced.send_replace(leader);
-        Ok(Response::new(AnnounceLeaderResponse {}))
+        self.announced.leader.send_replace(leader);
+        let manages_other_swarm = self.announced.manages_other_swarm.load(Ordering::Relaxed);
+        Ok(Response::new(AnnounceLeaderResponse { manages_other_swarm }))
     }
 
     async fn current_manager(
@@ -52,21 +61,40 @@ impl ManagerAddress for AnnouncementServer {
     ) -> Result<Response<CurrentManagerResponse>, Status> {
         require_manager(&request)?;
         let address = self.worker.connected().borrow().clone().unwrap_or_default();
-        Ok(Response::new(CurrentManagerResponse { address }))
+        let mut removed_node_ids = request.into_inner().node_ids;
+        removed_node_ids.retain(|id| self.worker.was_removed(id));
+        Ok(Response::new(CurrentManagerResponse { address, removed_node_ids }))
     }
 }
 
 impl Member {
+    /// Stops this node's manager, so that the node becomes a worker of the swarm that has replaced its own.
+    pub(crate) fn follow_successor(&self) -> Result<(), ApiError> {
+        let Some(manager) = self.manager().filter(|manager| manager.control().successor().is_some()) else {
+            return Err(ApiError::conflict(Hinted::new(
+                "this node is not a manager of a swarm that another one has replaced",
+                "check that the other swarm's leader reaches port 7946/tcp of this node, and try again in a minute",
+            )));
+        };
+        tracing::warn!("the user has chosen the swarm that replaces this one; this manager stops");
+        manager.raft().abandon_group();
+        self.announced.leader.send_modify(|_| {});
+        Ok(())
+    }
+
     /// Connects to a leader that this node does not know, if no known manager opens a session.
     pub(super) async fn announcement_loop(self: Arc<Self>) {
-        let mut announced = self.announced.subscribe();
+        let mut announced = self.announced.leader.subscribe();
         while announced.changed().await.is_ok() {
             let leader = announced.borrow_and_update().clone();
             let mut connected = self.worker.connected();
-            if self.manager().is_some_and(|manager| manager.yield_to(leader.generation_base)) {
+            let replaced = self.manager().filter(|manager| manager.yield_to(&leader));
+            if replaced.is_some() {
                 // This node's session ends if its own manager stops.
                 let _ = tokio::time::timeout(STOP_TIMEOUT, connected.wait_for(Option::is_none)).await;
             }
+            let continues = replaced.is_some_and(|manager| manager.raft().failure().is_none());
+            self.announced.manages_other_swarm.store(continues, Ordering::Relaxed);
             if tokio::time::timeout(SESSION_TIMEOUT, connected.wait_for(Option::is_some)).await.is_err() {
                 tracing::info!(
                     manager.address = leader.address,

@@ -1,5 +1,6 @@
 //! `skep swarm backup` and `skep swarm restore`.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -8,15 +9,18 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
 use skep_api::ApiError;
-use skep_api::facilities::Restore;
+use skep_api::facilities::{Restore, Restored};
 use skep_manager::backup::{Backup, FORMAT, Header};
+use skep_manager::ca::{self, Issuer};
+use skep_manager::peer::Peer;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::peers_client::PeersClient;
-use skep_proto::v1::{CurrentManagerRequest, ProbeNodeRequest};
+use skep_proto::v1::{self, CurrentManagerRequest, CurrentManagerResponse, ProbeNodeRequest, Role};
+use skep_state::State;
 use skep_worker::images::PORT;
 
 use super::{Node, internal};
-use crate::backup::{self, NewManager, Restored};
+use crate::backup::plan::{self, Chosen, NewManager, Plan, Survey};
 use crate::identity::{Clock, Dialer, Identity};
 use crate::member::{self, ManagerStart};
 use crate::swarm_record::{self, SwarmRecord};
@@ -54,9 +58,9 @@ impl Node {
         encoded.map_err(internal)
     }
 
-    /// Creates a swarm with the state of a backup, and this node as its only manager. Returns the node's id. Checks everything
-    /// before it writes to the disk.
-    pub(crate) async fn restore(self: Arc<Self>, request: Restore) -> Result<String, ApiError> {
+    /// Creates a swarm with the state of a backup, and this node as its only manager. Checks everything before
+    /// it writes to the disk.
+    pub(crate) async fn restore(self: Arc<Self>, request: Restore) -> Result<Restored, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         self.require_no_swarm()?;
         let bytes = request.backup;
@@ -70,69 +74,91 @@ impl Node {
             address: addresses.advertise.to_string(),
             description: self.host_info.description(&self.config, addresses.data_path),
             availability: request.availability,
+            volumes: self.engine().volumes().iter().map(|volume| volume.name.clone()).collect(),
         };
-        let (raft_id, address, node_id) = (own.raft_id, own.address.clone(), own.node_id.clone());
-        let restored = backup::plan(backup, own)?;
-        self.require_lost_managers(&restored, &address).await?;
-        self.require_nodes_without_manager(&restored).await?;
-        let identity = issue(&restored)?;
-        let former_ids = restored.former_managers.iter().map(|(id, _)| *id).take(swarm_record::MAX_FORMER_IDS);
+        let state = backup.state.clone();
+        let chosen = Chosen::find(&state, &request.nodes)?;
+        let dialer = Dialer::new(self.holder(issue(&state, &own.node_id)?));
+        let former_managers = || state.managers().filter_map(|node| node.manager.as_ref());
+        let others = former_managers().map(|manager| manager.address.clone()).filter(|address| *address != own.address);
+        require_lost_managers(&dialer, others.collect()).await?;
+        let survey = ask_nodes(&dialer, &state, &chosen).await?;
+        let Plan { backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
+        let (identity, raft_id) = (issue(&state, &own.node_id)?, own.raft_id);
+        let former_ids: Vec<u64> =
+            former_managers().map(|manager| manager.raft_id).take(swarm_record::MAX_FORMER_IDS).collect();
         let membership = SwarmRecord {
             founding: true,
-            former_raft_ids: former_ids.collect(),
+            former_raft_ids: former_ids,
             ..self.new_membership(addresses, raft_id, Vec::new())
         };
-        let start = ManagerStart::Restore(Box::new(restored.backup));
+        let start = ManagerStart::Restore(Box::new(backup));
         self.start_new_member(identity, membership, Some(listener), start).await.map_err(internal)?;
         if let Some(member) = self.member() {
             member.record_init().map_err(internal)?;
         }
-        Ok(node_id)
+        Ok(Restored { node_id: own.node_id, warnings })
     }
+}
 
-    /// Fails if a former manager still runs. There would be two swarms with the same nodes, and the state of that manager is newer.
-    async fn require_lost_managers(&self, restored: &Restored, own: &str) -> Result<(), ApiError> {
-        let dialer = Dialer::new(self.holder(issue(restored)?));
-        let others = restored.former_managers.iter().map(|(_, address)| address).filter(|address| *address != own);
-        let answers = others.map(async |address| is_manager(&dialer, address).await.then_some(address));
-        match join_all(answers).await.into_iter().flatten().next() {
-            None => Ok(()),
-            Some(address) => Err(ApiError::conflict(format!(
-                "the manager at {address} of this swarm still runs, and its state is newer than the backup: let this node join it. \
-                 If the swarm has no leader, use `swarm init --force-new-cluster` there. To go back to the backup, use `swarm leave \
-                 --force` on all its managers first."
-            ))),
-        }
+/// Fails if a former manager still runs. There would be two swarms with the same nodes, and the state of that manager is newer.
+async fn require_lost_managers(dialer: &Dialer, addresses: Vec<String>) -> Result<(), ApiError> {
+    let answers = addresses.iter().map(async |address| is_manager(dialer, address).await.then_some(address));
+    match join_all(answers).await.into_iter().flatten().next() {
+        None => Ok(()),
+        Some(address) => Err(ApiError::conflict(format!(
+            "the manager at {address} of this swarm still runs, and its state is newer than the backup: let this node join it. \
+             If the swarm has no leader, use `swarm init --force-new-cluster` there. To go back to the backup, use `swarm leave \
+             --force` on all its managers first."
+        ))),
     }
+}
 
-    /// Fails if a node of the swarm still has a manager. This machine may be cut off from that manager, or the backup was restored on
-    /// another machine before.
-    async fn require_nodes_without_manager(&self, restored: &Restored) -> Result<(), ApiError> {
-        let dialer = Dialer::new(self.holder(issue(restored)?));
-        let deadline = tokio::time::Instant::now() + LOSS_TIMEOUT;
-        loop {
-            let asked = stream::iter(restored.nodes.clone()).map(|(id, name, address)| {
-                let channel = dialer.node_channel(&SocketAddr::new(address, PORT).to_string(), &id, CONNECT_TIMEOUT);
-                async move {
-                    let mut client = ManagerAddressClient::new(channel.ok()?);
-                    let asked = client.current_manager(CurrentManagerRequest::default());
-                    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asked).await.ok()?.ok()?.into_inner();
-                    (!answer.address.is_empty()).then_some((name, answer.address))
-                }
-            });
-            let connected =
-                std::pin::pin!(asked.buffer_unordered(MAX_ASKED).filter_map(std::future::ready)).next().await;
-            let Some((node, manager)) = connected else { return Ok(()) };
-            // A node may need some time to notice that its manager is lost.
-            if tokio::time::Instant::now() > deadline || is_manager(&dialer, &manager).await {
-                return Err(ApiError::conflict(format!(
-                    "node {node} is connected to a manager of this swarm at {manager}, so there would be two swarms with the same nodes: \
-                     let this node join that manager. To go back to the backup, use `swarm leave --force` on that manager first."
-                )));
-            }
-            tokio::time::sleep(ASK_INTERVAL).await;
+/// What a node of the backup has answered.
+struct NodeAnswer {
+    node: Arc<v1::Node>,
+    /// The manager with which the node has a session.
+    manager: Option<SocketAddr>,
+    /// The nodes of the backup that were removed later.
+    removed: BTreeSet<String>,
+}
+
+/// Asks the nodes of the backup what has happened since. Fails if one still has a manager: this machine may be cut off from that
+/// manager, or the backup was restored on another machine before.
+async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Survey, ApiError> {
+    let nodes: Vec<_> = state.nodes().filter(|node| !chosen.excluded.contains(&node.id)).cloned().collect();
+    let deadline = tokio::time::Instant::now() + LOSS_TIMEOUT;
+    loop {
+        let asked = stream::iter(nodes.clone()).map(|node| ask_node(dialer.clone(), state.clone(), node));
+        let answers: Vec<_> = asked.buffer_unordered(MAX_ASKED).filter_map(std::future::ready).collect().await;
+        let connected = answers.iter().find_map(|answer| Some((Arc::clone(&answer.node), answer.manager?)));
+        let Some((node, manager)) = connected else {
+            return Ok(answers.into_iter().map(|answer| (answer.node.id.clone(), answer.removed)).collect());
+        };
+        // A node may need some time to notice that its manager is lost.
+        if tokio::time::Instant::now() > deadline || is_manager(dialer, &manager.to_string()).await {
+            return Err(ApiError::conflict(format!(
+                "node {} is connected to a manager of this swarm at {manager}, so there would be two swarms with the same nodes: \
+                 let this node join that manager. To go back to the backup, use `swarm leave --force` on that manager first. If \
+                 there is no such manager, do not trust the node, and add `--without {}`.",
+                node.description().hostname,
+                node.id
+            )));
         }
+        tokio::time::sleep(ASK_INTERVAL).await;
     }
+}
+
+/// `None`: the node does not answer.
+async fn ask_node(dialer: Dialer, state: State, node: Arc<v1::Node>) -> Option<NodeAnswer> {
+    let address = SocketAddr::new(node.description().data_path_address.parse().ok()?, PORT);
+    let channel = dialer.node_channel(&address.to_string(), &node.id, CONNECT_TIMEOUT).ok()?;
+    let mut client = ManagerAddressClient::new(channel);
+    let request = CurrentManagerRequest { node_ids: state.nodes().map(|node| node.id.clone()).collect() };
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.current_manager(request)).await.ok()?.ok()?.into_inner();
+    let CurrentManagerResponse { address, removed_node_ids } = answer;
+    let removed = removed_node_ids.into_iter().filter(|id| state.node(id).is_some()).collect();
+    Some(NodeAnswer { node, manager: address.parse().ok(), removed })
 }
 
 /// Whether a manager of the swarm answers at an address.
@@ -148,7 +174,9 @@ async fn is_manager(dialer: &Dialer, address: &str) -> bool {
 }
 
 /// A certificate for the new manager.
-fn issue(restored: &Restored) -> Result<Identity, ApiError> {
-    let Restored { issuer, subject, certificate_lifetime, .. } = restored;
-    Identity::issue(issuer, subject, *certificate_lifetime, &Clock::default()).map_err(internal)
+fn issue(state: &State, node_id: &str) -> Result<Identity, ApiError> {
+    let cluster = state.cluster().ok_or_else(|| plan::invalid("it contains no swarm"))?;
+    let issuer = Issuer::of(&cluster).map_err(plan::invalid)?;
+    let subject = Peer { node_id: node_id.to_owned(), role: Role::Manager, cluster_id: cluster.id.clone() };
+    Identity::issue(&issuer, &subject, ca::certificate_lifetime(&cluster), &Clock::default()).map_err(internal)
 }

@@ -33,6 +33,9 @@ const JOIN_TIMEOUT: i64 = 3_600_000_000_000;
 const ATTACHMENT_TIMEOUT: i64 = 86_400_000_000_000;
 /// Nanoseconds between checks whether the host of a node that never connected has joined as another node.
 const REJOIN_CHECK_INTERVAL: i64 = 60_000_000_000;
+/// Why a node with the answer [`PortAnswer::OtherSwarm`] is down.
+const OTHER_SWARM: &str =
+    "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it";
 
 /// Tracks which nodes to check: nodes that changed, whose heartbeats returned, or whose deadline has passed.
 #[derive(Debug, Default)]
@@ -115,6 +118,7 @@ fn condition(silence: i64, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondi
         PortAnswer::Refused => (NodeCondition::Down("its daemon does not run"), None),
         PortAnswer::Accepted if silence <= timeouts.slow => (NodeCondition::Unknown, Some(timeouts.slow)),
         PortAnswer::Accepted => (NodeCondition::Slow, None),
+        PortAnswer::OtherSwarm => (NodeCondition::Down(OTHER_SWARM), None),
     }
 }
 
@@ -180,8 +184,13 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         NodeState::Unknown => return Some(now.saturating_add(timeout.max(FIRST_SESSION_TIMEOUT) - silence + 1)),
         // A new leader has no heartbeats yet. A short time without one does not show that the node is alive.
         NodeState::Down if heartbeat.is_some() && since_heartbeat <= timeout => (NodeState::Ready, ""),
+        NodeState::Down if answer == PortAnswer::OtherSwarm && node.status().message != OTHER_SWARM => {
+            (NodeState::Down, OTHER_SWARM)
+        }
         // The host answered until now.
-        NodeState::Down if answer == PortAnswer::None && machine_answers(node) => {
+        NodeState::Down
+            if answer == PortAnswer::None && (machine_answers(node) || node.status().message == OTHER_SWARM) =>
+        {
             (NodeState::Down, "heartbeat failure")
         }
         NodeState::Down if has_connected(node) || node.manager.is_some() || node.expected => {
@@ -339,6 +348,7 @@ mod tests {
             (61, Refused, NodeCondition::Down("its daemon does not run"), None),
             (4, Accepted, NodeCondition::Unknown, Some(10)),
             (11, Accepted, NodeCondition::Slow, None),
+            (4, PortAnswer::OtherSwarm, NodeCondition::Down(OTHER_SWARM), None),
             (86_400, Accepted, NodeCondition::Slow, None),
         ] {
             let found = condition(seconds * SECOND, answer, timeouts);

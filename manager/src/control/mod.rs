@@ -17,10 +17,11 @@ mod services;
 mod tasks;
 
 pub(crate) use errors::{invalid, is_leaderless, kind_name, leaderless, raft as raft_error, store as store_error};
+pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
 use skep_proto::time::unix_ns;
@@ -34,6 +35,7 @@ use crate::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
 use crate::raft::{self, Dialer, Raft};
 use crate::store::{self, Store, View};
+use crate::successor::{LastSuccessor, Successor};
 
 /// Deadline for a call, including forwarding and elections.
 const CALL_DEADLINE: Duration = Duration::from_secs(30);
@@ -54,6 +56,7 @@ pub struct Control {
     /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same time would
     /// refuse each other.
     creating_network: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) last_successor: Arc<LastSuccessor>,
     /// Cancelled when the manager stops. Ends event streams.
     pub(crate) stop: CancellationToken,
 }
@@ -74,7 +77,27 @@ impl Control {
         stop: CancellationToken,
     ) -> Self {
         let leader = LeaderChannel::new(Arc::clone(&dialer));
-        Self { raft, store, liveness, dialer, leader, creating_network: Arc::default(), stop }
+        Self {
+            raft,
+            store,
+            liveness,
+            dialer,
+            leader,
+            creating_network: Arc::default(),
+            last_successor: Arc::default(),
+            stop,
+        }
+    }
+
+    /// The swarm that was made from this swarm's state, while its leader reaches this manager.
+    pub fn successor(&self) -> Option<Successor> {
+        self.last_successor.get(Instant::now())
+    }
+
+    /// Refuses a change that would be lost, because a restored swarm replaces this one.
+    fn require_no_successor(&self) -> Result<(), Status> {
+        let successor = self.successor().filter(Successor::blocks_changes);
+        successor.map_or(Ok(()), |successor| Err(Status::failed_precondition(successor.conflict())))
     }
 
     /// The caller, if it has a manager's certificate and also the role of a manager, because certificates stay valid after a
@@ -243,6 +266,7 @@ macro_rules! control_calls {
                     request: Request<skep_proto::v1::$request>,
                 ) -> Result<Response<skep_proto::v1::$response>, Status> {
                     route::authorise(self, &request)?;
+                    self.require_no_successor()?;
                     #[allow(unused_mut, reason = "only messages that create an object have an id")]
                     let (mut message, mut route) = route::CallMetadata::of(request);
                     $(route.set_object_id(&mut message.$id);)?

@@ -78,7 +78,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: RemoveNodeRe
 }
 
 /// The actions that remove a node, its tasks, and the services of its attached containers.
-fn removal(state: &State, node: &Node) -> Vec<Action> {
+pub(crate) fn removal(state: &State, node: &Node) -> Vec<Action> {
     let attachments: Vec<_> = state.attachments_of_node(&node.id).collect();
     // The task of an attachment may not be assigned to the node yet.
     let unassigned = attachments.iter().flat_map(|service| state.tasks_of_service(&service.id));
@@ -164,6 +164,12 @@ fn show(control: &Control, node: &Node) -> Node {
         NO_HEARTBEAT_YET.clone_into(&mut status.message);
     }
     if let Some(manager) = &mut shown.manager {
+        if manager.raft_id == control.raft.id()
+            && let Some(successor) = control.successor()
+        {
+            let Hinted { message, hint } = successor.conflict();
+            shown.status.get_or_insert_default().message = format!("{message}; {hint}");
+        }
         let leader = control.raft.leadership().borrow().leader.as_ref().map(|l| l.id);
         manager.leader = leader == Some(manager.raft_id);
         manager.reachable = control.raft.is_reachable(manager.raft_id);

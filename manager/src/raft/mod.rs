@@ -480,6 +480,11 @@ impl Raft {
         self.inner.pool.record_announced();
     }
 
+    /// Stops this node although its group works, because the user has chosen the cluster that replaces it.
+    pub fn abandon_group(&self) {
+        self.inner.pool.set_superseded(true);
+    }
+
     /// The members of the group, as far as this node knows them.
     pub fn members(&self) -> Vec<Member> {
         self.inner.members()

@@ -77,6 +77,7 @@ impl Inner {
             self.progress.record(&now, Instant::now());
             let has_lost_entries = self.member_status.failure().is_some();
             let must_stop = has_lost_entries
+                || self.pool.is_superseded()
                 || self.pool.is_supersede_pending() && self.decide_superseded(&mut history, &leadership);
             self.leadership.send_if_modified(|old| {
                 let modified = *old != leadership;

@@ -121,8 +121,12 @@ impl Cluster for Membership {
         unsupported()
     }
 
-    fn restore(&self, _: Restore) -> BoxFuture<'_, Result<String, ApiError>> {
+    fn restore(&self, _: Restore) -> BoxFuture<'_, Result<Restored, ApiError>> {
         unsupported()
+    }
+
+    fn follow_successor(&self) -> Result<(), ApiError> {
+        Err(ApiError::unsupported("this node has no successor"))
     }
 
     fn unlock(&self, _: String) -> BoxFuture<'_, Result<(), ApiError>> {

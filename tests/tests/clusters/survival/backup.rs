@@ -1,7 +1,9 @@
 //! `swarm backup`, and `swarm restore` after the loss of all managers.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
-use skep_tests::{Cluster, eventually};
+use skep_tests::{Cluster, eventually, retry};
 
 use super::managers;
 
@@ -71,5 +73,96 @@ fn a_swarm_is_restored_on_a_new_machine_and_its_workers_come_back() -> Result<()
     cluster.skep("n1", &["swarm", "leave"])?;
     let refused = cluster.skep("n1", &[&restore[..], &with].concat()).expect_err("two swarms");
     ensure!(format!("{refused:#}").contains(&format!("a manager of this swarm at {address}:2377")), "{refused:#}");
+    cluster.down()
+}
+
+#[test]
+fn a_restore_keeps_volumes_admits_no_removed_node_and_leaves_one_writable_swarm() -> Result<()> {
+    let cluster = Cluster::up("restore", 3, 1)?;
+    let dir = tempfile::tempdir()?;
+    let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
+    let (file, password) = (path("swarm.backup"), path("password"));
+    std::fs::write(&password, "open sesame\n")?;
+    let backup = || cluster.skep("n1", &["swarm", "backup", &file, "--password-file", &password]);
+    let restore = |node: &str, more: &[&str]| -> Result<(bool, String)> {
+        let address = cluster.lab.address(node)?;
+        let args = ["swarm", "restore", &file, "--password-file", &password, "--advertise-addr", &address];
+        let output = cluster.lab.exec(node, "skep")?.args(args).args(more).output()?;
+        Ok((output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned()))
+    };
+    let nodes = |asked: &str| -> Result<Vec<String>> {
+        let list = cluster.skep(asked, &["node", "ls", "--format", "{{.Hostname}} {{.Status}}"])?;
+        Ok(list.lines().map(str::to_owned).collect())
+    };
+    let token = || cluster.skep("n1", &["swarm", "join-token", "--quiet", "worker"]);
+    let database = ["service", "create", "--detach", "--name", "db", "--mount", "src=data,dst=/data"];
+    cluster.skep("n1", &[&database[..], &["--constraint", "node.hostname==n1", "whoami"]].concat())?;
+    cluster.wait_for_tasks("n1", "db", 1)?;
+    let leaked = token()?;
+    backup()?;
+
+    cluster.skep("n1", &["node", "rm", "--force", "n3"])?;
+    cluster.skep("n1", &["swarm", "join-token", "--rotate", "worker"])?;
+    // A node that has a later task also knows of the removal.
+    cluster.skep(
+        "n1",
+        &["service", "create", "--detach", "--name", "late", "--constraint", "node.hostname==n2", "whoami"],
+    )?;
+    cluster.wait_for_tasks("n1", "late", 1)?;
+    cluster.skep("n1", &["swarm", "leave", "--force"])?;
+    let (is_restored, said) = restore("n1", &[])?;
+    ensure!(!is_restored && said.contains("according to n2: n3") && said.contains("--without n3"), "{said}");
+    let (is_restored, said) = restore("n1", &["--without", "n3"])?;
+    ensure!(is_restored && said.contains("The join tokens are new"), "{said}");
+    let leads_since = Instant::now();
+    ensure!(token()? != leaked, "the rotated token is back");
+    // The task can only run on the node that has its volume.
+    cluster.wait_for_tasks("n1", "db", 1)?;
+    eventually("one node for each machine", || {
+        let nodes = nodes("n1")?;
+        ensure!(nodes == ["n1 Ready", "n2 Ready"], "{nodes:?}");
+        Ok(())
+    })?;
+
+    // The swarm is restored a second time, while its manager is only cut off.
+    backup()?;
+    cluster.skep("n3", &["swarm", "leave", "--force"])?;
+    cluster.lab.partition(&["n1".to_owned(), "n2,n3".to_owned()])?;
+    eventually("a restore, once n2 has lost its session", || {
+        let (is_restored, said) = restore("n3", &[])?;
+        ensure!(is_restored && said.contains("did not answer, and can connect again: n1"), "{said}");
+        Ok(())
+    })?;
+    // A manager that has led for less than a minute would stop by itself.
+    let changes = std::cell::Cell::new(0);
+    let change = |node: &str| {
+        let name = format!("config-{}", changes.replace(changes.get() + 1));
+        cluster.skep(node, &["config", "create", &name, &password])
+    };
+    retry(Duration::from_secs(120), Duration::from_secs(1), "a swarm that has worked for a minute", || {
+        change("n1")?;
+        ensure!(leads_since.elapsed() > Duration::from_secs(70), "it is younger");
+        Ok(())
+    })?;
+    cluster.lab.heal()?;
+    eventually("both swarms report the conflict", || {
+        let refused = change("n1").err().context("the former manager accepts changes")?;
+        ensure!(format!("{refused:#}").contains("was restored from a backup"), "{refused:#}");
+        for node in ["n1", "n3"] {
+            let status = cluster.skep(node, &["status", "--all"])?;
+            ensure!(status.split_whitespace().any(|word| word == "follow\""), "{node}: {status}");
+        }
+        Ok(())
+    })?;
+    change("n3")?;
+    cluster.skep("n1", &["swarm", "follow"])?;
+    eventually("the former manager as a worker", || {
+        let nodes = nodes("n3")?;
+        ensure!(nodes == ["n1 Ready", "n2 Ready", "n3 Ready"], "{nodes:?}");
+        let control = cluster.skep("n1", &["info", "--format", "{{.Swarm.ControlAvailable}}"])?;
+        ensure!(control.trim() == "false", "it is still a manager");
+        Ok(())
+    })?;
+    cluster.wait_for_tasks("n3", "db", 1)?;
     cluster.down()
 }
