@@ -72,7 +72,7 @@ FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-m
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
 	-C llvm-args=-sanitizer-coverage-trace-compares
 
-.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-arm64 test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz licences verify bench bench-net install uninstall clean
+.PHONY: help setup-build setup-test build dist release demo test untested sim compile-tests test-install test-arm64 test-migration test-dockerfiles test-programs test-vm test-upgrade chaos soak fuzz licences advisories verify bench bench-net install uninstall clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -297,6 +297,9 @@ $(DENY_ROOT)/bin/cargo-deny: | setup-build
 
 licences: setup-build $(DENY) ## check the licences and sources of all dependencies: deny.toml
 	CARGO="$(CARGO)" "$(DENY)" --locked check licenses sources
+
+advisories: setup-build $(DENY) ## check all dependencies for known vulnerabilities; fetches their list
+	CARGO="$(CARGO)" "$(DENY)" --locked check advisories
 
 verify: licences ## licences, format, tidy, clippy with warnings as errors, documentation
 	"$(CARGO)" xtask verify

@@ -5,6 +5,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # Advisories are published without a change of the code.
+  schedule:
+    - cron: "17 5 * * 1"
 
 permissions:
   contents: read
@@ -25,6 +28,14 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: sudo env "PATH=$PATH" "HOME=$HOME" make verify
+
+  advisories:
+    name: cargo deny check advisories
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" make advisories
 
   test:
     name: Tests

@@ -5,6 +5,7 @@ mod arrows;
 mod docs;
 mod places;
 mod purity;
+mod security;
 mod type_names;
 mod unsafety;
 mod words;
@@ -28,6 +29,7 @@ pub(crate) fn check(world: &World) -> Findings {
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));
     errors.extend(architecture::check(world));
+    errors.extend(security::check(world));
     errors.extend(places::check(world));
     errors.extend(words::check(world));
     errors.extend(type_names::check(world));
