@@ -122,6 +122,9 @@ struct NetworkFlags {
     /// IPv4 address (e.g., 172.30.100.104)
     #[arg(long, default_value = "")]
     ip: String,
+    /// IPv6 address (e.g., 2001:db8::33)
+    #[arg(long, default_value = "")]
+    ip6: String,
     /// Container MAC address (e.g., 92:d0:c6:0a:29:33)
     #[arg(long, default_value = "")]
     mac_address: String,
@@ -322,10 +325,11 @@ impl Flags {
             body["Healthcheck"][name] = value;
         }
         let network = &self.network;
-        if !(network.network_alias.is_empty() && network.ip.is_empty() && network.mac_address.is_empty()) {
+        let addresses = [&network.ip, &network.ip6, &network.mac_address];
+        if !(network.network_alias.is_empty() && addresses.iter().all(|address| address.is_empty())) {
             let endpoint = json!({
                 "Aliases": network.network_alias, "MacAddress": network.mac_address,
-                "IPAMConfig": { "IPv4Address": network.ip },
+                "IPAMConfig": { "IPv4Address": network.ip, "IPv6Address": network.ip6 },
             });
             body["NetworkingConfig"] = json!({ "EndpointsConfig": { &self.network.network: endpoint } });
         }

@@ -1,9 +1,11 @@
 //! `skep network`.
 
 use std::io::IsTerminal;
+use std::net::IpAddr;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Subcommand;
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape, filters, is_not_found};
@@ -212,23 +214,29 @@ async fn create(client: &Client, args: &Create) -> Result<()> {
     line(answer.text("Id"))
 }
 
-/// One entry for each subnet, with the range and gateway at the same position of their flags.
+/// One entry for each subnet, with the range, the gateway and the reserved addresses that it contains.
 fn ipam(args: &Ipam) -> Result<Vec<Value>> {
-    if args.ranges.len() > args.subnets.len() || args.gateways.len() > args.subnets.len() {
-        bail!("each --ip-range and --gateway needs a --subnet that contains it");
-    }
-    if args.subnets.is_empty() && !args.aux_addresses.is_empty() {
-        bail!("--aux-address needs a --subnet that contains it");
-    }
+    let position = |flag: &str, value: &str| {
+        let address = value.split('/').next().and_then(|address| address.parse::<IpAddr>().ok());
+        let contains =
+            |subnet: &String| subnet.parse::<IpNet>().ok().zip(address).is_some_and(|(net, ip)| net.contains(&ip));
+        // With one subnet, the node explains what is wrong.
+        let found = args.subnets.iter().position(contains).or((args.subnets.len() == 1).then_some(0));
+        found.with_context(|| format!("{flag} {value} needs a --subnet that contains it"))
+    };
     let mut configs: Vec<Value> = args.subnets.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
-    for (config, range) in configs.iter_mut().zip(&args.ranges) {
-        config["IPRange"] = json!(range);
+    for (flag, member, values) in [("--ip-range", "IPRange", &args.ranges), ("--gateway", "Gateway", &args.gateways)] {
+        for value in values {
+            let config = &mut configs[position(flag, value)?];
+            if config.get(member).is_some() {
+                bail!("subnet {} has more than one {flag}", config.text("Subnet"));
+            }
+            config[member] = json!(value);
+        }
     }
-    for (config, gateway) in configs.iter_mut().zip(&args.gateways) {
-        config["Gateway"] = json!(gateway);
-    }
-    if let Some(first) = configs.first_mut().filter(|_| !args.aux_addresses.is_empty()) {
-        first["AuxiliaryAddresses"] = json!(parse::pairs(&args.aux_addresses));
+    for (name, address) in parse::pairs(&args.aux_addresses) {
+        let at = position("--aux-address", address.as_str().unwrap_or_default())?;
+        configs[at]["AuxiliaryAddresses"][name] = address;
     }
     Ok(configs)
 }

@@ -5,7 +5,8 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
-use skep_common::units;
+use skep_common::{host_ips, units};
+use skep_compose::NewPort;
 
 /// Parses a duration such as `1h30m`, `500ms` or `2.5s` into nanoseconds.
 pub(crate) fn duration(text: &str) -> Result<i64> {
@@ -102,8 +103,8 @@ fn range(text: &str) -> Result<(u16, u16)> {
     Ok((low, high))
 }
 
-/// Parses `8080:80/udp`, `80`, `8000-8002:80-82`, or `published=8080,target=80,protocol=tcp,mode=host`.
-pub(crate) fn publish(text: &str) -> Result<Vec<Value>> {
+/// Parses `8080:80/udp`, `80`, `127.0.0.1:8000-8002:80-82`, or `published=8080,target=80,protocol=tcp,mode=host,host_ip=::1`.
+pub(crate) fn publish(text: &str) -> Result<Vec<NewPort>> {
     if text.contains('=') {
         return Ok(vec![publish_long(text)?]);
     }
@@ -112,18 +113,19 @@ pub(crate) fn publish(text: &str) -> Result<Vec<Value>> {
         bail!("invalid protocol {protocol:?} in {text:?}: give tcp, udp or sctp");
     }
     let whole = || format!("in {text:?}");
+    let mut parts = ports.rsplitn(3, ':');
+    let (target, published) = (parts.next().unwrap_or_default(), parts.next());
+    let address = parts.next().map(host_ips::address).transpose().with_context(whole)?;
     let entry = |published: u16, target: u16| {
-        json!({
+        let entry = json!({
             "Protocol": protocol, "TargetPort": target, "PublishedPort": published, "PublishMode": "ingress",
-        })
+        });
+        NewPort { entry, address }
     };
-    let Some((published, target)) = ports.rsplit_once(':') else {
-        let (low, high) = range(ports).with_context(whole)?;
+    let Some(published) = published.filter(|published| address.is_none() || !published.is_empty()) else {
+        let (low, high) = range(target).with_context(whole)?;
         return Ok((low..=high).map(|target| entry(0, target)).collect());
     };
-    if published.contains(':') || published.contains('.') {
-        bail!("hostip is not supported in {text:?}: services publish ports on all addresses of each node");
-    }
     let (published, target) = match (published, range(target).with_context(whole)?) {
         ("0", (target, end)) if target == end => ((0, 0), (target, target)),
         (published, target) => (range(published).with_context(whole)?, target),
@@ -134,7 +136,8 @@ pub(crate) fn publish(text: &str) -> Result<Vec<Value>> {
     Ok((published.0..=published.1).zip(target.0..=target.1).map(|(p, t)| entry(p, t)).collect())
 }
 
-fn publish_long(text: &str) -> Result<Value> {
+fn publish_long(text: &str) -> Result<NewPort> {
+    let mut address = None;
     let mut entry = json!({ "Protocol": "tcp", "PublishMode": "ingress" });
     for (name, value) in options(text) {
         let value = value.with_context(|| format!("{name} in {text:?} needs a value"))?;
@@ -143,14 +146,15 @@ fn publish_long(text: &str) -> Result<Value> {
             "target" => entry["TargetPort"] = json!(port(&value)?),
             "protocol" if matches!(value.as_str(), "tcp" | "udp" | "sctp") => entry["Protocol"] = json!(value),
             "mode" if matches!(value.as_str(), "ingress" | "host") => entry["PublishMode"] = json!(value),
+            "host_ip" | "host-ip" => address = Some(host_ips::address(&value)?),
             "protocol" | "mode" => bail!("invalid {name} {value:?} in {text:?}"),
-            other => bail!("unknown option {other:?} in {text:?}: use published, target, protocol or mode"),
+            other => bail!("unknown option {other:?} in {text:?}: use published, target, protocol, mode or host_ip"),
         }
     }
     if entry.get("TargetPort").is_none() {
         bail!("{text:?} has no target port");
     }
-    Ok(entry)
+    Ok(NewPort { entry, address })
 }
 
 /// Parses a mount, `type=bind,source=/a,target=/b,readonly`.
@@ -333,7 +337,19 @@ mod tests {
                     })
                 })
                 .collect();
-            assert_eq!(publish(text).unwrap(), expected, "{text}");
+            assert_eq!(
+                publish(text).unwrap().into_iter().map(|port| port.entry).collect::<Vec<_>>(),
+                expected,
+                "{text}"
+            );
+        }
+        for (text, address, published) in [
+            ("127.0.0.1:81:80/udp", "127.0.0.1", 81),
+            ("[::1]::80", "::1", 0),
+            ("published=81,target=80,host_ip=::1", "::1", 81),
+        ] {
+            let port = &publish(text).unwrap()[0];
+            assert_eq!((port.address, &port.entry["PublishedPort"]), (address.parse().ok(), &json!(published)));
         }
         for text in [
             "",
@@ -342,7 +358,8 @@ mod tests {
             "0:80-81",
             "0-1:80-81",
             "1:2/icmp",
-            "127.0.0.1:80:80",
+            "127.0.0.1:80",
+            "localhost:80:80",
             "1-3:1-2",
             "published=1",
             "target=1,mode=x",

@@ -79,6 +79,7 @@ fn service(number: usize, endpoints: usize) -> Service {
         name: format!("service{number}"),
         networks: BTreeMap::from([(format!("network-{own}"), on)]),
         ports: vec![PublishedPort {
+            address: None,
             protocol: Protocol::Tcp,
             published: 10_000 + u16::try_from(number).unwrap_or(0),
             target: 80,

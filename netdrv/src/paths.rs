@@ -68,7 +68,7 @@ pub(crate) async fn watch(
 /// For each path, the network and the address of the other balancer through which it is measured.
 fn targets(desired: &Desired) -> BTreeMap<Path, (String, Ipv4Addr)> {
     let overlays = desired.networks.values().filter_map(|network| Network::overlay(network));
-    let by_ipv4 = overlays.filter(|network| network.ipv6.is_none_or(|ipv6| !ipv6.only));
+    let by_ipv4 = overlays.filter(|network| network.ipv6.as_ref().is_none_or(|ipv6| !ipv6.only));
     let on = |network: &Overlay| {
         let peers = network.peers.values();
         peers.map(|peer| ((peer.underlay, network.encrypted), (network.id.clone(), peer.balancer))).collect::<Vec<_>>()

@@ -64,6 +64,7 @@ impl SwarmNetworks for Managers {
             ipv6_address: attachment.wanted_ipv6_address.clone(),
             labels: labels.map(|(label, value)| (label.clone(), value.clone())).collect(),
         };
+        let wants_ipv6 = !request.ipv6_address.is_empty();
         Box::pin(async move {
             // Shortly after its start, a node has no session yet.
             let mut connected = self.connected.clone();
@@ -71,7 +72,11 @@ impl SwarmNetworks for Managers {
             let mut client = self.client()?;
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.attach_container(request)).await;
             let answer = answer.map_err(|_| "the manager does not answer".to_owned())?;
-            answer.map(|answer| answer.into_inner().network_id).map_err(|status| status.message().to_owned())
+            let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
+            if wants_ipv6 && answer.ipv6_address.is_empty() {
+                return Err("a chosen IPv6 address needs a newer version of Skep than a manager runs".to_owned());
+            }
+            Ok(answer.network_id)
         })
     }
 

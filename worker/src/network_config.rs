@@ -7,14 +7,15 @@
 mod groups;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_common::callers;
+use skep_engine::listeners::NodePort;
 use skep_net_plan::{
-    Attachment, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Network, Overlay, Peer, Protocol, PublishedPort,
-    Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
+    Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Network, Overlay, Peer, Protocol,
+    PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
 };
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
@@ -23,6 +24,7 @@ use skep_proto::v1::{
 
 use crate::assignments::Assignments;
 use crate::attachments::container_of;
+use crate::container::on_host_network;
 use groups::{ById, Groups, ServiceGroup};
 
 /// The settings of the node itself.
@@ -49,6 +51,8 @@ pub struct ConfigBuilder {
     services: BTreeMap<String, Arc<Service>>,
     /// Ports of services with limited source addresses.
     restricted: BTreeMap<String, Vec<v1::PortConfig>>,
+    /// IPv6 addresses that users chose, by service id. Each has the id of its network and the IPv4 address.
+    chosen: BTreeMap<String, Vec<(String, Ipv4Addr, Ipv6Addr)>>,
     sandboxes: Sandboxes,
 }
 
@@ -61,6 +65,7 @@ impl ConfigBuilder {
             networks: BTreeMap::new(),
             services: BTreeMap::new(),
             restricted: BTreeMap::new(),
+            chosen: BTreeMap::new(),
             sandboxes: Sandboxes::new(),
         }
     }
@@ -81,10 +86,11 @@ impl ConfigBuilder {
             networks: networks.collect(),
             services: self.services.clone(),
             attachments: self.sandboxes.iter().map(|(id, (_, made))| (id.clone(), Arc::clone(made))).collect(),
-            bound_ports: BTreeMap::new(),
+            bound_ports: bound_ports(assignments, sandboxes),
             sources: self.sources(assignments, sandboxes),
             callers: self.callers(assignments, sandboxes),
         };
+        self.chosen.values().flatten().for_each(|(network, ipv4, ipv6)| desired.choose_ipv6(network, *ipv4, *ipv6));
         if let Some(Kind::Node(node)) = assignments.get(AssignmentKind::Node, "")
             && let Ok(port) = u16::try_from(node.data_path_port)
             && port != 0
@@ -97,11 +103,12 @@ impl ConfigBuilder {
 
     /// The allowed source addresses for published ports of services and of this node's tasks.
     fn sources(&self, assignments: &Assignments, open: &[String]) -> Sources {
-        let tasks = open.iter().filter_map(|id| match assignments.get(AssignmentKind::Task, id) {
-            Some(Kind::Task(assigned)) => Some(assigned.task.as_ref()?.host_ports.as_slice()),
-            _ => None,
+        // A task on the network `host` has no sandbox.
+        let on_host = assignments.tasks().filter(|assigned| {
+            on_host_network(assigned) && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal())
         });
-        let ports = self.restricted.values().map(Vec::as_slice).chain(tasks).flatten();
+        let tasks = open_tasks(assignments, open).map(|(_, assigned)| assigned).chain(on_host);
+        let ports = self.restricted.values().flatten().chain(tasks.flat_map(TaskAssignment::host_ports));
         ports
             .filter(|port| !port.sources.is_empty())
             .filter_map(|port| Some((published_port(port)?, ranges(port))))
@@ -150,6 +157,10 @@ impl ConfigBuilder {
                 Some(made) => drop(self.services.insert(id.clone(), Arc::new(made))),
                 None => drop(self.services.remove(&id)),
             }
+            match self.groups.service(&id).map(chosen_addresses).filter(|chosen| !chosen.is_empty()) {
+                Some(chosen) => drop(self.chosen.insert(id.clone(), chosen)),
+                None => drop(self.chosen.remove(&id)),
+            }
             match self.groups.service(&id).map(restricted_ports).filter(|ports| !ports.is_empty()) {
                 Some(ports) => drop(self.restricted.insert(id, ports)),
                 None => drop(self.restricted.remove(&id)),
@@ -168,6 +179,35 @@ impl ConfigBuilder {
             self.sandboxes.insert(id.clone(), (Arc::clone(item), made));
         }
     }
+}
+
+/// The tasks whose sandboxes are open, with their ids.
+fn open_tasks<'a>(
+    assignments: &'a Assignments,
+    open: &'a [String],
+) -> impl Iterator<Item = (&'a String, &'a TaskAssignment)> {
+    open.iter().filter_map(|id| match assignments.get(AssignmentKind::Task, id) {
+        Some(Kind::Task(assigned)) => Some((id, assigned)),
+        _ => None,
+    })
+}
+
+/// The host-mode ports that are published on some addresses only, by task id.
+fn bound_ports(assignments: &Assignments, open: &[String]) -> BTreeMap<String, Vec<BoundPort>> {
+    let bound = |PublishedPort { address, protocol, published, target }| {
+        Some(BoundPort { address: address?, port: HostPort { protocol, published, target } })
+    };
+    let tasks = open_tasks(assignments, open).filter(|(_, assigned)| {
+        !assigned.bound_ports.is_empty() && assigned.task.as_ref().is_some_and(publishes_ports)
+    });
+    let ports =
+        |assigned: &TaskAssignment| assigned.bound_ports.iter().flat_map(on_each_address).filter_map(bound).collect();
+    tasks.map(|(id, assigned)| (id.clone(), ports(assigned))).collect()
+}
+
+/// Whether the host-mode ports of a task accept new connections.
+fn publishes_ports(task: &v1::Task) -> bool {
+    task.desired_state() <= TaskState::Running
 }
 
 /// Returns `None` if the subnet or this node's own address on it is invalid.
@@ -194,7 +234,7 @@ fn network(assigned: &NetworkAssignment, peers: &ById, node_id: &str) -> Option<
         .partition(|range: &Ipv4Net| range.contains(&balancer));
     let subnet = home.first().map(Ipv4Net::trunc).or_else(|| assigned.subnet.parse().ok())?;
     let only = assigned.ipv6.as_ref().is_some_and(|ipv6| ipv6.only);
-    let ipv6 = skep_proto::network::ipv6_range(assigned.ipv6.as_ref(), subnet).map(|range| Ipv6 { range, only });
+    let ipv6 = skep_proto::network::ipv6_range(assigned.ipv6.as_ref(), subnet).map(|range| Ipv6::new(range, only));
     Some(Network::Overlay(Overlay {
         id: assigned.id.clone(),
         name: assigned.name.clone(),
@@ -228,7 +268,7 @@ fn service(id: &str, group: &ServiceGroup) -> Option<Service> {
         id: id.to_owned(),
         name: first.name.clone(),
         networks: assigned.iter().map(reached).collect(),
-        ports: first.ports.iter().filter(|p| p.mode() == PublishMode::Ingress).filter_map(published).collect(),
+        ports: first.all_ports().filter(|p| p.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
         endpoints: group.endpoints.values().filter_map(endpoint).collect(),
     })
 }
@@ -242,14 +282,24 @@ fn groups_of(group: &ServiceGroup) -> impl Iterator<Item = &String> + Clone {
     first.into_iter().flatten()
 }
 
+/// The endpoints of a service with a chosen IPv6 address: network id, IPv4 address and IPv6 address.
+fn chosen_addresses(group: &ServiceGroup) -> Vec<(String, Ipv4Addr, Ipv6Addr)> {
+    let chosen = group.endpoints.values().flatten().filter_map(|(network, item)| {
+        let Some(Kind::Endpoint(endpoint)) = &item.kind else { return None };
+        let ipv6 = endpoint.ipv6_address.parse().ok()?;
+        Some((network.clone(), endpoint.address.parse().ok()?, ipv6))
+    });
+    chosen.collect()
+}
+
 /// The ports of the ingress network with limited source addresses.
 fn restricted_ports(group: &ServiceGroup) -> Vec<v1::PortConfig> {
     let first = group.networks.values().find_map(|item| match &item.kind {
-        Some(Kind::Service(service)) => Some(service.ports.as_slice()),
+        Some(Kind::Service(service)) => Some(service.all_ports()),
         _ => None,
     });
     let restricted = |port: &&v1::PortConfig| port.mode() == PublishMode::Ingress && !port.sources.is_empty();
-    first.unwrap_or_default().iter().filter(restricted).cloned().collect()
+    first.into_iter().flatten().filter(restricted).cloned().collect()
 }
 
 /// The allowed source ranges of a port. Managers refuse invalid ranges.
@@ -285,8 +335,14 @@ fn endpoint_without_addresses(assigned: &ServiceEndpoint) -> Option<Endpoint> {
     })
 }
 
-fn published(port: &v1::PortConfig) -> Option<PublishedPort> {
+/// An entry for each address of a port.
+fn on_each_address(port: &v1::PortConfig) -> impl Iterator<Item = PublishedPort> + '_ {
+    port.addresses().filter_map(|address| published(port, address))
+}
+
+fn published(port: &v1::PortConfig, address: Option<IpAddr>) -> Option<PublishedPort> {
     Some(PublishedPort {
+        address,
         protocol: skep_engine::protocol(port.protocol()),
         published: u16::try_from(port.published_port).ok().filter(|p| *p != 0)?,
         target: u16::try_from(port.target_port).ok().filter(|p| *p != 0)?,
@@ -304,31 +360,35 @@ fn sandbox(assigned: &TaskAssignment, task: &v1::Task) -> Sandbox {
         Some((n.network_id.clone(), attachment))
     };
     let host_port = |p: &v1::PortConfig| {
-        let PublishedPort { protocol, published, target } = published(p)?;
+        let PublishedPort { protocol, published, target, .. } = published(p, None)?;
         Some(HostPort { protocol, published, target })
     };
     let mut networks: BTreeMap<String, Attachment> = task.networks.iter().filter_map(attachment).collect();
     (0..).zip(networks.values_mut()).for_each(|(link, attachment)| attachment.link = link);
-    let live = task.desired_state() <= TaskState::Running;
+    let unbound = task.host_ports.iter().filter(|port| publishes_ports(task) && !port.is_bound());
     Sandbox {
         hostname: container.map(|c| crate::container::hostname(task, c)).unwrap_or_default(),
         networks,
-        host_ports: if live { task.host_ports.iter().filter_map(host_port).collect() } else { Vec::new() },
+        host_ports: unbound.filter_map(host_port).collect(),
         gateway: true,
         upstream: if given.is_empty() { Upstream::Node } else { Upstream::Servers(given) },
     }
 }
 
 /// The port of the node that a published port uses.
-pub(crate) fn published_port(port: &v1::PortConfig) -> Option<(Protocol, u16)> {
-    published(port).map(|port| (port.protocol, port.published))
+fn published_port(port: &v1::PortConfig) -> Option<(Protocol, u16)> {
+    published(port, None).map(|port| (port.protocol, port.published))
+}
+
+/// The same for each of its addresses.
+pub(crate) fn node_ports(port: &v1::PortConfig) -> impl Iterator<Item = NodePort> + '_ {
+    on_each_address(port).map(|port| (port.address, port.protocol, port.published))
 }
 
 /// The ports of a service that every node publishes.
-pub(crate) fn ingress_ports(kind: &Kind) -> impl Iterator<Item = (Protocol, u16)> + '_ {
-    let ports = if let Kind::Service(service) = kind { service.ports.as_slice() } else { &[] };
-    let ingress = ports.iter().filter(|port| port.mode() == PublishMode::Ingress).filter_map(published);
-    ingress.map(|port| (port.protocol, port.published))
+pub(crate) fn ingress_ports(kind: &Kind) -> impl Iterator<Item = NodePort> + '_ {
+    let ports = if let Kind::Service(service) = kind { Some(service.all_ports()) } else { None };
+    ports.into_iter().flatten().filter(|port| port.mode() == PublishMode::Ingress).flat_map(node_ports)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const MAX_PARALLEL: usize = 64;
 pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> Vec<PortOwner> {
     let container = |port: &PortConfig| Some(PortOwner { port: port.published_port, owner: engine.publisher(port)? });
     let mut owners: Vec<PortOwner> = ports.iter().filter_map(container).collect();
-    let wanted: BTreeSet<_> = ports.iter().filter_map(network_config::published_port).collect();
+    let wanted: BTreeSet<_> = ports.iter().flat_map(network_config::node_ports).collect();
     let programs = tokio::task::spawn_blocking(move || listeners::owners(wanted)).await.unwrap_or_default();
     owners.extend(programs.into_iter().map(|((_, port), owner)| PortOwner { port: port.into(), owner }));
     owners

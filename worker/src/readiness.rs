@@ -11,11 +11,11 @@ use skep_proto::v1::{AssignmentKind, PortConfig, Protocol, PublishMode, Task, Ta
 use crate::assignments::Assignments;
 
 /// The addresses of the task's published TCP ports, in its own network namespace. Empty: the task has none, so it is
-/// ready when it runs.
-pub(crate) fn targets(assignments: &Assignments, task: &Task) -> Vec<SocketAddr> {
+/// ready when it runs. `bound_ports`: those of its assignment.
+pub(crate) fn targets(assignments: &Assignments, task: &Task, bound_ports: &[PortConfig]) -> Vec<SocketAddr> {
     let service = match assignments.get(AssignmentKind::Service, &task.service_id) {
-        Some(Kind::Service(service)) => service.ports.as_slice(),
-        _ => &[],
+        Some(Kind::Service(service)) => service.all_ports().collect(),
+        _ => Vec::new(),
     };
     let ingress = task.networks.iter().find_map(|attached| {
         match assignments.get(AssignmentKind::Network, &attached.network_id) {
@@ -24,12 +24,13 @@ pub(crate) fn targets(assignments: &Assignments, task: &Task) -> Vec<SocketAddr>
         }
     });
     let ingress = ingress.and_then(|addresses| Some(addresses.first()?.addr()));
+    let service = &service;
     let meshed = ingress.into_iter().flat_map(|address| {
-        service.iter().filter(|port| port.mode() == PublishMode::Ingress).map(move |port| (address, port))
+        service.iter().copied().filter(|port| port.mode() == PublishMode::Ingress).map(move |port| (address, port))
     });
     // For host-mode ports, only the network driver knows the container's address. A server with published ports listens
     // on all addresses, so localhost is checked.
-    let own = task.host_ports.iter().map(|port| (IpAddr::V4(Ipv4Addr::LOCALHOST), port));
+    let own = task.host_ports.iter().chain(bound_ports).map(|port| (IpAddr::V4(Ipv4Addr::LOCALHOST), port));
     meshed.chain(own).filter_map(|(address, port)| Some(SocketAddr::new(address, tcp_target(port)?))).collect()
 }
 
@@ -94,7 +95,7 @@ mod tests {
             (task("web", vec![], vec![port(22, Protocol::Tcp, host)]), vec!["127.0.0.1:22"]),
             (task("quiet", vec![on("mesh", "10.0.0.6")], vec![port(53, Protocol::Udp, host)]), vec![]),
         ] {
-            let found: Vec<String> = targets(&assignments, &task).iter().map(ToString::to_string).collect();
+            let found: Vec<String> = targets(&assignments, &task, &[]).iter().map(ToString::to_string).collect();
             assert_eq!(found, expected);
         }
     }

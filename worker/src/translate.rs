@@ -101,7 +101,7 @@ fn translate(
         exclusive,
         invalid,
         restart: restart(assigned),
-        ready_at: readiness::targets(assignments, task),
+        ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
         ready_within: readiness::within(assigned),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
     }
@@ -154,7 +154,7 @@ fn describe(
         log_driver: wanted.log_driver,
         network_mode: if on_host { LocalNetworkMode::Host } else { LocalNetworkMode::Bridge }.into(),
         networks: task.networks.iter().map(attachment).collect(),
-        ports: task.host_ports.clone(),
+        ports: assigned.host_ports().cloned().collect(),
         ..LocalContainer::default()
     })
 }

@@ -50,7 +50,6 @@ const WITHOUT_EFFECT: &[&str] = &[
     "extra_hosts",
     "gpus",
     "gw_priority",
-    "host_ip",
     "image",
     "interface_name",
     "internal",

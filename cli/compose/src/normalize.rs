@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::error::{Error, Result};
 use crate::fields::text;
+use crate::security::seccomp_file;
 use crate::variables::Variables;
 
 /// The most ports that one entry may stand for.
@@ -91,6 +92,10 @@ fn service(service: &mut Value, directory: &Path) -> Result<()> {
         Some(short) => ports(&short).ok_or_else(|| {
             Error::new("ports", format!("invalid port {short:?}: write it like 8080:80, or 8000-8002:80-82/udp"))
         }),
+        None => Ok(vec![item]),
+    })?;
+    each_item(service, "security_opt", |item| match item.as_str().and_then(seccomp_file) {
+        Some(file) => Ok(vec![json!(format!("seccomp={}", absolute(directory, file)))]),
         None => Ok(vec![item]),
     })?;
     for key in ["secrets", "configs"] {

@@ -64,6 +64,10 @@ impl Context<'_> {
                     entry[member] = json!(value);
                 }
             }
+            let reserved = subnet.pairs("aux_addresses")?;
+            if !reserved.is_empty() {
+                entry["AuxiliaryAddresses"] = json!(reserved);
+            }
             subnet.finish();
             subnets.push(entry);
         }

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
+use skep_common::host_ips;
 
 use crate::env_file;
 use crate::error::{Error, Result};
 use crate::fields::{Fields, text};
 use crate::objects::Context;
+use crate::ports::{NewPort, replace_ports};
+use crate::security;
 use crate::stack::{NAMESPACE_LABEL, Names};
 use crate::variables::Variables;
 
@@ -109,8 +112,8 @@ impl Context<'_> {
             "Mode": mode(&mut fields, &mut deploy)?,
             "UpdateConfig": update_config(deploy.fields("update_config")?)?,
             "RollbackConfig": update_config(deploy.fields("rollback_config")?)?,
-            "EndpointSpec": { "Ports": ports(&mut fields)? },
         });
+        replace_ports(&mut spec, |_| false, ports(&mut fields)?);
         if let Some(mode) = deploy.text("endpoint_mode")? {
             spec["EndpointSpec"]["Mode"] = json!(mode);
         }
@@ -155,11 +158,7 @@ impl Context<'_> {
         }
         container["StopGracePeriod"] = json!(fields.duration("stop_grace_period")?);
         container["OomScoreAdj"] = json!(fields.number("oom_score_adj")?);
-        let options = fields.texts("security_opt")?;
-        if options.iter().any(|option| matches!(option.as_str(), "no-new-privileges" | "no-new-privileges:true")) {
-            container["Privileges"]["NoNewPrivileges"] = json!(true);
-        }
-        fields.ignore("security_opt", options.iter().any(|option| !option.starts_with("no-new-privileges")));
+        container["Privileges"] = security::privileges(fields, self.read)?;
         Ok(container)
     }
 
@@ -518,7 +517,7 @@ fn update_config(mut fields: Fields<'_>) -> Result<Value> {
     Ok(config)
 }
 
-fn ports(fields: &mut Fields<'_>) -> Result<Vec<Value>> {
+fn ports(fields: &mut Fields<'_>) -> Result<Vec<NewPort>> {
     let port = |mut port: Fields<'_>| {
         let published = port.text("published")?.unwrap_or_else(|| "0".to_owned());
         let published: u16 =
@@ -528,12 +527,14 @@ fn ports(fields: &mut Fields<'_>) -> Result<Vec<Value>> {
             "Protocol": port.text("protocol")?.unwrap_or_else(|| "tcp".to_owned()),
             "PublishMode": port.text("mode")?.unwrap_or_else(|| "ingress".to_owned()),
         });
+        let address = port.text("host_ip")?.filter(|text| !text.is_empty()).map(|text| host_ips::address(&text));
+        let address = address.transpose().map_err(|error| port.error("host_ip", error.to_string()))?;
         // These keys only document the port.
         for key in ["name", "app_protocol"] {
             port.take(key);
         }
         port.finish();
-        Ok(entry)
+        Ok(NewPort { entry, address })
     };
     fields.items("ports")?.into_iter().map(port).collect()
 }

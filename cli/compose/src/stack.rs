@@ -230,8 +230,34 @@ secrets: { key: { file: ./secret } }
     }
 
     #[test]
+    fn keys_that_limit_a_service_take_effect() {
+        let found = stack(
+            r#"
+services:
+  db:
+    image: i
+    ports: ["127.0.0.1:5432:5432", "[::1]:5432:5432", { target: 53, protocol: udp, mode: host, host_ip: 10.0.0.1 }]
+    security_opt: [no-new-privileges=true, "seccomp:./secret", "label:level:s0:c1"]
+"#,
+        )
+        .unwrap();
+        let spec = &found.services[0].spec;
+        assert_eq!(spec["EndpointSpec"]["Ports"].as_array().map(Vec::len), Some(2));
+        assert_eq!(spec["Labels"]["skep.allow-on.5432/tcp"], "127.0.0.1,::1");
+        assert_eq!(spec["Labels"]["skep.allow-on.target-53/udp"], "10.0.0.1");
+        let privileges = serde_json::json!({
+            "NoNewPrivileges": true, "Seccomp": { "Mode": "custom", "Profile": "czNjcmV0" },
+            "SELinuxContext": { "Level": "s0:c1" },
+        });
+        assert_eq!((&spec["TaskTemplate"]["ContainerSpec"]["Privileges"], found.ignored.len()), (&privileges, 0));
+    }
+
+    #[test]
     fn errors_name_the_place() {
         for (text, expected) in [
+            ("services: { a: { image: i, ports: ['localhost:1:1'] } }", "services.a.ports.host_ip: invalid address"),
+            ("services: { a: { image: i, security_opt: ['apparmor:mine'] } }", "services.a.security_opt: \"apparmor"),
+            ("services: { a: { image: i, runtime: runsc } }", "services.a.runtime: runsc is not supported"),
             ("services: { a: {} }", "services.a.image: a service needs an image, or a build"),
             (
                 "services: { a: { image: i, volumes: [\"x:/x\"] } }",

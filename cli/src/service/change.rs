@@ -94,7 +94,7 @@ pub(super) struct ReachLists {
     /// Spread over the values of a label: spread=node.labels.zone
     #[arg(long = "placement-pref")]
     pub(super) preferences: Vec<String>,
-    /// Publish a port on every node: 8080:80, 8000-8002:80-82/udp, or published=8080,target=80,protocol=tcp,mode=host
+    /// Publish a port on every node: 8080:80, 127.0.0.1:8000-8002:80-82/udp, or published=8080,target=80,protocol=tcp,mode=host,host_ip=127.0.0.1
     #[arg(short, long = "publish")]
     pub(super) ports: Vec<String>,
 }
@@ -192,14 +192,13 @@ impl Lists {
         }
         let preferences = self.reach.preferences.iter().map(|p| parse::preference(p)).collect::<Result<Vec<_>>>()?;
         append(spec, "TaskTemplate.Placement.Preferences", preferences);
-        for port in
-            self.reach.ports.iter().map(|p| parse::publish(p)).collect::<Result<Vec<_>>>()?.into_iter().flatten()
-        {
-            remove_matching(spec, "EndpointSpec.Ports", |old| {
-                ["TargetPort", "Protocol", "PublishMode"].iter().all(|field| old[field] == port[field])
-            });
-            append(spec, "EndpointSpec.Ports", [port]);
-        }
+        let ports = self.reach.ports.iter().map(|p| parse::publish(p)).collect::<Result<Vec<_>>>()?.concat();
+        let is_replaced = |old: &Value| {
+            ports
+                .iter()
+                .any(|new| ["TargetPort", "Protocol", "PublishMode"].iter().all(|key| old[key] == new.entry[key]))
+        };
+        skep_compose::replace_ports(spec, is_replaced, ports.clone());
         self.add_resolved(client, spec).await
     }
 

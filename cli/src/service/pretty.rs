@@ -52,6 +52,9 @@ pub(super) fn print(service: &Value, networks: &[String]) -> Result<()> {
         line(format!("  Protocol = {}", port.text("Protocol")))?;
         line(format!("  TargetPort = {}", port.number("TargetPort")))?;
         line(format!("  PublishMode = {}", port.text("PublishMode")))?;
+        for address in port.list("HostIPs").iter().filter_map(Value::as_str) {
+            line(format!("  HostIP = {address}"))?;
+        }
     }
     line("")
 }

@@ -166,11 +166,12 @@ async fn remove(client: &Client, removed: &Remove, spec: &mut Value) -> Result<(
         let (address, name) = host.as_str().and_then(|h| h.split_once(' ')).unwrap_or_default();
         removed.container.host_rm.iter().any(|removed| removed == name || *removed == format!("{name}:{address}"))
     });
-    remove_matching(spec, "EndpointSpec.Ports", |port| {
+    let is_removed = |port: &Value| {
         let target = port["TargetPort"].to_string();
         let full = format!("{target}/{}", port.text("Protocol"));
         removed.publish_rm.iter().any(|removed| *removed == target || *removed == full)
-    });
+    };
+    skep_compose::replace_ports(spec, is_removed, Vec::new());
     remove_matching(spec, "TaskTemplate.Placement.Preferences", |preference| {
         let spread = format!("spread={}", preference.text("Spread.SpreadDescriptor"));
         removed.placement_pref_rm.contains(&spread)

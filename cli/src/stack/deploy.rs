@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use serde_json::{Value, json};
+use skep_common::Hinted;
 use skep_compose::{Condition, Difference, Object, Service, Stack};
 
 use super::ComposeFlags;
@@ -50,6 +51,16 @@ pub(crate) struct Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     let stack = args.source.stack(&args.stack)?;
     let existing = Existing::read(client, &args.stack).await?;
+    for Object { name, spec } in &stack.networks {
+        if let Some(wanted) =
+            existing.networks.get(name).zip(spec.as_ref()).and_then(|(old, new)| plan::missing_protection(old, new))
+        {
+            let text = format!(
+                "network {name} exists and is not {wanted}, and networks can't be changed; nothing was changed"
+            );
+            bail!(Hinted::new(text, "give the network another name in the file"));
+        }
+    }
     let mut changes = changes(client, &stack, &existing, args.prune).await?;
     let asks = !args.yes && changes.iter().any(Change::needs_consent);
     let is_shown = args.plan || asks || std::io::stdout().is_terminal();

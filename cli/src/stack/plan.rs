@@ -182,11 +182,22 @@ fn network_note(old: &Value, spec: &Value) -> Option<String> {
     })
 }
 
+/// The protection that the file asks for and that an existing network lacks.
+pub(super) fn missing_protection(old: &Value, spec: &Value) -> Option<&'static str> {
+    let is_encrypted = |network: &Value| {
+        let value = network["Options"].get("encrypted").map(|value| value.as_str().unwrap_or_default().to_lowercase());
+        value.is_some_and(|value| !["0", "f", "false"].contains(&value.as_str()))
+    };
+    let internal = (spec["Internal"] == true && old["Internal"] != true).then_some("internal");
+    internal.or((is_encrypted(spec) && !is_encrypted(old)).then_some("encrypted"))
+}
+
 /// The port settings that affect tasks: the host-mode ports, and whether the tasks need the ingress network.
 fn ports_of_tasks(spec: &Value) -> Value {
     let (host, mesh): (Vec<_>, Vec<_>) =
         spec.list("EndpointSpec.Ports").iter().partition(|port| port.text("PublishMode") == "host");
-    json!({ "Host": host, "Ingress": !mesh.is_empty() })
+    let addresses: Vec<_> = host.iter().map(|port| skep_compose::addresses_of(spec, port)).collect();
+    json!({ "Host": host, "Addresses": addresses, "Ingress": !mesh.is_empty() })
 }
 
 fn compare(kind: &str, old: &Value, spec: &Value, networks: &BTreeMap<String, String>) -> Action {
@@ -428,5 +439,12 @@ mod tests {
         assert_eq!(network_note(&old, &json!({ "Internal": false })), None);
         let note = network_note(&old, &json!({ "Internal": true, "Options": { "encrypted": "" } }));
         assert!(note.is_some_and(|note| note.contains("(Internal, Options)")));
+        for (spec, missing) in [
+            (json!({ "Internal": true }), Some("internal")),
+            (json!({ "Options": { "encrypted": "" } }), Some("encrypted")),
+            (json!({ "Attachable": true, "Options": { "encrypted": "false" } }), None),
+        ] {
+            assert_eq!((missing_protection(&old, &spec), missing_protection(&spec, &spec)), (missing, None), "{spec}");
+        }
     }
 }

@@ -64,10 +64,18 @@ fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
 /// Refuses a spec that publishes a port which a process or container on some node already uses, because the service would
 /// receive its traffic. `before`: the current spec, whose ports are not checked again.
 async fn check_ports(swarm: &Swarm, spec: &v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Result<(), ApiError> {
-    let ports = |spec: &v1::ServiceSpec| spec.endpoint.as_ref().map(|e| e.ports.clone()).unwrap_or_default();
+    let ports = |spec: &v1::ServiceSpec| {
+        let mut ports = spec.endpoint().ports.clone();
+        // The leader refuses invalid labels.
+        drop(skep_proto::set_host_ips(&mut ports, &spec.annotations().labels));
+        ports
+    };
     let held = before.map(ports).unwrap_or_default();
     let is_new = |port: &v1::PortConfig| {
-        let same = |old: &v1::PortConfig| (old.published_port, old.protocol) == (port.published_port, port.protocol);
+        let same = |old: &v1::PortConfig| {
+            let has_addresses = !old.is_bound() || old.host_ips == port.host_ips;
+            (old.published_port, old.protocol) == (port.published_port, port.protocol) && has_addresses
+        };
         port.mode() == v1::PublishMode::Ingress && port.published_port != 0 && !held.iter().any(same)
     };
     let new: Vec<_> = ports(spec).into_iter().filter(is_new).collect();

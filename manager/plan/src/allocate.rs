@@ -21,7 +21,7 @@ use crate::dirty::DirtyObjects;
 use crate::draft::Draft;
 use crate::reserved::Reserved;
 pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
-pub(crate) use pools::{Pools, reserved as reserved_addresses};
+pub(crate) use pools::{Pools, derived_from, reserved as reserved_addresses};
 
 /// Range of published ports for services that do not choose one.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
@@ -268,20 +268,43 @@ fn addresses(
             continue;
         }
         let wanted = parse_address(&network.address);
-        let Some(address) = nodes.take(state, pools, &network.target, wanted) else {
+        let held = held_address(state, &network).filter(|held| Some(*held) != wanted);
+        let is_free = held.is_none_or(|held| pools.take_address(state, &network.target, held));
+        let Some(address) = is_free.then(|| nodes.take(state, pools, &network.target, wanted)).flatten() else {
+            held.filter(|_| is_free).into_iter().for_each(|held| pools.release(&network.target, held));
             for (network, address) in given {
                 nodes.release(pools, &network.network_id, address);
+                parse_address(&network.held_address)
+                    .into_iter()
+                    .for_each(|held| pools.release(&network.network_id, held));
             }
             return Err(match wanted {
+                _ if !is_free => format!("waits until the address {} is free", network.ipv6_address).into(),
                 Some(_) => format!("waits until the address {} is free", network.address).into(),
                 None => pools.exhausted(state, &network.target),
             });
         };
-        let aliases = network.aliases;
-        let (network_id, shown) = (network.target, format_address(address));
-        given.push((TaskNetwork { network_id, address: shown, aliases, ..TaskNetwork::default() }, address));
+        let attached = TaskNetwork {
+            network_id: network.target,
+            address: format_address(address),
+            aliases: network.aliases,
+            config: None,
+            ipv6_address: network.ipv6_address,
+            held_address: held.map(format_address).unwrap_or_default(),
+        };
+        given.push((attached, address));
     }
     Ok(given.into_iter().map(|(network, _)| network).chain(configured_by_nodes).collect())
+}
+
+/// The IPv4 address that no other task may get while one has this chosen IPv6 address.
+fn held_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u32> {
+    if attachment.ipv6_address.is_empty() {
+        return None;
+    }
+    let network = state.network(&attachment.target)?;
+    let address = derived_from(&network, &attachment.ipv6_address)?;
+    reserved_addresses(&network).all(|reserved| reserved != address).then_some(address)
 }
 
 /// Allocates an address for each node on the ingress network and on the networks of its tasks. Releases the other ones.

@@ -106,6 +106,18 @@ fn invalid(field: impl Into<String>, why: impl Into<String>) -> Error {
     Error::Invalid { field: field.into(), why: why.into() }
 }
 
+/// Refuses a setting that needs a version of the wire format which some node does not know. That node would not apply the setting.
+fn check_upgraded(state: &State, version: u32, field: &str, setting: &str) -> Result<(), Error> {
+    let Some(older) = crate::wire_version::older_nodes(state, version) else { return Ok(()) };
+    let nodes = match older.as_slice() {
+        [] => "a manager runs".to_owned(),
+        [node] => format!("node {node} runs"),
+        [node, others @ ..] => format!("node {node} and {} more run", others.len()),
+    };
+    let why = format!("{setting} needs a newer version of Skep than {nodes}");
+    Err(invalid(field, Hinted::new(why, "complete the upgrade with `skep upgrade`, or remove nodes that are gone")))
+}
+
 /// Checks a name: letters, digits, and between them the characters in `inner`.
 fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result<(), Error> {
     let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());

@@ -6,6 +6,7 @@
 
 use skep_proto::formats;
 use skep_proto::v1::Cluster;
+use skep_state::State;
 
 use crate::draft::Draft;
 
@@ -21,6 +22,17 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     if let Some(wire_version) = agreed(cluster.wire_version, versions) {
         draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
     }
+}
+
+/// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
+/// fields of this version may be used.
+pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {
+    // The version of a node that has never had a session is unknown, like that of a node that joins later.
+    let described = state.nodes().map(|node| node.description()).filter(|node| !node.engine_version.is_empty());
+    let older: Vec<String> =
+        described.filter(|node| node.wire_version < version).map(|node| node.hostname.clone()).collect();
+    let is_agreed = state.cluster().is_some_and(|cluster| cluster.wire_version >= version);
+    (!older.is_empty() || !is_agreed).then_some(older)
 }
 
 /// The next version of the cluster, from those of its managers. `None`: it does not change.

@@ -48,8 +48,15 @@ pub(super) async fn attach(
     }
     let service_id = request.service_id.clone();
     let spec = attachment_spec(node_id, &network.id, request);
-    control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id: service_id })).await?;
-    Ok(AttachContainerResponse { network_id: network.id, ..AttachContainerResponse::default() })
+    let wants_ipv6 = spec.task().networks.iter().any(|network| !network.ipv6_address.is_empty());
+    control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id: service_id.clone() })).await?;
+    let mut ipv6_address = String::new();
+    if wants_ipv6 {
+        // Read back, because a leader of an older version drops the field.
+        let service = control.get_service(as_manager(GetRequest { reference: service_id })).await?.into_inner();
+        ipv6_address.extend(service.spec().task().networks.first().map(|network| network.ipv6_address.as_str()));
+    }
+    Ok(AttachContainerResponse { network_id: network.id, ipv6_address })
 }
 
 fn attachment_spec(node_id: &str, network_id: &str, request: AttachContainerRequest) -> ServiceSpec {
@@ -59,6 +66,7 @@ fn attachment_spec(node_id: &str, network_id: &str, request: AttachContainerRequ
         target: network_id.to_owned(),
         aliases: request.aliases,
         address: request.address,
+        ipv6_address: request.ipv6_address,
         ..NetworkAttachmentConfig::default()
     };
     ServiceSpec {

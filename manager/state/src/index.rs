@@ -238,7 +238,10 @@ fn key(network: &str, address: &str) -> Option<(Id, u32)> {
 }
 
 pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = (Id, u32)> {
-    task.networks.iter().filter_map(|n| key(&n.network_id, &n.address))
+    task.networks
+        .iter()
+        .flat_map(|n| [&n.address, &n.held_address].map(|address| key(&n.network_id, address)))
+        .flatten()
 }
 
 pub(crate) fn node_addresses(node: &Node) -> impl Iterator<Item = (Id, u32)> {

@@ -224,7 +224,7 @@ fn network_in(network: &Network) -> Value {
     // Keep the allocated subnets, because the settings of applications may contain them.
     let Ipam { driver: ipam_driver, configs } = network.ipam.clone().or(spec.ipam).unwrap_or_default();
     let configs = configs.iter().filter(|config| !config.subnet.is_empty()).map(|config| {
-        // Skep's gateways of IPv6 subnets have the host part of the IPv4 ones.
+        // No packet of an overlay network uses its IPv6 gateway, so the default is enough.
         let gateway = Some(&config.gateway).filter(|_| !config.subnet.contains(':'));
         json!({
             "Subnet": config.subnet, "IPRange": config.range, "Gateway": gateway, "AuxiliaryAddresses": config.reserved,

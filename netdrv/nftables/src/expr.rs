@@ -331,6 +331,13 @@ pub enum Expr {
         /// Destination register.
         to: Reg,
     },
+    /// Loads the name of the link to which an address is routed, 16 bytes. It is empty for an address of this namespace.
+    FibLink {
+        /// The address.
+        address: FibAddress,
+        /// Destination register.
+        to: Reg,
+    },
     /// Counts packets and bytes.
     Counter,
     /// Rejects the packet and notifies the sender.

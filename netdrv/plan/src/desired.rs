@@ -5,7 +5,7 @@
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -50,6 +50,26 @@ pub struct Callers {
 
 /// Allowed source ranges by published port. A port without an entry accepts requests from everywhere.
 pub type Sources = BTreeMap<(Protocol, u16), Vec<IpNet>>;
+
+impl Desired {
+    /// Sets the IPv6 address of the container with this allocated address on a network.
+    pub fn choose_ipv6(&mut self, network: &str, allocated: Ipv4Addr, address: Ipv6Addr) {
+        let Some(network) = self.networks.get_mut(network) else { return };
+        let (Network::Overlay(Overlay { ipv6, .. })
+        | Network::Bridge(Bridge { ipv6, .. })
+        | Network::Direct(Direct { ipv6, .. })) = &**network;
+        // A changed network is planned again as a whole.
+        if ipv6.as_ref().is_none_or(|ipv6| ipv6.address(allocated) == address) {
+            return;
+        }
+        let (Network::Overlay(Overlay { ipv6, .. })
+        | Network::Bridge(Bridge { ipv6, .. })
+        | Network::Direct(Direct { ipv6, .. })) = Arc::make_mut(network);
+        if let Some(ipv6) = ipv6 {
+            ipv6.chosen.insert(allocated, address);
+        }
+    }
+}
 
 impl Default for Desired {
     fn default() -> Self {
@@ -132,24 +152,50 @@ impl Network {
 }
 
 /// IPv6 on a network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ipv6 {
     /// The IPv6 addresses of the network.
     pub range: Ipv6Range,
     /// Whether its containers have no IPv4 addresses on this network.
     pub only: bool,
+    /// IPv6 addresses that are not derived from the allocated IPv4 address, by that address.
+    pub chosen: BTreeMap<Ipv4Addr, Ipv6Addr>,
+}
+
+impl Ipv6 {
+    /// A network whose addresses are all derived.
+    #[must_use]
+    pub fn new(range: Ipv6Range, only: bool) -> Self {
+        Self { range, only, chosen: BTreeMap::new() }
+    }
+
+    /// The IPv6 address of the interface with this allocated address.
+    #[must_use]
+    pub fn address(&self, allocated: Ipv4Addr) -> Ipv6Addr {
+        self.chosen.get(&allocated).copied().unwrap_or_else(|| self.range.address(allocated))
+    }
+
+    /// The allocated address of the interface with this IPv6 address.
+    #[must_use]
+    pub fn allocated(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        let chosen = self.chosen.iter().find(|(_, chosen)| **chosen == address).map(|(allocated, _)| *allocated);
+        chosen.or_else(|| self.range.ipv4(address).filter(|allocated| !self.chosen.contains_key(allocated)))
+    }
 }
 
 /// The addresses of an interface with this allocated address, with prefix lengths: IPv4, IPv6 or both.
-pub(crate) fn interfaces(subnet: Ipv4Net, address: Ipv4Addr, ipv6: Option<Ipv6>) -> impl Iterator<Item = IpNet> {
+pub(crate) fn interfaces(
+    subnet: Ipv4Net,
+    address: Ipv4Addr,
+    ipv6: Option<&Ipv6>,
+) -> impl Iterator<Item = IpNet> + use<> {
     let v4 = ipv6.is_none_or(|ipv6| !ipv6.only).then(|| IpNet::from(subnet.with_addr(address)));
-    let v6 =
-        ipv6.map(|Ipv6 { range, .. }| IpNet::new_assert(range.address(address).into(), range.prefix().prefix_len()));
+    let v6 = ipv6.map(|ipv6| IpNet::new_assert(ipv6.address(address).into(), ipv6.range.prefix().prefix_len()));
     v4.into_iter().chain(v6)
 }
 
 /// The addresses without prefix lengths.
-pub(crate) fn addresses(address: Ipv4Addr, ipv6: Option<Ipv6>) -> impl Iterator<Item = IpAddr> {
+pub(crate) fn addresses(address: Ipv4Addr, ipv6: Option<&Ipv6>) -> impl Iterator<Item = IpAddr> + use<> {
     interfaces(Ipv4Net::from(address), address, ipv6).map(|interface| interface.addr())
 }
 
@@ -423,6 +469,8 @@ impl Protocol {
 /// A service's port that all nodes publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PublishedPort {
+    /// The address of the nodes on which it is published; `None` = all. A port with several addresses has an entry for each.
+    pub address: Option<IpAddr>,
     /// Transport protocol.
     pub protocol: Protocol,
     /// Port on the nodes.

@@ -54,7 +54,7 @@ pub fn flushes(before: &Slots, after: &Slots, steps: &[Step], networks: &BTreeMa
     let mut found = Vec::new();
     for item in before.diff(after) {
         let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = &item;
-        let ipv6 = networks.get(&key.network).and_then(|network| network.overlay()?.ipv6);
+        let ipv6 = networks.get(&key.network).and_then(|network| network.overlay()?.ipv6.as_ref());
         let connections = Connections { network: &key.network, frontend: key.frontend, ipv6 };
         let (held, kept) = match item {
             // Earlier packets were tracked without translation, and the kernel would keep that.
@@ -97,7 +97,7 @@ pub fn flushes(before: &Slots, after: &Slots, steps: &[Step], networks: &BTreeMa
 struct Connections<'a> {
     network: &'a str,
     frontend: Frontend,
-    ipv6: Option<Ipv6>,
+    ipv6: Option<&'a Ipv6>,
 }
 
 impl Connections<'_> {

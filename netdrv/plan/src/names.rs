@@ -144,9 +144,9 @@ impl NameTable {
         bridges: impl Iterator<Item = &'a Bridge>,
         directs: impl Iterator<Item = &'a Direct>,
     ) -> Self {
-        let overlays = overlays.filter(|n| !n.ingress).map(|n| (&n.id, &n.name, n.ipv6));
-        let bridges = bridges.filter(|n| n.names).map(|n| (&n.id, &n.name, n.ipv6));
-        let directs = directs.map(|n| (&n.id, &n.name, n.ipv6));
+        let overlays = overlays.filter(|n| !n.ingress).map(|n| (&n.id, &n.name, n.ipv6.clone()));
+        let bridges = bridges.filter(|n| n.names).map(|n| (&n.id, &n.name, n.ipv6.clone()));
+        let directs = directs.map(|n| (&n.id, &n.name, n.ipv6.clone()));
         let zone = |(id, name, ipv6): (&String, &String, Option<Ipv6>)| {
             let network = name.to_ascii_lowercase();
             (id.clone(), Arc::new(Zone { network, ipv6, ..Zone::default() }))
@@ -201,7 +201,9 @@ impl NameTable {
         match plain.or_else(qualified) {
             Some((zone, owners)) => {
                 let all: BTreeSet<_> = owners.values().flatten().copied().collect();
-                LookupResult::Addresses(all.into_iter().flat_map(|address| addresses(address, zone.ipv6)).collect())
+                LookupResult::Addresses(
+                    all.into_iter().flat_map(|address| addresses(address, zone.ipv6.as_ref())).collect(),
+                )
             }
             None => LookupResult::Unknown,
         }
@@ -213,7 +215,7 @@ impl NameTable {
         let mut zones = networks.into_iter().filter_map(|id| self.zones.get(id));
         let allocated = |zone: &Zone| match address {
             IpAddr::V4(address) => Some(address),
-            IpAddr::V6(address) => zone.ipv6?.range.ipv4(address),
+            IpAddr::V6(address) => zone.ipv6.as_ref()?.allocated(address),
         };
         let found = zones.find_map(|z| z.reverse.get(&allocated(z)?)?.values().next_back());
         found.map_or(LookupResult::Unknown, |name| LookupResult::Name(name.clone()))

@@ -256,7 +256,7 @@ impl Cluster {
             vni: 4096 + u32::from(third),
             subnet,
             more,
-            ipv6: self.ipv6.map(|only| Ipv6 { range, only }),
+            ipv6: self.ipv6.map(|only| Ipv6::new(range, only)),
             balancer: at(host),
             ingress: third == 0,
             internal: false,
@@ -296,9 +296,9 @@ impl Cluster {
                 ServiceNetwork { vip: Some(VIP), aliases: vec!["www".into()] },
             )]),
             ports: vec![
-                PublishedPort { protocol: Protocol::Tcp, published: PORT, target: 80 },
-                PublishedPort { protocol: Protocol::Udp, published: UDP_PORT, target: 5353 },
-                PublishedPort { protocol: Protocol::Sctp, published: PORT, target: 80 },
+                PublishedPort { address: None, protocol: Protocol::Tcp, published: PORT, target: 80 },
+                PublishedPort { address: None, protocol: Protocol::Udp, published: UDP_PORT, target: 5353 },
+                PublishedPort { address: None, protocol: Protocol::Sctp, published: PORT, target: 80 },
             ],
             endpoints: endpoints.collect(),
         };

@@ -4,6 +4,7 @@
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout)]
 
 mod bridge;
+mod clients;
 mod common;
 mod drift;
 mod ipv6;

@@ -25,6 +25,7 @@ mod migrate;
 mod networks;
 mod node_removal;
 mod other_nodes;
+mod port_addresses;
 mod ports;
 mod postgres;
 mod programs;

@@ -14,11 +14,12 @@ struct Listener(Child);
 impl Listener {
     fn start(cluster: &Cluster, node: &str, port: &str) -> Result<Self> {
         let mut command = cluster.lab.exec(node, "busybox")?;
-        let listener = Self(command.args(["nc", "-l", "-p", port]).stdin(Stdio::null()).spawn()?);
+        // For IPv4 only: the daemon has the IPv6 side of a published port.
+        let listener = Self(command.args(["nc", "-l", "-p", port, "0.0.0.0"]).stdin(Stdio::null()).spawn()?);
         eventually("somebody listens", || {
             let listed = cluster.lab.exec(node, "busybox")?.args(["netstat", "-ltn"]).output()?;
             ensure!(
-                String::from_utf8_lossy(&listed.stdout).contains(&format!(":{port} ")),
+                String::from_utf8_lossy(&listed.stdout).contains(&format!("0.0.0.0:{port} ")),
                 "nothing listens on {port}"
             );
             Ok(())

@@ -142,9 +142,14 @@ impl Containers {
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
             if let Owner::Task(task_id) = owner
-                && let Some((address, network)) = self.engine.node_address_of_task(task_id, &attachment.network_id)
+                && let Some((given, network)) = self.engine.node_address_of_task(task_id, &attachment.network_id)
             {
-                return Some(local_network(&network, &LocalAttachment { address, ..attachment.clone() }, running));
+                let LocalAttachment { address, ipv6_address, .. } = given;
+                return Some(local_network(
+                    &network,
+                    &LocalAttachment { address, ipv6_address, ..attachment.clone() },
+                    running,
+                ));
             }
             if *owner != Owner::User && !skep_engine::is_local(&attachment.network_id) {
                 return Some(self.network(&TaskNetwork {
@@ -185,9 +190,14 @@ impl Containers {
             network_id: place.network_id.clone(),
             address: address.map(|address| address.to_string()).unwrap_or_default(),
             aliases: place.aliases.clone(),
+            ipv6_address: place.wanted_ipv6_address.clone(),
             ..Default::default()
         };
-        let network = ContainerNetwork { wanted_address: place.wanted_address.clone(), ..self.network(&attached) };
+        let network = ContainerNetwork {
+            wanted_address: place.wanted_address.clone(),
+            wanted_ipv6_address: place.wanted_ipv6_address.clone(),
+            ..self.network(&attached)
+        };
         // While the container does not run, the node may not know the network.
         let name = if attached.network_id.is_empty() { place.network.clone() } else { network.name };
         ContainerNetwork { name, ..network }
@@ -196,7 +206,8 @@ impl Containers {
     fn network(&self, attached: &TaskNetwork) -> ContainerNetwork {
         let network = self.cluster.network(&attached.network_id);
         let subnet = skep_proto::network::subnet_of(&network.subnet, &network.more_subnets, &attached.address);
-        let (address, ipv6_address) = addresses(network.ipv6.as_ref(), &subnet, &attached.address);
+        let (address, ipv6_address) =
+            addresses(network.ipv6.as_ref(), &subnet, &attached.address, &attached.ipv6_address);
         ContainerNetwork {
             name: network.name,
             id: attached.network_id.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::network::shown;
+use skep_proto::network::shown_with;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalNetwork};
 
 use crate::convert::network::predefined_network_id;
@@ -22,6 +22,8 @@ pub(crate) struct ContainerNetwork {
     pub(crate) gateway: String,
     /// Address that the user requested; empty: none.
     pub(crate) wanted_address: String,
+    /// The same for IPv6.
+    pub(crate) wanted_ipv6_address: String,
     /// IPv6 address with its prefix length; empty: none.
     pub(crate) ipv6_address: String,
     /// IPv6 gateway.
@@ -47,10 +49,13 @@ pub(super) fn plain_network(name: &str) -> ContainerNetwork {
 pub(super) fn local_network(network: &LocalNetwork, attachment: &LocalAttachment, running: bool) -> ContainerNetwork {
     let gateway: Option<skep_net_plan::Ipv4Net> = network.gateway.parse().ok();
     let allocated = if running { attachment.address.clone() } else { String::new() };
-    let gateways = if running { shown(network.ipv6.as_ref(), &network.gateway, &host(gateway)) } else { Vec::new() };
+    let chosen = network.ipv6.as_ref().map_or("", |ipv6| &ipv6.gateway);
+    let gateways =
+        if running { shown_with(network.ipv6.as_ref(), &network.gateway, &host(gateway), chosen) } else { Vec::new() };
     let of_gateway =
         |v6: bool| gateways.iter().find(|net| net.addr().is_ipv6() == v6).map(|net| net.addr().to_string());
-    let (address, ipv6_address) = addresses(network.ipv6.as_ref(), &network.gateway, &allocated);
+    let (address, ipv6_address) =
+        addresses(network.ipv6.as_ref(), &network.gateway, &allocated, &attachment.ipv6_address);
     ContainerNetwork {
         name: network.name.clone(),
         id: network.id.clone(),
@@ -61,6 +66,7 @@ pub(super) fn local_network(network: &LocalNetwork, attachment: &LocalAttachment
         address,
         ipv6_address,
         wanted_address: attachment.wanted_address.clone(),
+        wanted_ipv6_address: attachment.wanted_ipv6_address.clone(),
         aliases: attachment.aliases.clone(),
         links: attachment.links.clone(),
         link_local_addresses: attachment.link_local_addresses.clone(),
@@ -72,10 +78,10 @@ fn host(gateway: Option<skep_net_plan::Ipv4Net>) -> String {
     gateway.map(|gateway| gateway.addr().to_string()).unwrap_or_default()
 }
 
-/// The IPv4 address of a container, and its IPv6 address with the prefix length. Empty: it has none.
-pub(super) fn addresses(ipv6: Option<&Ipv6>, subnet: &str, allocated: &str) -> (String, String) {
+/// The IPv4 address of a container, and its IPv6 address with the prefix length. Empty: it has none. `chosen`: see [`shown_with`].
+pub(super) fn addresses(ipv6: Option<&Ipv6>, subnet: &str, allocated: &str, chosen: &str) -> (String, String) {
     let (mut v4, mut v6) = (String::new(), String::new());
-    for address in shown(ipv6, subnet, allocated) {
+    for address in shown_with(ipv6, subnet, allocated, chosen) {
         if address.addr().is_ipv4() {
             v4 = address.addr().to_string();
         } else {

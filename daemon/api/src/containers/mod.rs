@@ -264,6 +264,9 @@ fn networks(container: &Container) -> Value {
         if !network.wanted_address.is_empty() {
             wanted.insert("IPv4Address".to_owned(), json!(network.wanted_address));
         }
+        if !network.wanted_ipv6_address.is_empty() {
+            wanted.insert("IPv6Address".to_owned(), json!(network.wanted_ipv6_address));
+        }
         if !network.link_local_addresses.is_empty() {
             wanted.insert("LinkLocalIPs".to_owned(), json!(network.link_local_addresses));
         }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use bollard_stubs::models;
 use ipnet::IpNet;
+use skep_common::callers::ALLOW_FROM_LABEL as ALLOW_FROM;
 use skep_proto::v1;
 
 use super::network::{self, Networks};
@@ -20,9 +21,6 @@ pub(super) fn spec_in(model: models::EndpointSpec) -> Result<v1::EndpointSpec, E
     Ok(v1::EndpointSpec { mode: mode.into(), ports })
 }
 
-/// Label of a service or container with the subnets that may use its published ports. `skep.allow-from.8080` applies to
-/// port 8080 only.
-const ALLOW_FROM: &str = "skep.allow-from";
 /// Maximum number of subnets for one port: the node compares each new connection with all of them.
 const MAX_SOURCES: usize = 32;
 
@@ -118,7 +116,19 @@ pub(super) fn port_out(port: &v1::PortConfig) -> models::EndpointPortConfig {
     }
 }
 
-/// The endpoint of a service. Ports in host mode are not allocated, so they are taken from the spec.
+/// The ports of a service's endpoint. Ports in host mode are not allocated, so they are taken from the spec.
+pub(super) fn ports_of<'a>(
+    endpoint: &'a v1::Endpoint,
+    spec: Option<&'a v1::ServiceSpec>,
+) -> impl Iterator<Item = &'a v1::PortConfig> {
+    let is_host = |port: &v1::PortConfig| port.mode() == v1::PublishMode::Host;
+    let is_missing = move |port: &&v1::PortConfig| {
+        is_host(port) && !endpoint.ports.iter().any(|other| is_host(other) && other.target_port == port.target_port)
+    };
+    endpoint.ports.iter().chain(spec.into_iter().flat_map(|spec| &spec.endpoint().ports).filter(is_missing))
+}
+
+/// The endpoint of a service.
 pub(super) fn out(
     endpoint: Option<&v1::Endpoint>,
     spec: Option<&v1::ServiceSpec>,
@@ -127,13 +137,7 @@ pub(super) fn out(
     let Some(endpoint) = endpoint else {
         return models::ServiceEndpoint { spec: Some(Default::default()), ports: None, virtual_ips: None };
     };
-    let mut ports: Vec<_> = endpoint.ports.iter().map(port_out).collect();
-    let asked = spec.and_then(|s| s.endpoint.as_ref()).map(|e| e.ports.as_slice()).unwrap_or_default();
-    for port in asked.iter().filter(|p| p.mode() == v1::PublishMode::Host) {
-        if !endpoint.ports.iter().any(|p| p.mode() == v1::PublishMode::Host && p.target_port == port.target_port) {
-            ports.push(port_out(port));
-        }
-    }
+    let ports: Vec<_> = ports_of(endpoint, spec).map(port_out).collect();
     let addresses: Vec<_> = endpoint
         .virtual_ips
         .iter()

@@ -1,11 +1,11 @@
 //! Converts the requests of `docker create`, `docker run` and `docker update`. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use bollard_stubs::models;
-use skep_common::Mac;
 use skep_common::container::selinux_option;
+use skep_common::{Mac, callers, host_ips};
 use skep_proto::v1::{
     self, LocalAttachment, LocalContainer, LocalNetworkMode, LocalRestartCondition, LocalRestartPolicy, PortConfig,
     PublishMode,
@@ -62,7 +62,9 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     let mut ports = ports_in(host.port_bindings.take(), &exposed, host.publish_all_ports.take() == Some(true))?;
     let exposed: BTreeSet<&String> = exposed.iter().collect();
     let exposed_ports = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
-    super::endpoint::apply_allow_from(&mut ports, &map_in(body.labels.clone()))?;
+    let labels = map_in(body.labels.clone());
+    check_access_labels(&labels, host.network_mode.as_deref())?;
+    super::endpoint::apply_allow_from(&mut ports, &labels)?;
     let container = LocalContainer {
         name: name.trim_start_matches('/').to_owned(),
         resources: Some(resources_in(&mut host)?),
@@ -445,14 +447,15 @@ fn mac_in(field: &str, mac: String) -> Result<String, Error> {
 pub(crate) fn attachment(network: String, settings: models::EndpointSettings) -> Result<LocalAttachment, Error> {
     let mac = settings.mac_address.unwrap_or_default();
     let ipam = settings.ipam_config.unwrap_or_default();
-    if let Some(address) = ipam.ipv6_address.filter(|address| !address.is_empty()) {
-        let message =
-            format!("{address} can't be chosen: the IPv6 address has the host part of the IPv4 address, use --ip");
+    let wanted_ipv6_address = ipam.ipv6_address.unwrap_or_default();
+    if !wanted_ipv6_address.is_empty() && wanted_ipv6_address.parse::<Ipv6Addr>().is_err() {
+        let message = format!("invalid IPv6 address {wanted_ipv6_address:?}");
         return Err(Error::value("NetworkingConfig.IPAMConfig.IPv6Address", message));
     }
     Ok(LocalAttachment {
         network_id: network,
         wanted_address: ipam.ipv4_address.unwrap_or_default(),
+        wanted_ipv6_address,
         mac: mac_in("NetworkingConfig.MacAddress", mac)?,
         links: settings.links.unwrap_or_default(),
         link_local_addresses: ipam.link_local_ips.unwrap_or_default(),
@@ -460,6 +463,21 @@ pub(crate) fn attachment(network: String, settings: models::EndpointSettings) ->
         aliases: settings.aliases.unwrap_or_default(),
         ..LocalAttachment::default()
     })
+}
+
+/// Refuses labels that are meant to limit the access to a container, where they would have no effect.
+fn check_access_labels(labels: &BTreeMap<String, String>, network_mode: Option<&str>) -> Result<(), Error> {
+    callers::Callers::of(labels).map_err(|why| Error::value("Labels", why))?;
+    if let Some(label) = labels.keys().find(|label| host_ips::is_label(label)) {
+        let why = format!("label {label} is for services: give the address with the port, as in -p 127.0.0.1:80:80");
+        return Err(Error::value("Labels", why));
+    }
+    match labels.keys().find(|label| network_mode == Some("host") && callers::limits_access(label)) {
+        Some(label) => {
+            Err(Error::value("Labels", format!("label {label} has no effect on the network host: remove it")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// The published ports. `all`: also publishes each exposed port, on a free port of the node.

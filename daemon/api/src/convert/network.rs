@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
-use std::net::Ipv6Addr;
 
 use bollard_stubs::models;
 use serde_json::{Value, json};
-use skep_net_plan::Ipv6Net;
 use skep_proto::network::subnet_of;
 use skep_proto::v1;
 
@@ -118,13 +116,14 @@ fn ipam_out(ipam: &v1::Ipam) -> models::Ipam {
     }
 }
 
-/// The IPAM configuration of a network's IPv6 subnet, derived from its IPv4 subnet and gateway.
+/// The IPAM configuration of a network's IPv6 subnet. `subnet`, `gateway`: those for IPv4.
 fn ipv6_config(ipv6: &v1::Ipv6, subnet: &str, gateway: &str) -> models::IpamConfig {
-    let gateway = skep_proto::network::shown(Some(&v1::Ipv6 { only: true, ..ipv6.clone() }), subnet, gateway);
+    let gateway = skep_proto::network::shown_with(Some(ipv6), subnet, gateway, &ipv6.gateway);
     models::IpamConfig {
         subnet: Some(ipv6.prefix.clone()),
-        gateway: gateway.first().map(|gateway| gateway.addr().to_string()),
-        ..models::IpamConfig::default()
+        gateway: gateway.last().map(|gateway| gateway.addr().to_string()),
+        ip_range: some_text(&ipv6.range),
+        auxiliary_addresses: some_map(&ipv6.reserved),
     }
 }
 
@@ -137,10 +136,11 @@ pub fn network_out(network: &v1::Network) -> Value {
         options.insert(VNI_OPTION.to_owned(), network.vni.to_string());
     }
     let mut ipam = ipam_out(spec.ipam.as_ref().unwrap_or(&v1::Ipam::default()));
+    let is_ipv4 = |config: &&models::IpamConfig| config.subnet.as_ref().is_none_or(|subnet| !subnet.contains(':'));
     let in_force = models::IpamConfig {
         subnet: some_text(&network.subnet),
         gateway: some_text(&network.gateway),
-        ..ipam.config.as_ref().and_then(|c| c.first()).cloned().unwrap_or_default()
+        ..ipam.config.iter().flatten().find(is_ipv4).cloned().unwrap_or_default()
     };
     let ipv6 = network.ipv6.as_ref().map(|ipv6| ipv6_config(ipv6, &network.subnet, &network.gateway));
     let has_ipv4 = !spec.ipv6_only && !network.subnet.is_empty();
@@ -308,19 +308,9 @@ fn ipv6_in(
         }
         return Ok(None);
     }
-    // An IPv6 address has the same host part as the container's IPv4 address.
-    let first = prefix.parse().ok().map(|prefix: Ipv6Net| Ipv6Addr::from(u128::from(prefix.network()) | 1));
-    if config.gateway.is_some_and(|gateway| gateway.parse().ok() != first) {
-        let text = "the gateway has the host part of the IPv4 gateway: leave it out";
-        return Err(Error::value("IPAM.Config.Gateway", text));
-    }
-    if config.ip_range.is_some_and(|range| !range.is_empty()) {
-        return Err(Error::value(
-            "IPAM.Config.IPRange",
-            "IPv6 addresses follow the IPv4 ones: give a range for IPv4 only",
-        ));
-    }
-    Ok(Some(v1::Ipv6 { prefix, only, ..v1::Ipv6::default() }))
+    // The engine validates the addresses.
+    let (gateway, range) = (config.gateway.unwrap_or_default(), config.ip_range.unwrap_or_default());
+    Ok(Some(v1::Ipv6 { prefix, only, gateway, range, reserved: map_in(config.auxiliary_addresses) }))
 }
 
 /// A bridge network as in `GET /networks/{id}`.

@@ -205,7 +205,16 @@ pub(crate) fn reserved(network: &Network) -> impl Iterator<Item = u32> + '_ {
     let chosen =
         configs.iter().flat_map(|config| config.reserved.values()).filter_map(|address| parse_address(address));
     let more = network.more_subnets.iter().filter_map(|subnet| subnet.parse::<Ipv4Net>().ok());
-    chosen.chain(parse_address(&network.gateway)).chain(more.map(|gateway| u32::from(gateway.addr())))
+    let ipv6 = network.ipv6.iter().flat_map(|ipv6| ipv6.reserved.values().chain([&ipv6.gateway]));
+    let ipv6 = ipv6.filter_map(|address| derived_from(network, address));
+    chosen.chain(parse_address(&network.gateway)).chain(more.map(|gateway| u32::from(gateway.addr()))).chain(ipv6)
+}
+
+/// The IPv4 address whose owner gets this IPv6 address, unless a user chooses another one for it.
+pub(crate) fn derived_from(network: &Network, ipv6_address: &str) -> Option<u32> {
+    let address = ipv6_address.parse().ok()?;
+    let range = skep_proto::network::ipv6_range(network.ipv6.as_ref(), network.subnet.parse().ok()?)?;
+    range.ipv4(address).map(u32::from)
 }
 
 fn left(pools: &[Pool]) -> u32 {

@@ -1,15 +1,15 @@
 //! Validates a new network, and chooses its subnet, gateway and VNI.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use skep_common::{Hinted, Ipv6Range, Subnet};
 use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service, TaskState};
-use skep_state::subnet::{parse_subnet, subnets_of};
+use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
-use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, invalid, users};
+use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, check_upgraded, invalid, users};
 use crate::allocate::{self, is_mesh};
 
 /// Names of networks that exist on each node.
@@ -131,7 +131,7 @@ fn ipv6(
     plan: &allocate::NetworkPlan,
 ) -> Result<Ipv6, Error> {
     let wrong = |text: String| invalid("IPAM.Config.Subnet", text);
-    let range = Ipv6Range::of_network(id, &config.subnet, plan.subnet).map_err(wrong)?;
+    let mut range = Ipv6Range::of_network(id, &config.subnet, plan.subnet).map_err(wrong)?;
     let prefix = range.prefix();
     let others =
         state.networks().filter_map(|network| Some((network, network.ipv6.as_ref()?.prefix.parse::<Ipv6Net>().ok()?)));
@@ -143,12 +143,36 @@ fn ipv6(
             )));
         }
     }
-    let gateway = plan.gateway.parse().map(|gateway| range.address(gateway)).unwrap_or(prefix.addr());
-    if !config.gateway.is_empty() && config.gateway.parse() != Ok(gateway) {
-        let text = format!("the gateway of {prefix} is {gateway}: it has the host part of the IPv4 gateway");
-        return Err(invalid("IPAM.Config.Gateway", text));
+    let mut ipv6 = Ipv6 { prefix: prefix.to_string(), only: spec.ipv6_only, ..Ipv6::default() };
+    if !config.range.is_empty() {
+        range = config.range.parse().ok().and_then(|part| range.within(part)).ok_or_else(|| {
+            let longest = 96 + plan.subnet.prefix_len();
+            let why =
+                format!("`{}` is not a range in {prefix} with a prefix length of at most {longest}", config.range);
+            invalid("IPAM.Config.IPRange", why)
+        })?;
+        ipv6.range.clone_from(&config.range);
     }
-    Ok(Ipv6 { prefix: prefix.to_string(), only: spec.ipv6_only, ..Ipv6::default() })
+    if !config.gateway.is_empty() {
+        let gateway = usable_ipv6("IPAM.Config.Gateway", &config.gateway, prefix)?;
+        // Nodes of older versions know the derived one.
+        if plan.gateway.parse().map(|ipv4| range.address(ipv4)) != Ok(gateway) {
+            ipv6.gateway = gateway.to_string();
+        }
+    }
+    for (name, address) in &config.reserved {
+        ipv6.reserved.insert(name.clone(), usable_ipv6("IPAM.Config.AuxiliaryAddresses", address, prefix)?.to_string());
+    }
+    if !(ipv6.gateway.is_empty() && ipv6.range.is_empty() && ipv6.reserved.is_empty()) {
+        check_upgraded(state, 2, "IPAM.Config", "a gateway, range or reserved address for IPv6")?;
+    }
+    Ok(ipv6)
+}
+
+fn usable_ipv6(field: &str, text: &str, prefix: Ipv6Net) -> Result<Ipv6Addr, Error> {
+    let address =
+        text.parse().ok().filter(|address: &Ipv6Addr| prefix.contains(address) && *address != prefix.network());
+    address.ok_or_else(|| invalid(field, format!("`{text}` is not a usable address in {prefix}")))
 }
 
 fn network_of(id: &str, spec: NetworkSpec, plan: allocate::NetworkPlan, ipv6: Option<Ipv6>) -> Network {
@@ -183,11 +207,6 @@ fn ipam(spec: &NetworkSpec) -> Result<(IpamConfig, Vec<IpamConfig>, IpamConfig),
     let v6 = v6.into_iter().next().unwrap_or_default();
     if !v6.subnet.is_empty() && !spec.ipv6 {
         return Err(invalid("IPAM.Config.Subnet", format!("{} is for IPv6: give --ipv6 too", v6.subnet)));
-    }
-    if !v6.range.is_empty() || !v6.reserved.is_empty() {
-        let text =
-            "IPv6 addresses have the host part of the IPv4 ones: give ranges and reserved addresses for IPv4 only";
-        return Err(invalid("IPAM.Config", text));
     }
     let mut v4 = v4.into_iter().map(ipv4_config).collect::<Result<Vec<_>, _>>()?.into_iter();
     let first = v4.next().unwrap_or_default();
@@ -267,7 +286,51 @@ pub(super) fn check_address(state: &State, network: &Network, address: &str, con
             Hinted::new(format!("{address} is reserved in network {name}"), "choose another address"),
         ));
     }
-    let holder = match state.address_owner(&network.id, parsed.into()) {
+    check_free(state, network, parsed.into(), address, container)
+}
+
+/// Like [`check_address`], for IPv6.
+pub(super) fn check_ipv6_address(
+    state: &State,
+    network: &Network,
+    address: &str,
+    container: &str,
+) -> Result<(), Error> {
+    const FIELD: &str = "IPAMConfig.IPv6Address";
+    if address.is_empty() {
+        return Ok(());
+    }
+    let name = network.name();
+    let Some((ipv6, prefix)) = network.ipv6.as_ref().and_then(|ipv6| Some((ipv6, ipv6.prefix.parse().ok()?))) else {
+        return Err(invalid(
+            FIELD,
+            Hinted::new(format!("network {name} has no IPv6 addresses"), "create it with --ipv6"),
+        ));
+    };
+    let parsed = usable_ipv6(FIELD, address, prefix)?;
+    check_upgraded(state, 2, FIELD, "a chosen IPv6 address")?;
+    let derived_from = allocate::derived_from(network, address);
+    let is_gateway =
+        ipv6.gateway.is_empty() && derived_from.is_some() && derived_from == parse_address(&network.gateway);
+    if is_gateway || ipv6.reserved.values().chain([&ipv6.gateway]).any(|other| other.parse() == Ok(parsed)) {
+        let why = format!("{address} is reserved in network {name}");
+        return Err(invalid(FIELD, Hinted::new(why, "choose another address")));
+    }
+    let has_it = |service: &&Arc<Service>| {
+        let mut networks = service.spec().task().networks.iter();
+        service.attached_container() != Some(container)
+            && networks.any(|other| other.target == network.id && other.ipv6_address.parse() == Ok(parsed))
+    };
+    match (state.services().find(has_it), derived_from) {
+        (Some(other), _) => Err(in_use(network, address, &user(state, &other.id))),
+        (None, Some(ipv4)) => check_free(state, network, ipv4, address, container),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Checks that only this container owns an IPv4 address. `address`: the address that the user chose.
+fn check_free(state: &State, network: &Network, ipv4: u32, address: &str, container: &str) -> Result<(), Error> {
+    let holder = match state.address_owner(&network.id, ipv4) {
         None => return Ok(()),
         Some(Owner::Node(id)) => format!("node {id}"),
         Some(Owner::Service(id)) => user(state, id),
@@ -279,8 +342,12 @@ pub(super) fn check_address(state: &State, network: &Network, address: &str, con
             user(state, &service)
         }
     };
-    let why = format!("{address} is in use on network {name} by {holder}");
-    Err(Error::InUse(Hinted::new(why, "choose another address").into()))
+    Err(in_use(network, address, &holder))
+}
+
+fn in_use(network: &Network, address: &str, holder: &str) -> Error {
+    let why = format!("{address} is in use on network {} by {holder}", network.name());
+    Error::InUse(Hinted::new(why, "choose another address").into())
 }
 
 /// The name of a service for messages, or of the container whose attachment it represents.

@@ -1,12 +1,13 @@
 //! Validates published ports: their range, and conflicts with other services and with ports of the cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
 
 use skep_common::Hinted;
 use skep_proto::v1::{EndpointSpec, PortConfig, Protocol, ResolutionMode, Service};
 use skep_state::State;
 
-use super::{Error, invalid};
+use super::{Error, check_upgraded, invalid};
 use crate::allocate::is_mesh;
 use crate::reserved::{self, Reserved};
 
@@ -31,7 +32,7 @@ pub(super) fn check(state: &State, endpoint: &EndpointSpec, own_id: &str, on_hos
             return Err(invalid("EndpointSpec.Ports", why));
         }
         if port.published_port != 0 && !seen.insert((port.published_port, port.protocol)) {
-            let why = format!("port {}/{} is published twice", port.published_port, word(port.protocol()));
+            let why = format!("port {}/{} is published twice", port.published_port, port.protocol().word());
             return Err(invalid("EndpointSpec.Ports", why));
         }
     }
@@ -43,6 +44,33 @@ pub(super) fn check(state: &State, endpoint: &EndpointSpec, own_id: &str, on_hos
     }
     for service in state.services().filter(|s| s.id != own_id && !s.removing) {
         check_conflict(&endpoint.ports, service)?;
+    }
+    Ok(())
+}
+
+/// Sets the addresses of the ports from the labels of their service. `old`: the ports that the service has now.
+pub(super) fn set_addresses(
+    state: &State,
+    ports: &mut [PortConfig],
+    labels: &BTreeMap<String, String>,
+    old: &[PortConfig],
+    on_host: bool,
+) -> Result<(), Error> {
+    skep_proto::set_host_ips(ports, labels).map_err(|error| invalid("Labels", error.to_string()))?;
+    let mut connectionless = ports.iter().filter(|port| port.protocol() != Protocol::Tcp);
+    if connectionless.any(|port| port.addresses().any(|address| address == Some(Ipv6Addr::LOCALHOST.into()))) {
+        return Err(invalid("Labels", Hinted::new("only TCP ports can be published on ::1", "use 127.0.0.1")));
+    }
+    if on_host && ports.iter().any(PortConfig::is_bound) {
+        let why = "a service on the network host listens on the addresses that its program chooses";
+        return Err(invalid(
+            "Labels",
+            Hinted::new(why, "configure the address in the program, or use another network"),
+        ));
+    }
+    // A service keeps its ports when an older node joins later: they are closed there.
+    if ports.iter().any(|port| port.is_bound() && !old.contains(port)) {
+        check_upgraded(state, 2, "Labels", "a port on one address")?;
     }
     Ok(())
 }
@@ -70,7 +98,7 @@ fn check_port(reserved: &Reserved, port: &PortConfig) -> Result<(), Error> {
     }
     match reserved.user_of(port.published_port, port.protocol()) {
         Some(user) => {
-            let why = format!("port {}/{} is reserved for {user}", port.published_port, word(port.protocol()));
+            let why = format!("port {}/{} is reserved for {user}", port.published_port, port.protocol().word());
             Err(invalid("EndpointSpec.Ports.PublishedPort", Hinted::new(why, "publish another port")))
         }
         None => Ok(()),
@@ -93,12 +121,4 @@ fn check_conflict(ports: &[PortConfig], other: &Service) -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-fn word(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    }
 }

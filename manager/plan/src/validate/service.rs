@@ -2,7 +2,7 @@
 
 use prost::Message;
 use skep_common::schedule_labels::SCHEDULE;
-use skep_common::{callers, log_driver, readiness, units};
+use skep_common::{Hinted, callers, log_driver, readiness, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::v1::{
     Driver, EndpointSpec, FailureAction, ObjectKind, Placement, PublishMode, Replicated, RestartCondition, Service,
@@ -84,11 +84,36 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     }
     let on_host = spec.task().networks.iter().any(|n| is_host(&n.target));
     container::check_node_parameters(spec.task().container(), on_host)?;
+    check_access_labels(&spec, on_host)?;
+    let (labels, old_ports) =
+        (spec.annotations().labels.clone(), old.map(|old| old.spec().endpoint().ports.as_slice()));
+    let new_ports = spec.endpoint.as_mut().map(|endpoint| endpoint.ports.as_mut_slice()).unwrap_or_default();
+    ports::set_addresses(state, new_ports, &labels, old_ports.unwrap_or_default(), on_host)?;
     if let Some(endpoint) = &spec.endpoint {
         ports::check(state, endpoint, own_id, on_host)?;
         check_host_ports(state, endpoint, spec.task())?;
     }
     Ok(Valid(spec))
+}
+
+/// Refuses labels that are meant to limit the access to a service, where they would have no effect.
+fn check_access_labels(spec: &ServiceSpec, on_host: bool) -> Result<(), Error> {
+    let labels = &spec.annotations().labels;
+    let mut of_container = spec.task().container().labels.iter();
+    let is_misplaced =
+        |(label, value): &(&String, &String)| callers::limits_access(label) && labels.get(*label) != Some(*value);
+    if let Some((label, _)) = of_container.find(is_misplaced) {
+        let why = format!("label {label} has no effect on the containers of a service");
+        let hint = "give it to the service: with --label, or below deploy.labels in a stack file";
+        return Err(invalid("TaskTemplate.ContainerSpec.Labels", Hinted::new(why, hint)));
+    }
+    match [callers::ALLOW_LABEL, callers::DENY_LABEL].into_iter().find(|label| on_host && labels.contains_key(*label)) {
+        Some(label) => {
+            let why = format!("label {label} has no effect on the network host");
+            Err(invalid("Labels", Hinted::new(why, "use an overlay network, or remove the label")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Checks the settings of a job. It has no rolling updates, and does not restart tasks that have succeeded.
@@ -195,6 +220,7 @@ fn resolve_networks(state: &State, task: &mut TaskSpec) -> Result<(), Error> {
             check_name("TaskTemplate.Networks.Aliases", alias, MAX_SERVICE_NAME, "-_.")?;
         }
         network::check_address(state, &network, &attachment.address, &task.attached_container_id)?;
+        network::check_ipv6_address(state, &network, &attachment.ipv6_address, &task.attached_container_id)?;
         attachment.target.clone_from(&network.id);
         ids.push(network.id.clone());
     }

@@ -112,7 +112,7 @@ fn expression_name(expr: &Expr) -> &'static str {
         Expr::Masquerade => "masq",
         Expr::Numgen { .. } => "numgen",
         Expr::Ct { .. } | Expr::CtSet { .. } | Expr::CtZone { .. } => "ct",
-        Expr::FibType { .. } => "fib",
+        Expr::FibType { .. } | Expr::FibLink { .. } => "fib",
         Expr::Jhash { .. } => "hash",
         Expr::Counter => "counter",
         Expr::Reject(_) => "reject",
@@ -235,9 +235,10 @@ fn write_expression(w: &mut Writer, expr: &Expr) {
             w.attribute(3, &[u8::from(*direction == CtDirection::Reply)]);
             w.be32(4, register(*from));
         }
-        Expr::FibType { address, to } => {
+        Expr::FibType { address, to } | Expr::FibLink { address, to } => {
             w.be32(1, register(*to));
-            w.be32(2, 3);
+            // `NFT_FIB_RESULT_ADDRTYPE` or `NFT_FIB_RESULT_OIFNAME`.
+            w.be32(2, if matches!(expr, Expr::FibType { .. }) { 3 } else { 2 });
             w.be32(3, if *address == FibAddress::Source { 1 } else { 2 });
         }
     }

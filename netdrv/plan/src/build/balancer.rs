@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value, Verdict};
 
-use super::{Balancing, Config, Topology, ipv6_on, ipvs, set_element, set_or_remove};
+use super::{Balancing, Config, Topology, ipv6_on, ipvs, set_element, set_or_remove, substitute};
 use skep_common::Mac;
 
 use crate::desired::{Attachment, Overlay, Protocol, addresses, interfaces};
@@ -41,6 +41,7 @@ pub(super) fn namespace(topology: &Topology, network: &Overlay) -> NamespaceStat
     if network.ingress && topology.underlay.address.is_ipv4() {
         namespace.tables.insert(table_id(Family::Netdev), uplink_table(topology));
     }
+    substitute::in_balancer(topology, network, &mut namespace);
     namespace
 }
 
@@ -62,7 +63,7 @@ pub(super) fn update_peer(namespace: &mut NamespaceState, address: IpAddr, known
 
 /// Address families of the tables. The IPv4 table always exists: a restarted driver recognises the balancer by it.
 fn families(network: &Overlay) -> impl Iterator<Item = Family> {
-    [Family::Ip].into_iter().chain(network.ipv6.map(|_| Family::Ip6))
+    [Family::Ip].into_iter().chain(network.ipv6.as_ref().map(|_| Family::Ip6))
 }
 
 fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState) {
@@ -79,7 +80,7 @@ fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState)
     };
     let flags = PortFlags { neigh_suppress: true, no_learning: true, ..PortFlags::default() };
     namespace.links.insert(VXLAN.into(), link(vxlan, None, Some(BRIDGE), flags));
-    let own = interfaces(network.subnet, network.balancer, network.ipv6);
+    let own = interfaces(network.subnet, network.balancer, network.ipv6.as_ref());
     for address in own.chain(network.more.iter().copied().map(IpNet::from)) {
         namespace.addresses.insert((BRIDGE.into(), address));
     }
@@ -133,7 +134,7 @@ pub(super) fn update_address(
     vteps: &OwnerMap<Ipv4Addr, IpAddr>,
 ) {
     let known = vteps.values(&address).next().map(|_| Mac::of(address));
-    for shown in addresses(address, network.ipv6) {
+    for shown in addresses(address, network.ipv6.as_ref()) {
         set_or_remove(&mut namespace.neighbours, (BRIDGE.into(), shown), known);
     }
     let far = vteps.values(&address).rev().map(|(_, vtep)| *vtep).find(|vtep| *vtep != topology.underlay.address);
@@ -141,14 +142,14 @@ pub(super) fn update_address(
     set_or_remove(&mut namespace.fdb, key(true), far.map(Some));
     set_or_remove(&mut namespace.fdb, key(false), far.map(|_| None));
     let here = vteps.values(&address).any(|(source, _)| matches!(source, OwnerId::Sandbox(_)));
-    for shown in addresses(address, network.ipv6) {
+    for shown in addresses(address, network.ipv6.as_ref()) {
         set_element(namespace, Family::of(shown), HAIRPIN, key::addr_addr(shown, shown), here.then_some(Value::None));
     }
 }
 
 /// Adds or removes a virtual address.
 pub(super) fn update_vip(network: &Overlay, namespace: &mut NamespaceState, vip: Ipv4Addr, wanted: bool) {
-    for shown in addresses(vip, network.ipv6) {
+    for shown in addresses(vip, network.ipv6.as_ref()) {
         let key = (BRIDGE.to_owned(), IpNet::from(shown));
         if !wanted {
             namespace.addresses.remove(&key);
@@ -172,7 +173,7 @@ pub(super) fn update_frontend(
         Frontend::Port(..) => network.balancer,
         Frontend::Vip(vip) => vip,
     };
-    for called in addresses(called, network.ipv6) {
+    for called in addresses(called, network.ipv6.as_ref()) {
         update_family(network, namespace, (frontend, called), previous, wanted);
     }
 }
@@ -187,7 +188,8 @@ fn update_family(
 ) {
     let (names, family) = (FrontendNames::of(frontend, called), Family::of(called));
     let endpoint = |backend: &Backend| {
-        let address = addresses(backend.address, network.ipv6).find(|address| Family::of(*address) == family)?;
+        let address =
+            addresses(backend.address, network.ipv6.as_ref()).find(|address| Family::of(*address) == family)?;
         Some(Value::Bytes(match frontend {
             Frontend::Port(..) => key::addr_port(address, backend.port),
             Frontend::Vip(_) => key::addr(address),
@@ -297,7 +299,7 @@ fn table(balancing: Balancing, network: &Overlay, family: Family) -> Table {
 fn base_chains(balancing: Balancing, network: &Overlay, family: Family) -> Chains {
     let marks = balancing == Balancing::Ipvs;
     let mut pre = vec![if marks { rules::mark_vip(family, BRIDGE) } else { rules::vip_front(family, BRIDGE) }];
-    let own = addresses(network.balancer, network.ipv6).find(|address| Family::of(*address) == family);
+    let own = addresses(network.balancer, network.ipv6.as_ref()).find(|address| Family::of(*address) == family);
     let hairpin = own.map(|to| rules::hairpin(BRIDGE, to)).into_iter().collect();
     let mut chains = Chains::from_iter([("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, hairpin))]);
     if network.ingress {

@@ -51,7 +51,7 @@ pub(super) fn add_bridge(topology: &Topology, namespace: &mut NamespaceState, br
 
 /// The gateway addresses of the containers: IPv4, IPv6 or both.
 fn gateways(bridge: &Bridge) -> impl Iterator<Item = IpNet> {
-    interfaces(bridge.gateway, bridge.gateway.host(), bridge.ipv6)
+    interfaces(bridge.gateway, bridge.gateway.host(), bridge.ipv6.as_ref())
 }
 
 /// Attaches a container; `link` is the name of the link in its namespace.
@@ -158,7 +158,7 @@ pub(super) fn default_route<'a>(
     family: Family,
 ) -> Option<DefaultRoute<'a>> {
     let on = |(bridge, attachment): (&'a Bridge, &'a Attachment)| {
-        let own = interfaces(bridge.gateway, attachment.address, bridge.ipv6);
+        let own = interfaces(bridge.gateway, attachment.address, bridge.ipv6.as_ref());
         let ends = gateways(bridge).zip(own).map(|(gateway, own)| (gateway.addr(), own.addr()));
         let (gateway, own) = ends.into_iter().find(|(gateway, _)| Family::of(*gateway) == family)?;
         Some(DefaultRoute { bridge, gateway, own, link: container_link(bridge, attachment) })

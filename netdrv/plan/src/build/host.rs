@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use skep_common::{Mac, Subnet};
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value};
 
-use super::{Topology, bridge, ipv6_on, set_element};
+use super::{Topology, bridge, ipv6_on, set_element, substitute};
 use crate::desired::{Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
 use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
@@ -117,7 +117,7 @@ pub(super) fn attach(
 
 /// Permanent neighbour entries of a container. They keep other containers from claiming its address by ARP.
 fn neighbour_keys(topology: &Topology, lease: Ipv4Addr) -> impl Iterator<Item = (String, IpAddr)> {
-    addresses(lease, topology.gateway_ipv6()).map(|address| (topology.config.gateway_bridge.clone(), address))
+    addresses(lease, topology.gateway_ipv6().as_ref()).map(|address| (topology.config.gateway_bridge.clone(), address))
 }
 
 /// The static forwarding entry of a container, for the same reason.
@@ -264,10 +264,12 @@ impl MemberRules {
         let to_peers = networks().chain([bridge.clone()]).map(|link| rules::vxlan_to_peers(family, &link, port));
         let from_containers = links.iter().cloned().chain(networks()).map(|link| rules::vxlan_from(&link, port));
         let input = from_containers.chain([rules::vxlan_from_strangers(family, port)]).collect();
-        // Another machine can route the gateway subnet through this node. It may reach published ports only.
+        // Another machine can route the gateway subnet or the address of a balancer through this node. It may reach published
+        // ports only, at the node's addresses: there they are limited to some addresses and sources.
         let published_only =
-            [rules::accept_answers(&bridge), rules::accept_translated(&bridge), rules::drop_out(&bridge)];
-        Self { post, forward: to_peers.chain(published_only).collect(), input, links }
+            |link: &String| [rules::accept_answers(link), rules::accept_translated(link), rules::drop_out(link)];
+        let forward = to_peers.chain(links.iter().flat_map(published_only)).collect();
+        Self { post, forward, input, links }
     }
 }
 
@@ -300,7 +302,10 @@ fn table(topology: &Topology, family: Family) -> Table {
 
     let accept = |own| vec![rules::published_ports(family), rules::bound_ports(family, own), rules::host_ports(family)];
     let refuse = topology.sources.iter().map(|((protocol, port), ranges)| {
-        let from: Vec<_> = ranges.iter().copied().filter(|range| Family::of(range.addr()) == family).collect();
+        let from: Vec<_> = substitute::with_substitutes(topology, ranges)
+            .into_iter()
+            .filter(|range| Family::of(range.addr()) == family)
+            .collect();
         rules::only_from(*protocol, *port, &from)
     });
     let from_outside = refuse.chain(accept(false)).collect();
@@ -313,7 +318,7 @@ fn table(topology: &Topology, family: Family) -> Table {
         (BOUND_PORTS.into(), Set::map(&[address, Type::Proto, Type::Port], &[address, Type::Port])),
         (PEERS.into(), Set::keys(&[address])),
     ];
-    Table {
+    let mut table = Table {
         sets: sets.into_iter().chain(open_ports).collect(),
         chains: Chains::from_iter([
             ("guard", Chain::base(ChainType::Filter, Hook::Prerouting, -300, guard)),
@@ -323,5 +328,9 @@ fn table(topology: &Topology, family: Family) -> Table {
             ("out", Chain::base(ChainType::Nat, Hook::Output, -100, own)),
             ("post", Chain::base(ChainType::Nat, Hook::Postrouting, 100, post)),
         ]),
+    };
+    if family == Family::Ip {
+        substitute::in_node(topology, &mut table.chains);
     }
+    table
 }

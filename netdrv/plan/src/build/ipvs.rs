@@ -60,11 +60,12 @@ pub(super) fn update_frontend(
         Frontend::Vip(vip) => vip,
     };
     for (called, protocol) in
-        addresses(called, network.ipv6).flat_map(|called| protocols.iter().map(move |p| (called, *p)))
+        addresses(called, network.ipv6.as_ref()).flat_map(|called| protocols.iter().map(move |p| (called, *p)))
     {
         let (family, mark) = (Family::of(called), mark(frontend, protocol));
         let destination = |(backend, weight): (&Backend, u32)| {
-            let address = addresses(backend.address, network.ipv6).find(|address| Family::of(*address) == family)?;
+            let address =
+                addresses(backend.address, network.ipv6.as_ref()).find(|address| Family::of(*address) == family)?;
             Some((SocketAddr::new(address, backend.port), weight))
         };
         // UDP has no end of a connection, so a client would stay at a draining endpoint.

@@ -10,6 +10,7 @@ mod host;
 mod ipvs;
 mod planner;
 mod sandbox;
+mod substitute;
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -276,7 +277,7 @@ impl Topology {
             subnet: n.subnet,
             more: n.more.clone(),
             balancer: n.balancer,
-            ipv6: n.ipv6,
+            ipv6: n.ipv6.clone(),
             ingress: n.ingress,
             internal: n.internal,
             mtu: n.mtu,
@@ -322,28 +323,28 @@ impl Topology {
 
     /// Whether any network of the node has IPv6.
     fn has_ipv6(&self) -> bool {
-        let overlays = self.networks.values().map(|network| network.ipv6);
-        overlays.chain(self.bridges.values().map(|network| network.ipv6)).any(|ipv6| ipv6.is_some())
+        let overlays = self.networks.values().map(|network| &network.ipv6);
+        overlays.chain(self.bridges.values().map(|network| &network.ipv6)).any(Option::is_some)
     }
 
     /// IPv6 on the gateway bridge.
     fn gateway_ipv6(&self) -> Option<Ipv6> {
         let range = node_range(self.gateway).filter(|_| self.has_ipv6())?;
-        Some(Ipv6 { range, only: false })
+        Some(Ipv6::new(range, false))
     }
 
     /// The node's addresses on the gateway bridge: IPv4, and IPv6 if the node uses it.
     fn gateways(&self) -> impl Iterator<Item = IpNet> {
-        interfaces(self.gateway, self.gateway.host(), self.gateway_ipv6())
+        interfaces(self.gateway, self.gateway.host(), self.gateway_ipv6().as_ref())
     }
 
     /// The addresses of the link between the node and an ingress balancer, `[node, balancer]` for each address family.
     fn uplink(&self, network: &str) -> Vec<[IpNet; 2]> {
         let Some((own, balancer)) = self.link_ends(network) else { return Vec::new() };
         let subnet = Ipv4Net::new_assert(own, self.config.ingress_subnet.prefix_len());
-        let ipv6 = self.networks.get(network).and_then(|network| network.ipv6);
-        let ipv6 = ipv6.and_then(|ipv6| Some(Ipv6 { range: node_range(subnet)?, ..ipv6 }));
-        let ends = interfaces(subnet, own, ipv6).zip(interfaces(subnet, balancer, ipv6));
+        let ipv6 = self.networks.get(network).and_then(|network| network.ipv6.as_ref());
+        let ipv6 = ipv6.and_then(|ipv6| Some(Ipv6::new(node_range(subnet)?, ipv6.only)));
+        let ends = interfaces(subnet, own, ipv6.as_ref()).zip(interfaces(subnet, balancer, ipv6.as_ref()));
         ends.map(|(own, balancer)| [own, balancer]).collect()
     }
 

@@ -14,8 +14,12 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use skep_nftables::Family;
 
-use super::{Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, sandbox};
-use crate::desired::{Attachment, BoundPort, Bridge, Callers, Desired, Network, Overlay, Protocol, Sandbox, Service};
+use super::{
+    Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, sandbox, substitute,
+};
+use crate::desired::{
+    Attachment, BoundPort, Bridge, Callers, Desired, Network, Overlay, Protocol, PublishedPort, Sandbox, Service,
+};
 use crate::names::NameTable;
 use crate::namespace::{NamespaceId, NamespaceState};
 use crate::owners::{OwnerId, OwnerMap};
@@ -109,8 +113,10 @@ struct State {
     vips: BTreeMap<String, OwnerMap<Ipv4Addr, ()>>,
     /// The endpoints of each frontend.
     frontends: OwnerMap<FrontendKey, Backends>,
-    /// The node's ports that are forwarded to one container: its addresses and port.
+    /// The node's ports that are forwarded to one container, or from one address to the ingress balancer: its addresses and port.
     host_ports: OwnerMap<host::NodePort, (Vec<IpAddr>, u16)>,
+    /// Ports of services that are published on all addresses of the node.
+    unbound_ports: OwnerMap<(Protocol, u16), ()>,
     /// Ports that other machines reach at the container's own address.
     open_ports: OwnerMap<host::OpenPort, ()>,
     /// Tasks of services with published UDP or SCTP ports. They must reply from their ingress address.
@@ -166,6 +172,7 @@ impl State {
             sandboxes: BTreeMap::new(),
             frontends: OwnerMap::default(),
             host_ports: OwnerMap::default(),
+            unbound_ports: OwnerMap::default(),
             open_ports: OwnerMap::default(),
             reply_from_ingress: OwnerMap::default(),
             slots: Slots::new(),
@@ -229,6 +236,7 @@ impl State {
         let Some(id) = new.or(old).map(|s| s.id.clone()) else { return };
         self.names.change_service(old, new);
         let owner = OwnerId::Service(id);
+        self.change_ports(&owner, old.map_or(&[][..], |s| &s.ports), new.map_or(&[][..], |s| &s.ports));
         let (old, new) = (old.map(|s| self.routes_of(s)), new.map(|s| self.routes_of(s)));
         let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
         for (network, address, _) in &old.vteps {
@@ -247,6 +255,32 @@ impl State {
         new.frontends.into_iter().for_each(|(key, backends)| self.frontends.insert(key, &owner, backends));
         old.reply_from_ingress.iter().for_each(|task| self.reply_from_ingress.remove(task, &owner));
         new.reply_from_ingress.into_iter().for_each(|task| self.reply_from_ingress.insert(task, &owner, ()));
+    }
+
+    /// A port of one address always leads to the balancer, which refuses connections while no endpoint is ready.
+    fn change_ports(&mut self, owner: &OwnerId, old: &[PublishedPort], new: &[PublishedPort]) {
+        if old == new {
+            return;
+        }
+        for port in old {
+            match port.address {
+                None => self.unbound_ports.remove(&(port.protocol, port.published), owner),
+                address => self.host_ports.remove(&(address, port.protocol, port.published), owner),
+            }
+        }
+        let balancer = self.balancer_addresses(self.topology.ingress.last().map(|(id, _)| id));
+        for &PublishedPort { address, protocol, published, .. } in new {
+            match address {
+                None => self.unbound_ports.insert((protocol, published), owner, ()),
+                Some(_) => self.host_ports.insert((address, protocol, published), owner, (balancer.clone(), published)),
+            }
+        }
+    }
+
+    /// The addresses at which the node reaches the balancer of an ingress network.
+    fn balancer_addresses(&self, network: Option<&String>) -> Vec<IpAddr> {
+        let links = network.map(|id| self.topology.uplink(id)).unwrap_or_default();
+        links.into_iter().map(|[_, balancer]| balancer.addr()).collect()
     }
 
     fn routes_of(&self, service: &Service) -> ServiceRoutes {
@@ -409,7 +443,7 @@ impl State {
             let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = item;
             self.frontends.mark_changed(key);
         }
-        let mut ports = BTreeSet::new();
+        let mut ports = self.unbound_ports.take_changed();
         let topology = self.topology.clone();
         let by_ipvs = topology.config.balancing == Balancing::Ipvs;
         for key in self.frontends.take_changed() {
@@ -452,8 +486,7 @@ impl State {
             self.slots.contains_key(&key)
         };
         let network = self.topology.ingress.iter().map(|(id, _)| id).rfind(|id| has_endpoints(id));
-        let links = network.map(|id| self.topology.uplink(id)).unwrap_or_default();
-        let balancer: Vec<IpAddr> = links.into_iter().map(|[_, balancer]| balancer.addr()).collect();
+        let balancer = self.balancer_addresses(network.filter(|_| self.unbound_ports.has(&(protocol, port))));
         self.edit(&NamespaceId::Host, |host| host::update_published_port(host, protocol, port, &balancer));
     }
 
@@ -484,8 +517,11 @@ impl State {
         for id in changed {
             let reply_from_ingress = self.reply_from_ingress.has(&id);
             let attached = self.sandboxes.get(&id).and_then(Option::as_ref);
-            let namespace = attached.map(|AttachedSandbox { sandbox, lease, callers, .. }| {
+            let namespace = attached.map(|attached| {
+                let AttachedSandbox { sandbox, lease, callers, .. } = attached;
                 let mut namespace = sandbox::namespace(&self.topology, sandbox, *lease, reply_from_ingress);
+                let host_ports = attached.published_ports().next().is_some();
+                substitute::in_sandbox(&self.topology, sandbox, host_ports, &mut namespace);
                 if let Some(callers) = callers {
                     sandbox::limit_callers(&self.topology, sandbox, &mut namespace, callers);
                 }

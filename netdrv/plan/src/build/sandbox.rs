@@ -23,7 +23,7 @@ const NEXT_HOP: [IpAddr; 2] =
 /// Routing table for replies through `eth0`. The tables of the other links follow.
 const REPLY_TABLE: u32 = 100;
 /// The main routing table.
-const MAIN: u32 = 254;
+pub(super) const MAIN: u32 = 254;
 
 /// A chain that translates addresses on the gateway link, with the family of its table and its name.
 type SourceChain = (Family, &'static str, Chain);
@@ -110,7 +110,7 @@ fn gateway_ipv6(topology: &Topology, sandbox: &Sandbox) -> Option<Ipv6> {
 
 /// The addresses of a container on the gateway bridge.
 pub(super) fn gateway_addresses(topology: &Topology, sandbox: &Sandbox, lease: Ipv4Addr) -> Vec<IpNet> {
-    interfaces(topology.gateway, lease, gateway_ipv6(topology, sandbox)).collect()
+    interfaces(topology.gateway, lease, gateway_ipv6(topology, sandbox).as_ref()).collect()
 }
 
 /// The source addresses for replies of UDP and SCTP servers with published ports.
@@ -121,7 +121,7 @@ pub(super) fn gateway_addresses(topology: &Topology, sandbox: &Sandbox, lease: I
 /// when they leave.
 fn reply_sources(topology: &Topology, sandbox: &Sandbox) -> Vec<IpAddr> {
     let ingress = overlays(topology, sandbox).find(|(network, _)| network.ingress);
-    ingress.map(|(network, at)| addresses(at.address, network.ipv6).collect()).unwrap_or_default()
+    ingress.map(|(network, at)| addresses(at.address, network.ipv6.as_ref()).collect()).unwrap_or_default()
 }
 
 fn overlay_link(
@@ -152,7 +152,7 @@ fn overlay_link(
     let mark = |range: Ipv4Net| (bytes(u32::from(range.network())), bytes(u32::from(range.netmask())));
     let marks: Vec<(u32, u32)> = network.ranges().map(mark).collect();
     debug_assert_eq!(marks.first().map(|(mark, _)| *mark), Some(key::mark(Mac::of(network.subnet.network()))));
-    for address in interfaces(own, attachment.address, network.ipv6) {
+    for address in interfaces(own, attachment.address, network.ipv6.as_ref()) {
         let v6 = address.addr().is_ipv6();
         let via = NEXT_HOP[usize::from(v6)];
         namespace.addresses.insert((dev.into(), address));
@@ -180,7 +180,7 @@ fn direct_links(topology: &Topology, sandbox: &Sandbox, namespace: &mut Namespac
             port: PortFlags::default(),
         };
         namespace.links.insert(link_name(at), link);
-        for address in interfaces(network.gateway, at.address, network.ipv6) {
+        for address in interfaces(network.gateway, at.address, network.ipv6.as_ref()) {
             namespace.addresses.insert((link_name(at), address));
         }
         if network.ipv6.is_some() {
@@ -189,7 +189,7 @@ fn direct_links(topology: &Topology, sandbox: &Sandbox, namespace: &mut Namespac
     }
     let default = attached().filter(|(network, _)| !network.internal).min_by_key(|(network, _)| &network.name);
     if let Some((network, at)) = default.filter(|_| !sandbox.gateway) {
-        for via in addresses(network.gateway.host(), network.ipv6) {
+        for via in addresses(network.gateway.host(), network.ipv6.as_ref()) {
             let route = Route { via, dev: link_name(at), onlink: false, source: None };
             namespace.routes.entry(RouteKey::default_route(MAIN, via.is_ipv6())).or_insert(route);
         }
@@ -205,7 +205,7 @@ fn bridge_link(namespace: &mut NamespaceState, dev: &str, network: &Bridge, at: 
         port: PortFlags::default(),
     };
     namespace.links.insert(dev.into(), link);
-    for address in interfaces(network.gateway, at.address, network.ipv6) {
+    for address in interfaces(network.gateway, at.address, network.ipv6.as_ref()) {
         namespace.addresses.insert((dev.into(), address));
     }
     if network.ipv6.is_some() {
@@ -254,7 +254,7 @@ fn gateway_link(
 /// Egress rules of a link to an overlay network: the container can only send from its own addresses. [`limit_callers`]
 /// depends on that.
 fn egress_rules(network: &Overlay, at: &Attachment) -> Vec<Rule> {
-    let own = addresses(at.address, network.ipv6).flat_map(|address| {
+    let own = addresses(at.address, network.ipv6.as_ref()).flat_map(|address| {
         let neighbour = match address {
             IpAddr::V6(address) => Some(rules::other_neighbour(address)),
             IpAddr::V4(_) => None,
@@ -288,7 +288,8 @@ pub(super) fn limit_callers(topology: &Topology, sandbox: &Sandbox, namespace: &
                 callers.addresses.iter().filter(|address| network.ranges().any(|range| range.contains(*address)));
             // The source address of a container that calls its own service.
             let own = callers.only.then_some(network.balancer);
-            let shown = own.into_iter().chain(on_it.copied()).flat_map(|address| addresses(address, network.ipv6));
+            let shown =
+                own.into_iter().chain(on_it.copied()).flat_map(|address| addresses(address, network.ipv6.as_ref()));
             shown.filter(|address| Family::of(*address) == *family).map(key::addr).collect::<Vec<_>>()
         };
         let elements = networks.iter().flat_map(known).map(|address| (address, Value::None)).collect();

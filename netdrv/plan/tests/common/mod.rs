@@ -45,7 +45,7 @@ pub fn overlay<'a>(desired: &'a mut Desired, id: &str) -> &'a mut Overlay {
 
 /// IPv6 addresses of a network with this subnet.
 pub fn ipv6(prefix: &str, subnet: &str, only: bool) -> Ipv6 {
-    Ipv6 { range: Ipv6Range::new(prefix.parse().unwrap(), subnet.parse().unwrap()).unwrap(), only }
+    Ipv6::new(Ipv6Range::new(prefix.parse().unwrap(), subnet.parse().unwrap()).unwrap(), only)
 }
 
 /// Adds a bridge network with one container, which publishes a port.
@@ -111,8 +111,8 @@ pub fn desired(endpoints: Vec<Endpoint>) -> Desired {
         name: "web".into(),
         networks: BTreeMap::from([("app".into(), on(ip(1, 250))), ("ing".into(), ServiceNetwork::default())]),
         ports: vec![
-            PublishedPort { protocol: Protocol::Tcp, published: 8080, target: 80 },
-            PublishedPort { protocol: Protocol::Udp, published: 53, target: 5353 },
+            PublishedPort { address: None, protocol: Protocol::Tcp, published: 8080, target: 80 },
+            PublishedPort { address: None, protocol: Protocol::Udp, published: 53, target: 5353 },
         ],
         endpoints,
     };

@@ -13,6 +13,7 @@ use crate::container::spec;
 use crate::error::{Error, Result};
 use crate::network::bridge_options::publishes_at;
 use crate::network::bridges::{Networks, shown};
+use crate::network::ipv6;
 use crate::network::node::{Local, Publisher, owner};
 use crate::tasks::changeable_part;
 
@@ -38,8 +39,7 @@ pub(crate) fn attach(
     check_families(&record, networks)?;
     for (link, attachment) in (0..).zip(&mut record.networks) {
         attachment.link = link;
-        attachment.address = address(local, networks, attachment)?;
-        attachment.shown = shown_addresses(networks, attachment)?;
+        allocate(local, networks, attachment)?;
     }
     restore(local, &Owner::User, &record, networks)?;
     Ok((record.networks, record.ports))
@@ -88,8 +88,8 @@ fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
     }
 }
 
-/// Allocates an address on a network. Prefers the address of the container's last run.
-fn address(local: &Local, networks: &Networks, at: &LocalAttachment) -> Result<String> {
+/// Allocates the addresses on a network. Prefers those of the container's last run.
+fn allocate(local: &Local, networks: &Networks, at: &mut LocalAttachment) -> Result<()> {
     let network = networks.find(&at.network_id)?;
     if network.config_only {
         let text = format!("containers can't join network {}: it is a configuration for other networks", network.name);
@@ -97,14 +97,12 @@ fn address(local: &Local, networks: &Networks, at: &LocalAttachment) -> Result<S
     }
     let on = local.sandboxes.values().filter_map(|sandbox| sandbox.networks.get(&network.id));
     let taken: BTreeSet<Ipv4Addr> = on.map(|at| at.address).collect();
-    Ok(networks.address(&network, &taken, [&at.wanted_address, &at.address])?.to_string())
-}
-
-/// The addresses that a container shows on a network, with their prefix lengths.
-fn shown_addresses(networks: &Networks, at: &LocalAttachment) -> Result<Vec<String>> {
-    let network = networks.find(&at.network_id)?;
-    let addresses = skep_proto::network::shown(network.ipv6.as_ref(), &network.gateway, &at.address);
-    Ok(addresses.iter().map(ToString::to_string).collect())
+    at.address = networks.address(&network, &taken, [&at.wanted_address, &at.address])?.to_string();
+    let on = local.ipv6_addresses.values().flatten().filter(|other| other.network_id == network.id);
+    at.ipv6_address = ipv6::allocate(&network, at, on.map(|other| other.ipv6).collect())?;
+    let shown = skep_proto::network::shown_with(network.ipv6.as_ref(), &network.gateway, &at.address, &at.ipv6_address);
+    at.shown = shown.iter().map(ToString::to_string).collect();
+    Ok(())
 }
 
 /// The first free link number of a running container. If it has networks of the swarm only, the lowest number that they
@@ -125,11 +123,9 @@ pub(crate) fn connect(
     new: LocalAttachment,
     networks: &Networks,
 ) -> Result<Vec<LocalAttachment>> {
-    let link = free_link(record);
-    let address = address(local, networks, &new)?;
+    let mut new = LocalAttachment { link: free_link(record), ..new };
+    allocate(local, networks, &mut new)?;
     let mut record = record.clone();
-    let mut new = LocalAttachment { address, link, ..new };
-    new.shown = shown_addresses(networks, &new)?;
     record.networks.push(new);
     restore(local, owner, &record, networks)?;
     Ok(record.networks)
@@ -150,9 +146,10 @@ pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer,
     let names = |attachment: &LocalAttachment| {
         own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
     };
-    let mut attachments = BTreeMap::new();
+    let (mut attachments, mut ipv6_addresses) = (BTreeMap::new(), Vec::new());
     for attachment in &record.networks {
         let network = networks.find(&attachment.network_id)?;
+        ipv6_addresses.extend(ipv6::Allocated::of(&network, attachment));
         let address = attachment.address.parse();
         let address = address.map_err(|e| Error::failed(&format!("the record of container {}", record.name), &e))?;
         let mac = attachment.mac.parse().ok();
@@ -188,6 +185,7 @@ pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer,
         upstream: upstream(record),
     };
     local.sandboxes.insert(record.id.clone(), Arc::new(sandbox));
+    local.ipv6_addresses.insert(record.id.clone(), ipv6_addresses);
     if let Owner::Task(task_id) = owner {
         local.task_ids.insert(record.id.clone(), task_id.clone());
     }
@@ -209,6 +207,7 @@ pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer,
 pub(crate) fn detach(local: &mut Local, id: &str) {
     local.sandboxes.remove(id);
     local.task_ids.remove(id);
+    local.ipv6_addresses.remove(id);
     local.bound_ports.remove(id);
     local.sources.remove(id);
     local.swarm_attachments.remove(id);

@@ -206,7 +206,8 @@ impl Networks {
             return Err(Error::Invalid(format!("range {range} is not in subnet {}", gateway.trunc())));
         }
         let id = replaced.map_or_else(new_id, |replaced| replaced.id.clone());
-        let prefixes = others().filter_map(|network| Some((network.name.as_str(), network.ipv6.as_ref()?)));
+        let prefixes = others().filter(|network| !network.config_only && !new.config_only);
+        let prefixes = prefixes.filter_map(|network| Some((network.name.as_str(), network.ipv6.as_ref()?)));
         Ok(LocalNetwork {
             ipv6: new.addresses.ipv6.map(|wanted| ipv6(&id, wanted, gateway, prefixes)).transpose()?,
             id,
@@ -281,6 +282,7 @@ impl Networks {
         let gateway = gateway_of(&config)?;
         (new.addresses.subnet, new.addresses.gateway) = (Some(gateway.trunc()), Some(gateway.addr()));
         (new.addresses.range, new.addresses.reserved) = (config.range.parse().ok(), config.reserved.clone());
+        new.addresses.ipv6 = config.ipv6.clone().or(new.addresses.ipv6.take());
         new.internal = config.internal;
         new.options.extend(config.options.clone());
         Ok(())
@@ -402,6 +404,7 @@ fn ipv6<'a>(
     mut others: impl Iterator<Item = (&'a str, &'a Ipv6)>,
 ) -> Result<Ipv6> {
     let prefix = Ipv6Range::of_network(id, &wanted.prefix, gateway).map_err(Error::Invalid)?.prefix();
+    super::ipv6::check(&wanted, prefix)?;
     let overlaps = |other: &Ipv6| {
         other.prefix.parse::<Ipv6Net>().is_ok_and(|other| other.contains(&prefix) || prefix.contains(&other))
     };
@@ -483,7 +486,9 @@ pub(crate) fn shown(network: &LocalNetwork) -> Result<Network> {
 pub(crate) fn shown_ipv6(network: &LocalNetwork) -> Result<Option<skep_net_plan::Ipv6>> {
     let only = network.ipv6.as_ref().is_some_and(|ipv6| ipv6.only);
     let range = skep_proto::network::ipv6_range(network.ipv6.as_ref(), gateway_of(network)?);
-    Ok(range.map(|range| skep_net_plan::Ipv6 { range, only }))
+    let gateway = gateway_of(network)?.addr();
+    let chosen = network.ipv6.iter().filter_map(|ipv6| Some((gateway, ipv6.gateway.parse().ok()?))).collect();
+    Ok(range.map(|range| skep_net_plan::Ipv6 { range, only, chosen }))
 }
 
 #[cfg(test)]

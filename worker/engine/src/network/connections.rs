@@ -51,7 +51,7 @@ impl Engine {
             self.change(entry, |record| record.wanted_ports = wanted)?;
         }
         let ports = ports.into_iter().map(|(address, port)| (address, port.protocol, port.published));
-        if let Some(taken) = spawn_blocking(move || listeners::taken_at(ports)).await?.first() {
+        if let Some(taken) = spawn_blocking(move || listeners::taken(ports)).await?.first() {
             return Err(Error::Conflict(format!("address already in use: {taken}")));
         }
         if let Some(gone) = record.networks.iter().find(|at| self.0.networks.find(&at.network_id).is_err()) {

@@ -29,6 +29,9 @@ pub(super) fn set_own(sockets: BTreeSet<u64>) {
     *OWN.lock().unwrap_or_else(PoisonError::into_inner) = sockets;
 }
 
+/// A port of the node: its address (`None` = all), protocol and number.
+pub type NodePort = (Option<IpAddr>, Protocol, u16);
+
 /// The listening sockets, by port.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Listeners(BTreeMap<(Protocol, u16), Vec<Socket>>);
@@ -73,10 +76,7 @@ impl Listeners {
         self.0.values_mut().for_each(|sockets| sockets.retain(|(address, _)| !address.is_loopback()));
     }
 
-    fn owners_at(
-        &self,
-        ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol, u16)>,
-    ) -> Vec<((Protocol, u16), String)> {
+    fn owners_at(&self, ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16), String)> {
         let said = |(address, protocol, port)| {
             let address = match address {
                 Some(IpAddr::V4(address)) => Some(address),
@@ -143,8 +143,11 @@ fn ipv4_of(address: &str) -> Option<Ipv4Addr> {
 
 /// Returns a message for each port that has a listener: `port 80/tcp is in use on this node by nginx (pid 12)`. Reads
 /// files: not for async threads.
-pub fn taken(ports: impl IntoIterator<Item = (Protocol, u16)>) -> Vec<String> {
-    taken_at(ports.into_iter().map(|(protocol, port)| (None, protocol, port)))
+pub fn taken(ports: impl IntoIterator<Item = NodePort>) -> Vec<String> {
+    let said = |((protocol, port), holder)| {
+        format!("port {port}/{} is in use on this node by {holder}", Protocol::name(protocol))
+    };
+    owners_at(ports).into_iter().map(said).collect()
 }
 
 /// All ports that are listened on. Reads files: not for async threads.
@@ -152,23 +155,19 @@ pub(crate) fn all() -> BTreeSet<(Protocol, u16)> {
     Listeners::read().0.into_keys().collect()
 }
 
-/// The same for ports of one address each; `None` = of all.
-pub(crate) fn taken_at(ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol, u16)>) -> Vec<String> {
-    let said = |((protocol, port), holder)| {
-        format!("port {port}/{} is in use on this node by {holder}", Protocol::name(protocol))
-    };
-    owners_at(ports).into_iter().map(said).collect()
-}
-
 /// Returns the ports on which a program serves other machines, each with the program: `nginx (pid 12)`. Docker also
-/// publishes a port for a service while a program listens on a loopback address.
-pub fn owners(ports: impl IntoIterator<Item = (Protocol, u16)>) -> Vec<((Protocol, u16), String)> {
+/// publishes a port for a service while a program listens on a loopback address, so such a program counts only for a
+/// port of that address.
+pub fn owners(ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16), String)> {
+    let (bound, unbound): (Vec<_>, Vec<_>) = ports.into_iter().partition(|(address, ..)| address.is_some());
     let mut listeners = Listeners::read();
+    let mut owners = listeners.owners_at(bound);
     listeners.leave_out_loopback();
-    listeners.owners_at(ports.into_iter().map(|(protocol, port)| (None, protocol, port)))
+    owners.extend(listeners.owners_at(unbound));
+    owners
 }
 
-fn owners_at(ports: impl IntoIterator<Item = (Option<IpAddr>, Protocol, u16)>) -> Vec<((Protocol, u16), String)> {
+fn owners_at(ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16), String)> {
     let mut ports = ports.into_iter().peekable();
     // The kernel goes through all connections to make its lists.
     if ports.peek().is_none() { Vec::new() } else { Listeners::read().owners_at(ports) }

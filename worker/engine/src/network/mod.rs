@@ -6,6 +6,7 @@ pub(crate) mod attach;
 pub(crate) mod bridge_options;
 pub(crate) mod bridges;
 mod connections;
+mod ipv6;
 mod links;
 pub mod listeners;
 pub(crate) mod node;

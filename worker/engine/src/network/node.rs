@@ -19,9 +19,9 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 use crate::is_local;
-use crate::network::attach;
-use crate::network::proxy::Proxies;
+use crate::network::proxy::{self, Proxies};
 use crate::network::swarm::SwarmNetworks;
+use crate::network::{attach, ipv6};
 
 /// The underlay MTU that is assumed outside of a swarm.
 const LOCAL_MTU: u32 = 1500;
@@ -60,6 +60,8 @@ pub(crate) struct Local {
     pub(crate) tasks: BTreeMap<String, BTreeMap<String, Attachment>>,
     /// Task ids by container id, for tasks whose networks a user has changed. Their entries in `sandboxes` extend the task's sandbox.
     pub(crate) task_ids: BTreeMap<String, String>,
+    /// Addresses on the node's networks with IPv6, by the key of the container in `sandboxes` or `tasks`.
+    pub(crate) ipv6_addresses: BTreeMap<String, Vec<ipv6::Allocated>>,
 }
 
 impl Local {
@@ -88,9 +90,12 @@ impl SwarmPart {
         let Self::Known(desired) = self else { return None };
         let publishes = |s: &&Arc<Service>| s.ports.iter().any(|p| (p.protocol, p.published) == (protocol, port));
         let service = desired.services.values().find(publishes).map(|service| format!("service {}", service.name));
-        let publishes = |s: &&Arc<Sandbox>| s.host_ports.iter().any(|p| (p.protocol, p.published) == (protocol, port));
-        let task = || desired.attachments.values().find(publishes);
-        service.or_else(|| task().map(|sandbox| format!("task {}", sandbox.hostname)))
+        let publishes = |(id, sandbox): &(&String, &Arc<Sandbox>)| {
+            let bound = desired.bound_ports.get(*id).into_iter().flatten().map(|bound| &bound.port);
+            sandbox.host_ports.iter().chain(bound).any(|p| (p.protocol, p.published) == (protocol, port))
+        };
+        let task = || desired.attachments.iter().find(publishes);
+        service.or_else(|| task().map(|(_, sandbox)| format!("task {}", sandbox.hostname)))
     }
 }
 
@@ -113,8 +118,13 @@ struct Parts {
 fn yield_ports(desired: &mut Desired, local: &Local) {
     let taken: BTreeSet<(Protocol, u16)> =
         local.sandboxes.values().flat_map(|s| &s.host_ports).map(|port| (port.protocol, port.published)).collect();
+    let bound = local.bound_ports.values().flatten();
+    let bound: BTreeSet<_> = bound.map(|at| (Some(at.address), at.port.protocol, at.port.published)).collect();
     for service in desired.services.values_mut() {
-        let is_taken = |port: &PublishedPort| taken.contains(&(port.protocol, port.published));
+        let is_taken = |port: &PublishedPort| {
+            taken.contains(&(port.protocol, port.published))
+                || bound.contains(&(port.address, port.protocol, port.published))
+        };
         if service.ports.iter().any(is_taken) {
             Arc::make_mut(service).ports.retain(|port| !is_taken(port));
         }
@@ -143,9 +153,9 @@ fn with_addresses(sandbox: &Arc<Sandbox>, address: impl Fn(&String) -> Option<Ip
 }
 
 /// Attaches a task to networks whose addresses this node chooses.
-fn join(sandbox: &mut Sandbox, attachments: &BTreeMap<String, Attachment>) {
+fn join(sandbox: &mut Sandbox, attachments: &BTreeMap<String, Attachment>, has_bound_ports: bool) {
     // A task without other networks uses these for its default route, so it needs no gateway bridge.
-    sandbox.gateway &= !(sandbox.networks.is_empty() && sandbox.host_ports.is_empty());
+    sandbox.gateway &= !(sandbox.networks.is_empty() && sandbox.host_ports.is_empty() && !has_bound_ports);
     let first = sandbox.networks.values().map(|attachment| attachment.link + 1).max().unwrap_or_default();
     for ((network, attachment), link) in attachments.iter().zip(first..) {
         sandbox.networks.insert(network.clone(), Attachment { link, ..attachment.clone() });
@@ -175,6 +185,7 @@ fn merge(parts: &Parts) -> Option<Desired> {
     desired.resolvers.clone_from(&parts.resolvers);
     yield_ports(&mut desired, local);
     desired.networks.extend(local.networks.clone());
+    local.ipv6_addresses.values().flatten().for_each(|at| desired.choose_ipv6(&at.network_id, at.ipv4, at.ipv6));
     let sandboxes = local.sandboxes.iter().map(|(id, sandbox)| {
         let address = |network: &String| {
             let service = local.swarm_attachments.get(id)?.get(network)?;
@@ -190,8 +201,11 @@ fn merge(parts: &Parts) -> Option<Desired> {
         };
     }
     for (id, attachments) in &local.tasks {
-        desired.attachments.get_mut(id).into_iter().for_each(|sandbox| join(Arc::make_mut(sandbox), attachments));
+        if let Some(sandbox) = desired.attachments.get_mut(id) {
+            join(Arc::make_mut(sandbox), attachments, desired.bound_ports.contains_key(id));
+        }
     }
+    proxy::add_relay_ports(&mut desired);
     for (id, ports) in &local.bound_ports {
         let forwarded: Vec<_> = ports.iter().filter(|port| !attach::needs_proxy(port.address)).copied().collect();
         if !forwarded.is_empty() {
@@ -392,9 +406,7 @@ impl NodeNetwork {
         self.change(|parts| {
             let Parts { swarm, local, .. } = parts;
             let local = local.get_or_insert_default();
-            let done = change(local, &|protocol, port| swarm.publisher(protocol, port));
-            self.0.proxies.show(local);
-            done
+            change(local, &|protocol, port| swarm.publisher(protocol, port))
         })
     }
 
@@ -419,7 +431,7 @@ impl NodeNetwork {
         });
     }
 
-    /// The TCP ports of users' containers at which the node also answers IPv6 clients.
+    /// The TCP ports at which the node also answers IPv6 clients.
     pub fn ipv6_ports(&self) -> BTreeSet<u16> {
         self.0.proxies.ports()
     }
@@ -435,8 +447,12 @@ impl NodeNetwork {
     fn change<T>(&self, change: impl FnOnce(&mut Parts) -> T) -> T {
         let mut parts = self.parts();
         let done = change(&mut parts);
+        let desired = merge(&parts);
+        if let Some(local) = &parts.local {
+            self.0.proxies.show(local, desired.as_ref());
+        }
         // Sent under the lock, so that an earlier change can't overwrite a later change.
-        if let Some(desired) = merge(&parts) {
+        if let Some(desired) = desired {
             self.0.desired.send_if_modified(|current| {
                 let changed = **current != desired;
                 if changed {
@@ -496,7 +512,7 @@ mod tests {
             Arc::new(Sandbox { host_ports, ..Sandbox::default() })
         };
         let local = Local { sandboxes: BTreeMap::from([("c".to_owned(), sandbox(9000))]), ..Local::default() };
-        let port = |published| PublishedPort { protocol: Protocol::Tcp, published, target: 80 };
+        let port = |published| PublishedPort { address: None, protocol: Protocol::Tcp, published, target: 80 };
         let service = Service {
             id: "s".into(),
             name: "web".into(),

@@ -12,6 +12,7 @@ use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::bridges::{Networks, check_parent, shown};
+use crate::network::ipv6;
 use crate::network::node::Local;
 use crate::records::Records;
 
@@ -56,7 +57,7 @@ impl Engine {
             return Ok(());
         }
         for at in &mut networks {
-            at.address = free_address_of_task(&self.0.networks, &by_task, at)?;
+            allocate(&self.0.networks, &by_task, at)?;
         }
         let record = LocalContainer { id: task_id.to_owned(), networks, ..LocalContainer::default() };
         tasks.records.save(task_id, &record)?;
@@ -65,12 +66,12 @@ impl Engine {
         Ok(())
     }
 
-    /// The address that this node has given to a task on a network, and the node's configuration of that network.
-    pub fn node_address_of_task(&self, task_id: &str, network_id: &str) -> Option<(String, LocalNetwork)> {
+    /// The addresses that this node has given to a task on a network, and the node's configuration of that network.
+    pub fn node_address_of_task(&self, task_id: &str, network_id: &str) -> Option<(LocalAttachment, LocalNetwork)> {
         let networks = self.0.networks.tasks.by_task().get(task_id)?.networks.clone();
         let at = networks.into_iter().find(|at| at.network_id == network_id)?;
         let (_, network) = of_node(&self.0.networks, &at).ok()?;
-        Some((at.address, network))
+        Some((at, network))
     }
 
     /// The task's network namespace is gone.
@@ -81,6 +82,7 @@ impl Engine {
         }
         self.0.network.set_local(|local, _| {
             local.tasks.remove(task_id);
+            local.ipv6_addresses.remove(task_id);
             crate::network::attach::forget_unused(local);
         });
         if let Err(error) = tasks.records.remove(task_id) {
@@ -125,23 +127,24 @@ fn of_node(networks: &Networks, at: &LocalAttachment) -> Result<(Arc<LocalNetwor
     Ok((found, network))
 }
 
-fn free_address_of_task(
-    networks: &Networks,
-    by_task: &BTreeMap<String, LocalContainer>,
-    at: &LocalAttachment,
-) -> Result<String> {
+fn allocate(networks: &Networks, by_task: &BTreeMap<String, LocalContainer>, at: &mut LocalAttachment) -> Result<()> {
     let (config, _) = of_node(networks, at)?;
     let name = |at: &LocalAttachment| at.config.as_ref().map(|config| config.name.clone());
     let others = by_task.values().flat_map(|record| &record.networks).filter(|other| name(other) == name(at));
-    let taken: BTreeSet<Ipv4Addr> = others.filter_map(|other| other.address.parse().ok()).collect();
-    Ok(networks.address(&config, &taken, ["", ""])?.to_string())
+    let others: Vec<_> = others.collect();
+    let taken: BTreeSet<Ipv4Addr> = others.iter().filter_map(|other| other.address.parse().ok()).collect();
+    at.address = networks.address(&config, &taken, ["", ""])?.to_string();
+    let taken = others.iter().filter_map(|other| ipv6::Allocated::of(&config, other)).map(|other| other.ipv6);
+    at.ipv6_address = ipv6::allocate(&config, at, taken.collect())?;
+    Ok(())
 }
 
 fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
-    let mut attachments = BTreeMap::new();
+    let (mut attachments, mut ipv6_addresses) = (BTreeMap::new(), Vec::new());
     for at in &record.networks {
         let (_, network) = of_node(networks, at)?;
         let shown = shown(&network)?;
+        ipv6_addresses.extend(ipv6::Allocated::of(&network, at));
         if let Some(direct) = shown.direct() {
             check_parent(&direct.parent)?;
         }
@@ -150,5 +153,6 @@ fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &Network
         local.networks.insert(network.id, Arc::new(shown));
     }
     local.tasks.insert(record.id.clone(), attachments);
+    local.ipv6_addresses.insert(record.id.clone(), ipv6_addresses);
     Ok(())
 }

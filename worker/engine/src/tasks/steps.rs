@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_common::error_chain;
+use skep_common::{Hinted, error_chain};
 use skep_image::{Image, ImageConfig};
 use skep_lifecycle::{Container, Exclusive, Facts, Sandbox};
 use skep_netdrv::{Namespace, NamespaceError};
@@ -23,6 +23,7 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::is_local;
 use crate::network::attach::host_port;
+use crate::network::bridges::check_own;
 use crate::network::listeners;
 use crate::volumes::{self, VOLUMES_LABEL};
 
@@ -188,9 +189,21 @@ impl Engine {
     /// all other addresses.
     pub(crate) async fn allocate_for_task(&self, task: &TaskContainer, has_sandbox: bool) -> Result<()> {
         // Checks the ports first: once the task is attached, it receives their traffic.
-        let ports = task.container.ports.iter().filter_map(host_port).map(|(_, port)| (port.protocol, port.published));
-        let ports: Vec<_> = ports.collect();
-        for &(protocol, number) in &ports {
+        let mut ports = Vec::new();
+        for config in &task.container.ports {
+            let Some((_, port)) = host_port(config) else { continue };
+            // A service can list an address of each node.
+            let own = config.addresses().filter(|address| check_own(address.iter().copied()).is_ok());
+            let own: Vec<_> = own.map(|address| (address, port.protocol, port.published)).collect();
+            if own.is_empty() {
+                let (number, addresses) = (port.published, config.host_ips.join(" or "));
+                let text =
+                    format!("port {number} can't be published on {addresses}: this node does not have that address");
+                return Err(Error::Failed(Hinted::new(text, "limit the service to its node with a constraint").into()));
+            }
+            ports.extend(own);
+        }
+        for &(_, protocol, number) in &ports {
             if let Some(owner) = self.network().local_publisher(protocol, number) {
                 let port = format!("port {number}/{}", protocol.name());
                 return Err(Error::Failed(format!("address already in use: {port} is published by {owner}")));
@@ -233,8 +246,8 @@ impl Engine {
         }
         let mut container = LocalContainer::clone(&entry.record());
         for at in &mut container.networks {
-            if let Some((address, _)) = self.node_address_of_task(task_id, &at.network_id) {
-                at.address = address;
+            if let Some((given, _)) = self.node_address_of_task(task_id, &at.network_id) {
+                at.address = given.address;
             }
         }
         let mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();

@@ -223,7 +223,7 @@ pub(crate) fn vxlan_to_peers(family: Family, link: &str, port: u16) -> Rule {
 }
 
 /// Loads the key `destination . proto . port`.
-fn load_destination_proto_port(rule: Rule, family: Family) -> Rule {
+pub(super) fn load_destination_proto_port(rule: Rule, family: Family) -> Rule {
     rule.load_destination(family, Reg(0))
         .load_l4proto(after_address(family, 0))
         .load_destination_port(after_address(family, 1))

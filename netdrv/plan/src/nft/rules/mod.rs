@@ -9,6 +9,7 @@
 pub(crate) mod balancer;
 pub(crate) mod host;
 pub(crate) mod sandbox;
+pub(crate) mod substitute;
 
 use skep_nftables::{Family, Reg, Rule};
 

@@ -1,0 +1,120 @@
+//! Tests of the addresses that users choose: those of published ports, and IPv6 addresses of containers.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod world;
+
+use skep_plan::{assignment, validate};
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::*;
+use world::{World, annotations, put, spec};
+
+fn set_versions(w: &mut World, cluster: u32, node: u32) {
+    let cluster = Cluster { wire_version: cluster, ..w.state.cluster().unwrap().as_ref().clone() };
+    let mut changed = w.state.node("node0").unwrap().as_ref().clone();
+    let description = changed.description.get_or_insert_default();
+    (description.wire_version, description.engine_version) = (node, "1".to_owned());
+    w.must(vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(changed))]);
+}
+
+/// A service with an ingress port and a host-mode port on the loopback address.
+fn on_loopback() -> ServiceSpec {
+    let port = |published_port, mode: PublishMode| PortConfig {
+        published_port,
+        target_port: 80,
+        mode: mode.into(),
+        ..PortConfig::default()
+    };
+    let ports = vec![port(8080, PublishMode::Ingress), port(8081, PublishMode::Host)];
+    let mut spec = ServiceSpec { endpoint: Some(EndpointSpec { ports, ..EndpointSpec::default() }), ..spec("db", 1) };
+    spec.annotations.get_or_insert_default().labels.insert("skep.allow-on".into(), "127.0.0.1".into());
+    spec
+}
+
+#[test]
+fn a_port_on_one_address_is_never_open_on_an_older_node() {
+    let mut w = World::new(1);
+    for (cluster, node, who) in [(1, 2, "a manager runs"), (2, 1, "node host-node0 runs")] {
+        set_versions(&mut w, cluster, node);
+        let refused = w.create("db", on_loopback()).unwrap_err().to_string();
+        assert!(refused.contains(who), "{refused}");
+    }
+    set_versions(&mut w, 2, 2);
+    w.create("db", on_loopback()).unwrap();
+    w.rest(10);
+    // A node that joins later reads only the fields that its version knows.
+    let own = assignment::for_node(&w.state, "node0").into_values().map(|item| item.as_ref().clone());
+    let mut bound = Vec::new();
+    for item in own.chain(assignment::network_items(&w.state, "ingress-id")) {
+        let (known, new) = match item.kind {
+            Some(Kind::Task(assigned)) => (assigned.task.unwrap().host_ports, assigned.bound_ports),
+            Some(Kind::Service(service)) => (service.ports, service.bound_ports),
+            _ => continue,
+        };
+        assert_eq!(known, []);
+        bound.extend(new.into_iter().map(|port| (port.published_port, port.host_ips)));
+    }
+    assert_eq!(bound, [8081, 8080].map(|port| (port, vec!["127.0.0.1".to_owned()])));
+}
+
+#[test]
+fn labels_that_would_not_limit_the_access_are_refused() {
+    let mut w = World::new(1);
+    set_versions(&mut w, 2, 2);
+    type Change = fn(&mut ServiceSpec);
+    fn label(spec: &mut ServiceSpec, name: &str) {
+        spec.annotations.get_or_insert_default().labels.insert(name.into(), "web".into());
+    }
+    fn on_host(spec: &mut ServiceSpec) {
+        spec.endpoint.as_mut().unwrap().ports.remove(0);
+        let host = NetworkAttachmentConfig { target: "host".into(), ..NetworkAttachmentConfig::default() };
+        spec.task.as_mut().unwrap().networks.push(host);
+    }
+    let table: &[(&str, Change)] = &[
+        ("unknown label skep.allow-fromm", |spec| label(spec, "skep.allow-fromm")),
+        ("invalid address \"web\"", |spec| label(spec, "skep.allow-on.8080")),
+        ("listens on the addresses that its program chooses", on_host),
+        ("skep.allow-callers has no effect on the network host", |spec| {
+            on_host(spec);
+            label(spec, "skep.allow-callers");
+        }),
+        ("has no effect on the containers of a service", |spec| {
+            let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+            container.labels.insert("skep.allow-from".into(), "10.0.0.0/8".into());
+        }),
+    ];
+    for (words, change) in table {
+        let mut spec = on_loopback();
+        change(&mut spec);
+        let refused = w.create("db", spec).unwrap_err().to_string();
+        assert!(refused.contains(words), "{refused}");
+    }
+}
+
+#[test]
+fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
+    let mut w = World::new(1);
+    set_versions(&mut w, 2, 2);
+    let reserved = [("router".to_owned(), "fd00::5".to_owned())].into();
+    let ipv6 = IpamConfig { subnet: "fd00::/64".into(), gateway: "fd00::4".into(), reserved, ..IpamConfig::default() };
+    let configs = vec![IpamConfig { subnet: "10.9.0.0/28".into(), ..IpamConfig::default() }, ipv6];
+    let ipam = Some(Ipam { configs, ..Ipam::default() });
+    let network = NetworkSpec { annotations: annotations("net"), ipv6: true, ipam, ..NetworkSpec::default() };
+    let network = validate::network(&w.state, network, "net-id").unwrap();
+    w.must(vec![put(object::Kind::Network(network))]);
+    for (name, replicas, ipv6_address) in [("chosen", 1, "fd00::9"), ("others", 14, "")] {
+        let mut spec = spec(name, replicas);
+        let on =
+            NetworkAttachmentConfig { target: "net".into(), ipv6_address: ipv6_address.into(), ..Default::default() };
+        spec.task.as_mut().unwrap().networks.push(on);
+        w.create(name, spec).unwrap();
+        w.rest(10);
+    }
+    assert_eq!(w.tasks("chosen")[0].networks[0].ipv6_address, "fd00::9");
+    let given: Vec<String> =
+        w.tasks("others").into_iter().flat_map(|task| task.networks).map(|on| on.address).collect();
+    assert!(given.contains(&"10.9.0.14".to_owned()), "{given:?}");
+    assert!(
+        ["10.9.0.4", "10.9.0.5", "10.9.0.9"].iter().all(|address| !given.contains(&(*address).to_owned())),
+        "{given:?}"
+    );
+}
