@@ -237,6 +237,9 @@ enum Command {
     /// Supervise one container; used by the daemon
     #[command(hide = true)]
     Shim,
+    /// Answer the DNS queries of containers; used by the daemon
+    #[command(hide = true)]
+    Resolver,
     /// Encrypt what nodes send to each other; used by the daemon
     #[command(hide = true)]
     Tunnel {
@@ -250,6 +253,13 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args_os();
     if arguments.nth(1).is_some_and(|verb| verb == "shim") {
         return exit_code(skep_runtime::shim_main(arguments));
+    }
+    // The resolver must be single-threaded, too, and its start delays a container.
+    if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
+        && verb == "resolver"
+        && directory != "--help"
+    {
+        return skep_resolver::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     // Commands that enter namespaces also need a single-threaded process.
     let arguments: Vec<String> = std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
@@ -317,7 +327,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Doctor(args) => doctor::run(args),
         Command::Halt(args) => daemon::halt(args).map(|()| ExitCode::SUCCESS),
         Command::Context(command) => context::run(command).map(|()| ExitCode::SUCCESS),
-        Command::Shim => Ok(ExitCode::FAILURE),
+        Command::Shim | Command::Resolver => Ok(ExitCode::FAILURE),
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         command => {
             let client = Client::new(cli.node.address()?);
@@ -364,7 +374,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Search(args) => registry::search(client, args).await?,
         Command::Daemon(_) | Command::Doctor(_) | Command::Halt(_) | Command::Lab(_) | Command::Context(_) => {}
         Command::Completion { .. } | Command::Manual { .. } => {}
-        Command::Shim | Command::Tunnel { .. } => {}
+        Command::Shim | Command::Resolver | Command::Tunnel { .. } => {}
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -218,6 +218,17 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, String> {
     String::from_utf8_lossy(&output.stdout).parse().map_err(failed)
 }
 
+/// Ends the DNS resolver if the program in `path` is too old to take it over. Such a program opens the resolver's sockets
+/// itself, which fails while they exist.
+pub(crate) async fn release_resolver(path: &Path, config: &crate::Config) -> anyhow::Result<()> {
+    let mut command = tokio::process::Command::new(path);
+    command.args(["resolver", "--help"]).stdin(Stdio::null()).kill_on_drop(true);
+    if !tokio::time::timeout(VERSION_TIMEOUT, command.output()).await??.status.success() {
+        skep_worker::netdrv::Driver::stop_resolver(&crate::node::network_config(config)?).await?;
+    }
+    Ok(())
+}
+
 /// Renames the new program into place, and keeps the old one beside it.
 fn swap(path: &Path, new: &Path, digest: &Digest) -> io::Result<()> {
     // An earlier attempt, or a package, has installed the new program, and only the restart is missing.

@@ -51,6 +51,7 @@ fn sandbox(number: u8) -> Sandbox {
         host_ports: Vec::new(),
         gateway: true,
         upstream: Upstream::default(),
+        ..Sandbox::default()
     }
 }
 

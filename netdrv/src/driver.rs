@@ -125,7 +125,7 @@ impl Driver {
         timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| Error::Stopped)?
     }
 
-    /// Stops the loop and the resolvers. The kernel's state is kept, so containers keep their connections.
+    /// Stops the loop. The kernel's state and the resolver are kept, so containers keep their connections and names.
     pub async fn stop(self) {
         let task = self.inner.task.lock().unwrap_or_else(PoisonError::into_inner).take();
         // An error means that the loop has already stopped.
@@ -137,14 +137,23 @@ impl Driver {
         }
     }
 
-    /// Removes everything that drivers with this configuration created on this node: sandboxes, balancers, links and
-    /// nftables tables. Continues after a failure, and returns the first error. No driver may be running.
+    /// Removes everything that drivers with this configuration created on this node: sandboxes, balancers, links,
+    /// nftables tables and the resolver. Continues after a failure, and returns the first error. No driver may be running.
     ///
     /// # Errors
     /// Something could not be removed.
     pub async fn teardown(config: &Config) -> Result<()> {
         let (reconciler, _) = open(config, Opening::default())?;
         reconciler.teardown().await
+    }
+
+    /// Ends only the resolver. No driver may be running.
+    ///
+    /// # Errors
+    /// The resolver's directory can't be read or removed.
+    pub async fn stop_resolver(config: &Config) -> Result<()> {
+        let (mut reconciler, _) = open(config, Opening::default())?;
+        reconciler.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error)))
     }
 }
 
@@ -163,7 +172,8 @@ fn open(config: &Config, opening: Opening) -> Result<(Reconciler, Pins)> {
         names.balancing = Balancing::Nftables;
     }
     let tunnel = config.encryption.as_ref().map(|encryption| Tunnel::new(encryption, pins.tunnel()));
-    Ok((Reconciler::new(names, pins.clone(), opening, node, tunnel)?, pins))
+    let resolver = skep_resolver::Client::new(config.resolver, config.run_dir.join("resolver"), node.clone());
+    Ok((Reconciler::new(names, pins.clone(), opening, node, tunnel, resolver)?, pins))
 }
 
 /// How often the interval between scheduled resyncs doubles while they find nothing to repair. The kernel notifies the
@@ -307,6 +317,12 @@ async fn run(
                         break timer.overdue();
                     }
                 },
+                () = reconciler.resolver.ended() => {
+                    // Without a round first, because a round can fail for other reasons.
+                    if reconciler.resolver.restart().await.is_err() {
+                        break timer.overdue();
+                    }
+                }
                 resync = timer.due() => break resync,
                 () = reconciler.unanswered() => reconciler.flush_unanswered().await,
                 // Once a resync is scheduled, further notifications can wait in the sockets.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use skep_common::Subnet;
 use skep_net_kernel::{conntrack, ipvs, link, nft, ns};
@@ -48,9 +49,9 @@ pub enum Error {
     /// Connection tracking.
     #[error(transparent)]
     Conntrack(#[from] conntrack::Error),
-    /// The resolver.
+    /// The resolver. One failure of its process affects all sandboxes.
     #[error(transparent)]
-    Dns(#[from] crate::dns::Error),
+    Dns(Arc<skep_resolver::Error>),
     /// A step needs a link that doesn't exist.
     #[error("link {name} is missing; it is made again in the next round")]
     NoLink {

@@ -14,7 +14,6 @@
 
 mod apply;
 mod bridges;
-mod dns;
 mod driver;
 mod error;
 mod gateway;
@@ -33,7 +32,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use bridges::links_of_others;
-pub use dns::Error as DnsError;
 pub use driver::Driver;
 pub use error::{Error, Result};
 pub use skep_net_kernel::ns::{Error as NamespaceError, Namespace};
@@ -42,6 +40,7 @@ pub use skep_net_plan::{
     Attachment, Balancing, BoundPort, Bridge, Desired, Endpoint, HostPort, Ipv4Net, Network, Overlay, Peer, Protocol,
     PublishedPort, Sandbox, Service, ServiceNetwork, Underlay, Upstream,
 };
+pub use skep_resolver::Host as ResolverHost;
 pub use skep_tunnel::Key;
 pub use status::{SandboxState, Status};
 pub use tunnel::Encryption;
@@ -69,6 +68,8 @@ pub struct Config {
     pub balancing: Balancing,
     /// Settings for encrypted networks; `None`: the node doesn't support them.
     pub encryption: Option<Encryption>,
+    /// Where the DNS resolver runs.
+    pub resolver: ResolverHost,
 }
 
 impl Config {
@@ -86,6 +87,7 @@ impl Config {
             measure: Duration::from_secs(30),
             balancing: names.balancing,
             encryption: None,
+            resolver: ResolverHost::default(),
         }
     }
 

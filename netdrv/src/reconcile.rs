@@ -15,10 +15,9 @@ use std::sync::Arc;
 
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::{
-    Config as Names, Desired, Facts, Family, FrontendKey, Link, LinkKind, NamespaceId, Network, NodePlan,
-    ObservedState, Op, Planner, Slots, Step, diff, outer_size,
+    Config as Names, Desired, Facts, Family, FrontendKey, Link, LinkKind, NameTable, NamespaceId, Network, NodePlan,
+    ObservedState, Op, Planner, Scope, Slots, Step, diff, outer_size,
 };
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use flushes::Flushes;
@@ -26,7 +25,6 @@ use leases::UnreadSandboxes;
 pub(crate) use resync::Resync;
 
 use crate::apply::{self, Failure, OpenNamespaces};
-use crate::dns::{DnsData, Resolver, Upstream};
 use crate::error::{Error, Result};
 use crate::gateway::Leases;
 use crate::open_namespace::OpenNamespace;
@@ -46,7 +44,7 @@ pub(crate) struct Reconciler {
     cached: BTreeMap<NamespaceId, Arc<ObservedState>>,
     planner: Planner,
     addresses: Addresses,
-    dns: Dns,
+    pub(crate) resolver: skep_resolver::Client,
     kernel: KernelFacts,
     flushes: Flushes,
     verification: Verification,
@@ -65,13 +63,6 @@ struct Addresses {
     slots: Slots,
     leases: Leases,
     unread_sandboxes: UnreadSandboxes,
-}
-
-/// The resolvers of the sandboxes, and their common state.
-struct Dns {
-    upstream: Upstream,
-    resolvers: BTreeMap<String, Resolver>,
-    data: watch::Sender<Arc<DnsData>>,
 }
 
 /// The node's properties, as the last round read them.
@@ -118,8 +109,8 @@ impl Reconciler {
         opening: Opening,
         node: Namespace,
         tunnel: Option<Tunnel>,
+        resolver: skep_resolver::Client,
     ) -> Result<Self> {
-        let upstream = Upstream::new(node.clone());
         let open_namespaces = BTreeMap::from([(NamespaceId::Host, OpenNamespace::open(node)?)]);
         let desired = Arc::new(Desired::default());
         Ok(Self {
@@ -133,7 +124,7 @@ impl Reconciler {
             open_namespaces,
             tunnel,
             cached: BTreeMap::new(),
-            dns: Dns { upstream, resolvers: BTreeMap::new(), data: watch::channel(Arc::default()).0 },
+            resolver,
             kernel: KernelFacts::default(),
             flushes: Flushes::default(),
             verification: Verification { watches: Watches::new(), read: 0, notified: BTreeSet::new(), cursor: None },
@@ -254,9 +245,8 @@ impl Reconciler {
         }));
         self.flush(&wanted, &steps).await;
         self.update_cache(&wanted, &failures);
-        self.dns.data.send_replace(Arc::new(DnsData { desired: self.desired.clone(), names: wanted.names }));
         self.keep_slots(wanted.slots, &failures);
-        self.resolve(&mut failures);
+        failures.extend(self.resolve(wanted.names).await);
         let attached = facts.sandboxes.into_keys().filter(|id| self.has_networks(id)).collect();
         self.report(&failures, &attached);
         Ok(if failures.is_empty() && self.flushes.none_failed() { Outcome::InSync } else { Outcome::Retry })
@@ -305,7 +295,6 @@ impl Reconciler {
         for namespace in closed {
             self.forget(&namespace);
         }
-        self.dns.resolvers.retain(|id, _| open.contains(id));
         self.addresses.leases.retain(|id| open.contains(id));
         self.addresses.unread_sandboxes.retain(|id| open.contains(id));
         let wanted = open.iter().map(|id| (NamespaceId::Sandbox(id.clone()), self.sandboxes.pins.sandbox(id))).chain(
@@ -371,11 +360,10 @@ impl Reconciler {
         self.verification.watches.forget(namespace);
         self.verification.notified.remove(namespace);
         match namespace {
-            NamespaceId::Sandbox(id) => drop(self.dns.resolvers.remove(id)),
             NamespaceId::Balancer(network) => {
                 self.addresses.slots = without(&self.addresses.slots, |key| key.network == *network)
             }
-            NamespaceId::Host | NamespaceId::Tunnel => {}
+            NamespaceId::Sandbox(_) | NamespaceId::Host | NamespaceId::Tunnel => {}
         }
     }
 
@@ -445,23 +433,23 @@ impl Reconciler {
         self.addresses.slots = slots;
     }
 
-    /// Starts a resolver for every attached sandbox.
-    fn resolve(&mut self, failures: &mut Vec<Failure>) {
-        self.dns.resolvers.retain(|id, resolver| resolver.alive() && self.desired.attachments.contains_key(id));
-        for (namespace, netns) in &self.open_namespaces {
-            let NamespaceId::Sandbox(id) = namespace else { continue };
-            if self.dns.resolvers.contains_key(id) || !self.desired.attachments.contains_key(id) {
-                continue;
-            }
-            match Resolver::start(id, &netns.namespace, self.dns.upstream.clone(), self.dns.data.subscribe()) {
-                Ok(resolver) => drop(self.dns.resolvers.insert(id.clone(), resolver)),
-                Err(error) => {
-                    failures.push(Failure {
-                        cause: namespace.clone(),
-                        namespace: namespace.clone(),
-                        error: error.into(),
-                    });
-                }
+    /// Makes the resolver answer in every attached sandbox.
+    async fn resolve(&mut self, names: NameTable) -> Vec<Failure> {
+        let wanted = self.desired.attachments.iter().filter_map(|(id, sandbox)| {
+            let netns = self.open_namespaces.get(&NamespaceId::Sandbox(id.clone()))?;
+            Some((id.clone(), netns.namespace.clone(), Scope::of(sandbox, &self.desired.resolvers)))
+        });
+        let wanted: Vec<_> = wanted.collect();
+        let failure = |id: String, error: Error| {
+            let namespace = NamespaceId::Sandbox(id);
+            Failure { cause: namespace.clone(), namespace, error }
+        };
+        match self.resolver.set(names, wanted).await {
+            Ok(failed) => failed.into_iter().map(|(id, error)| failure(id, Error::Dns(Arc::new(error)))).collect(),
+            // The failure belongs to the sandboxes, so that it does not delay the acknowledgement of balancers.
+            Err(error) => {
+                let error = Arc::new(error);
+                self.desired.attachments.keys().map(|id| failure(id.clone(), Error::Dns(error.clone()))).collect()
             }
         }
     }
@@ -508,7 +496,7 @@ impl Reconciler {
         }
     }
 
-    /// Closes a sandbox. When this returns, its resolver, links and namespace are removed.
+    /// Closes a sandbox. When this returns, its links and namespace are removed. The next round closes its resolver.
     pub(crate) async fn close(&mut self, id: &str) -> Result<()> {
         let path = self.sandboxes.pins.sandbox(id)?;
         let namespace = NamespaceId::Sandbox(id.to_owned());
@@ -542,7 +530,7 @@ impl Reconciler {
                 first.get_or_insert(error);
             }
         };
-        self.dns.resolvers.clear();
+        keep(self.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error))));
         for id in self.sandboxes.pins.open_sandboxes()? {
             keep(self.close(&id).await);
         }

@@ -2,6 +2,7 @@
 //! it.
 #![forbid(unsafe_code)]
 
+pub mod lookups;
 pub mod peer;
 
 use std::collections::BTreeMap;

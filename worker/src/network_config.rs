@@ -14,8 +14,8 @@ use ipnet::IpNet;
 use skep_common::callers;
 use skep_engine::listeners::NodePort;
 use skep_net_plan::{
-    Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Network, Overlay, Peer, Protocol,
-    PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
+    Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, Overlay, Peer,
+    Protocol, PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
 };
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
@@ -372,6 +372,7 @@ fn sandbox(assigned: &TaskAssignment, task: &v1::Task) -> Sandbox {
         host_ports: unbound.filter_map(host_port).collect(),
         gateway: true,
         upstream: if given.is_empty() { Upstream::Node } else { Upstream::Servers(given) },
+        naming: Naming::of_labels(&assigned.service_labels),
     }
 }
 
@@ -455,7 +456,7 @@ mod tests {
 
     #[test]
     fn aliases_resolve_like_their_service() {
-        use skep_net_plan::{LookupResult, NameTable};
+        use skep_net_plan::{LookupResult, NameTable, Scope};
         let on = |address: &str| v1::TaskNetwork {
             network_id: "n".into(),
             address: address.into(),
@@ -478,7 +479,7 @@ mod tests {
             let assignments = Assignments::default().take(change(1, vec![task], &[network])).unwrap();
             let names = NameTable::new(&builder().desired(&assignments, &["here".to_owned()]).0);
             for name in ["web", "shop_web"] {
-                let answer = names.lookup([&"n".to_owned()], name);
+                let answer = names.lookup(&Scope::on(&["n"]), name);
                 assert_eq!(
                     answer,
                     LookupResult::Addresses(vec![expected.parse().unwrap()]),

@@ -123,15 +123,13 @@ async fn create(
             *mode = format!("container:{}", other.record.id);
         }
     }
-    for link in container.links.iter().chain(container.networks.iter().flat_map(|network| &network.links)) {
+    // On networks of users, the other container may be created later.
+    for link in &container.links {
         let name = link.split(':').next().unwrap_or_default();
         if engine.inspect(name).is_err() {
-            let text = format!("could not get container for {name}: No such container: {name}");
-            if container.links.contains(link) {
-                return Err(ApiError::bad_request(text));
-            }
-            // On networks of users, the other container may be created later.
-            warnings.push(format!("{text}; its alias works only if it runs when this container starts"));
+            return Err(ApiError::bad_request(format!(
+                "could not get container for {name}: No such container: {name}"
+            )));
         }
     }
     let local = container.networks.iter().filter(|network| !network.link_local_addresses.is_empty());

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
 use skep_common::{Ipv6Range, Mac, Subnet};
 
 /// The desired network configuration of one node.
@@ -511,6 +512,32 @@ pub struct Sandbox {
     pub gateway: bool,
     /// Resolver settings.
     pub upstream: Upstream,
+    /// What its names mean if several containers have them.
+    pub naming: Naming,
+}
+
+/// The stack and the links of a container. They decide between several owners of a name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Naming {
+    /// Its stack or Compose project.
+    pub stack: Option<String>,
+    /// Its service in a Compose project.
+    pub service: Option<String>,
+    /// The names of linked containers, by network id and alias. Names and aliases are in lower case.
+    pub links: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+impl Naming {
+    /// Reads the labels of a container or service, as Docker's clients set them.
+    #[must_use]
+    pub fn of_labels(labels: &BTreeMap<String, String>) -> Self {
+        let label = |key: &str| labels.get(key).filter(|value| !value.is_empty()).cloned();
+        Self {
+            stack: label("com.docker.stack.namespace").or_else(|| label("com.docker.compose.project")),
+            service: label("com.docker.compose.service"),
+            links: BTreeMap::new(),
+        }
+    }
 }
 
 /// One container on one network.

@@ -23,13 +23,13 @@ pub use build::{
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,
-    MacvlanMode, Network, Overlay, Peer, Protocol, PublishedPort, Reached, Routing, Sandbox, Service, ServiceNetwork,
-    Sharing, SourceAddress, Sources, Underlay, Upstream,
+    MacvlanMode, Naming, Network, Overlay, Peer, Protocol, PublishedPort, Reached, Routing, Sandbox, Service,
+    ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};
 pub use flush::{CalledAddress, Flush, flushes};
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-pub use names::{LookupResult, NameTable};
+pub use names::{LookupResult, NameChanges, NameTable, Scope};
 pub use namespace::{
     Destinations, Fdb, FdbKey, Link, LinkKind, NamespaceId, NamespaceState, Neighbours, ObservedLink, ObservedLinkKind,
     ObservedState, PeerEnd, PolicyRule, PortFlags, Route, RouteKey, VirtualServices,

@@ -184,6 +184,8 @@ proptest! {
     fn the_plan_does_not_depend_on_earlier_plans(inputs in proptest::collection::vec(inputs(), 1..8), lost_slots in 0..8_usize, config in configs()) {
         let mut planner = Planner::new(config.clone());
         let (mut slots, mut last) = (Slots::new(), NodePlan::default());
+        // The table of the resolver's process, which receives only the changes.
+        let mut copy = NameTable::default();
         for (n, (desired, mut facts)) in inputs.into_iter().enumerate() {
             // After a failure, the driver passes the slots of an earlier plan.
             facts.slots = if n == lost_slots { Slots::new() } else { slots.clone() };
@@ -192,6 +194,9 @@ proptest! {
             let from_scratch = plan(&desired, &config, &facts);
             prop_assert_eq!(&next, &from_scratch, "step {}", n);
             prop_assert_eq!(&next.names, &NameTable::new(&desired));
+            copy.apply(next.names.changes_since(&last.names));
+            let all = |names: &NameTable| names.changes_since(&NameTable::default());
+            prop_assert_eq!(all(&copy), all(&next.names));
             prop_assert_eq!(&planner.next(&desired, &Facts { slots: next.slots.clone(), ..facts.clone() }), &next);
             // `diff` must skip only what is shared with the last plan's image.
             let shared = last.namespaces.iter().map(|(p, s)| (p.clone(), s.image().clone())).collect();

@@ -215,7 +215,7 @@ fn names_resolve_on_the_networks_of_a_container() {
     d.services.insert("s2".into(), rr.into());
     Arc::make_mut(d.attachments.get_mut("t2").unwrap()).networks.get_mut("app").unwrap().aliases.push("Mine".into());
     let table = NameTable::new(&d);
-    let (all, none) = (["app".to_owned(), "ing".to_owned()], [] as [String; 0]);
+    let (all, none) = (Scope::on(&["app", "ing"]), Scope::default());
     let a = |addresses: &[u8]| LookupResult::Addresses(addresses.iter().map(|n| ip(1, *n).into()).collect());
     for (name, expected) in [
         ("web", a(&[250])),
@@ -240,6 +240,74 @@ fn names_resolve_on_the_networks_of_a_container() {
     assert_eq!(table.reverse(&all, ip(1, 99).into()), LookupResult::Unknown);
     Arc::make_mut(d.services.get_mut("s2").unwrap()).endpoints[0].ready = false;
     assert_eq!(NameTable::new(&d).lookup(&all, "rr"), a(&[]), "known, without addresses");
+}
+
+#[test]
+fn the_own_stack_decides_between_owners_of_a_name_and_then_dockers_order() {
+    // The ids sort in another order than the names. The third byte of an address is the index of its network.
+    let names = ["zoo", "proxy", "shop_default", "shop_back", "custom", "a_internal", "Shop_Edge"];
+    let id = |name: &str| names.iter().position(|known| *known == name).map_or(name.to_owned(), |at| at.to_string());
+    let mut base = Desired::default();
+    for (third, name) in (0..).zip(names) {
+        base.networks.insert(id(name), network(&id(name), third, false).into());
+        let network = overlay(&mut base, &id(name));
+        (network.name, network.internal) = (name.into(), ["shop_back", "a_internal"].contains(&name));
+    }
+    // A bridge network with a container `db`.
+    add_bridge(&mut base, false);
+    // The caller's stack, the services with the alias `db` on their networks, and the indexes of the chosen ones.
+    type Row<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [u8]);
+    let rows: [Row<'_>; 11] = [
+        ("shop", &[("blog_db", "proxy"), ("shop_db", "shop_default")], &[1]),
+        ("shop", &[("blog_db", "proxy"), ("shop_db", "shop_back")], &[1]),
+        ("shop", &[("blog_db", "proxy"), ("shop_db", "zoo")], &[1]),
+        ("shop", &[("blog_db", "proxy"), ("shop_db", "proxy")], &[1]),
+        ("shop", &[("shop_eu_db", "shop_default"), ("shop_db", "zoo")], &[1]),
+        ("shop", &[("blog_db", "Shop_Edge"), ("shop_pg", "shop_back")], &[1]),
+        ("shop", &[("blog_db", "proxy"), ("alone", "shop_back")], &[1]),
+        ("shop", &[("blog_pg", "proxy"), ("shop_pg", "proxy")], &[0, 1]),
+        ("sho", &[("shop_db", "shop_default"), ("blog_db", "proxy")], &[1]),
+        ("", &[("a", "zoo"), ("b", "custom"), ("c", "a_internal")], &[1]),
+        ("", &[("c", "a_internal")], &[0]),
+    ];
+    for (stack, services, chosen) in rows {
+        let address = |n: u8, last: u8| ip(id(services[usize::from(n)].1).parse().unwrap(), last + n);
+        let mut d = base.clone();
+        for (n, (name, network)) in (0..).zip(services) {
+            let mut service = Service::clone(&desired(vec![endpoint(n, true)]).services["s1"]);
+            (service.id, service.name) = ((*name).into(), (*name).into());
+            service.networks =
+                [(id(network), ServiceNetwork { vip: Some(address(n, 200)), aliases: vec!["db".into()] })].into();
+            service.endpoints[0].addresses = [(id(network), address(n, 10))].into();
+            d.services.insert(service.id.clone(), service.into());
+        }
+        let mut scope = Scope { networks: d.networks.keys().cloned().collect(), ..Scope::default() };
+        scope.naming.stack = Some(stack.to_owned()).filter(|stack| !stack.is_empty());
+        for (name, last) in [("db", 200), ("tasks.db", 10)] {
+            let expected = LookupResult::Addresses(chosen.iter().map(|n| address(*n, last).into()).collect());
+            assert_eq!(NameTable::new(&d).lookup(&scope, name), expected, "{name} in {stack:?}: {services:?}");
+        }
+    }
+}
+
+#[test]
+fn the_alias_of_a_link_is_resolved_first_and_only_on_its_network() {
+    let mut d = desired(vec![endpoint(1, true)]);
+    add_bridge(&mut d, false);
+    let (table, mut scope) = (NameTable::new(&d), Scope::on(&["app", "br"]));
+    let links = [("web", "db"), ("db", "stopped"), ("far", "web")].map(|(alias, name)| (alias.into(), name.into()));
+    scope.naming.links.insert("br".into(), links.into());
+    let db = table.lookup(&Scope::on(&["br"]), "db");
+    assert!(matches!(&db, LookupResult::Addresses(both_families) if both_families.len() == 2));
+    for (name, expected) in [
+        ("web", &db),
+        ("WEB.br.", &db),
+        ("web.app", &LookupResult::Addresses(vec![ip(1, 250).into()])),
+        ("db", &LookupResult::Unknown),
+        ("far", &LookupResult::Unknown),
+    ] {
+        assert_eq!(&table.lookup(&scope, name), expected, "{name}");
+    }
 }
 
 #[test]

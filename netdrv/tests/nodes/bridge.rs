@@ -53,6 +53,7 @@ fn container(name: &str, network: &str, address: Ipv4Addr, ports: Vec<HostPort>)
         host_ports: ports,
         gateway: false,
         upstream: Upstream::default(),
+        ..Sandbox::default()
     };
     (name.into(), Arc::new(sandbox))
 }

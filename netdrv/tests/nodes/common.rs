@@ -316,6 +316,7 @@ impl Cluster {
             },
             gateway: true,
             upstream: Upstream::Servers(self.upstream.clone()),
+            ..Sandbox::default()
         };
         Desired {
             generation: self.generation,

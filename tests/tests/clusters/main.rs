@@ -22,6 +22,7 @@ mod many_containers;
 mod mesh;
 mod messages;
 mod migrate;
+mod names;
 mod networks;
 mod node_removal;
 mod other_nodes;

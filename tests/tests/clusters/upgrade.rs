@@ -1,4 +1,5 @@
-//! `skep upgrade`: replaces the program of all nodes while clients send requests. `make test-upgrade` does the same with the program
+//! `skep upgrade`: replaces the program of all nodes while clients send requests and tasks resolve names.
+//! `make test-upgrade` does the same with the program
 //! of an earlier version.
 
 use std::collections::BTreeSet;
@@ -7,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail, ensure};
 use skep_deploy::lab::{Lab, Plan, Stage};
+use skep_tests::lookups::Lookups;
 use skep_tests::{Cluster, Load, eventually, program};
 
 const NODES: usize = 3;
@@ -88,6 +90,7 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
     let addresses: Vec<_> = lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(lab, &addresses);
+    let lookups = Lookups::of_service(lab, "web")?;
     let new = programs.path("new");
 
     let leader = eventually("a leader", || cluster.leader("n1"))?;
@@ -117,6 +120,8 @@ fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> 
     let said = cluster.upgrade(&programs.of_node(&first).with_extension("previous"), &only)?;
     ensure!(said.matches(": back after").count() == 1, "{said}");
 
+    lookups.more(20)?;
+    lookups.stop()?;
     let (sent, failed) = load.stop();
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {}", failed.len(), failed.join("; "));
     ensure!(cluster.wait_for_tasks("n1", "web", NODES)? == tasks, "tasks were replaced");

@@ -42,7 +42,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-net-plan", &["skep-nftables"]),
     ("skep-net-kernel", &["skep-nftables"]),
     ("skep-tunnel", &["skep-net-kernel"]),
-    ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-tunnel"]),
+    ("skep-resolver", &["skep-net-plan", "skep-net-kernel"]),
+    ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
     ("skep-doctor", &["skep-net-kernel"]),
     (
@@ -78,8 +79,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-net-plan",
         ],
     ),
-    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel for `skep tunnel`; the builder for
-    // `.dockerignore` files.
+    // The runtime for `skep shim`, which is the supervisor of one container; the tunnel and the resolver for their
+    // processes; the builder for `.dockerignore` files.
     ("skep-compose", &[]),
     (
         "skep",
@@ -91,6 +92,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-migrate",
             "skep-build",
             "skep-runtime",
+            "skep-resolver",
             "skep-tunnel",
             "skep-proto",
         ],

@@ -200,7 +200,7 @@ impl Containers {
         };
         // While the container does not run, the node may not know the network.
         let name = if attached.network_id.is_empty() { place.network.clone() } else { network.name };
-        ContainerNetwork { name, ..network }
+        ContainerNetwork { name, links: place.links.clone(), ..network }
     }
 
     fn network(&self, attached: &TaskNetwork) -> ContainerNetwork {

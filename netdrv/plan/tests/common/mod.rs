@@ -98,6 +98,7 @@ pub fn sandbox(n: u8) -> Sandbox {
         host_ports: vec![],
         gateway: true,
         upstream: Upstream::default(),
+        ..Sandbox::default()
     }
 }
 

@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use serde_json::json;
+use skep_deploy::lab::layout::Layout;
 use skep_deploy::lab::{Lab, Plan, Stage};
+use skep_tests::lookups::Lookups;
 use skep_tests::{Cluster, Load, eventually, program, request};
 
 const NODES: usize = 5;
@@ -100,6 +102,9 @@ fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Res
     let managers: Vec<PathBuf> = lab.nodes().iter().take(MANAGERS).map(|node| lab.socket(node)).collect();
     let addresses: Vec<_> = lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
     let load = Load::start(lab, &addresses);
+    // A version that answers DNS queries in its daemon loses them while the daemon restarts.
+    let has_resolver = Layout::new(cluster.name())?.node_run_dir("n1").join("net/resolver").exists();
+    let during = has_resolver.then(|| Lookups::of_service(lab, "web")).transpose()?;
     let stop = AtomicBool::new(false);
     let (done, written) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| write(&managers, &stop));
@@ -109,6 +114,9 @@ fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Res
     });
     let (sent, failed) = load.stop();
     done?;
+    let lookups = during.map_or_else(|| Lookups::of_service(lab, "web"), Ok)?;
+    lookups.more(REQUESTS)?;
+    lookups.stop()?;
     let written = written.ok().context("the writer panicked")?;
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {}", failed.len(), failed.join("; "));
     for node in lab.nodes().iter().take(MANAGERS) {

@@ -14,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::network::bridge_options::publishes_at;
 use crate::network::bridges::{Networks, shown};
 use crate::network::ipv6;
+use crate::network::links;
 use crate::network::node::{Local, Publisher, owner};
 use crate::tasks::changeable_part;
 
@@ -183,6 +184,7 @@ pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer,
         // A container with swarm networks only uses the gateway bridge, like a task.
         gateway: record.networks.is_empty() && !record.swarm_networks.is_empty(),
         upstream: upstream(record),
+        naming: links::naming(record),
     };
     local.sandboxes.insert(record.id.clone(), Arc::new(sandbox));
     local.ipv6_addresses.insert(record.id.clone(), ipv6_addresses);

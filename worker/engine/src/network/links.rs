@@ -1,6 +1,7 @@
-//! `--link`: gives a container host names and environment variables for other containers. User-defined networks resolve
-//! names without it, but the default network does not.
+//! `--link`: gives a container other names for other containers. On the default network, they are lines of `/etc/hosts`
+//! and environment variables. On all other networks, the resolver looks up the linked container for each query.
 
+use skep_net_plan::Naming;
 use skep_proto::v1::LocalContainer;
 
 use crate::DEFAULT_NETWORK;
@@ -18,21 +19,30 @@ struct Linked<'a> {
     env: &'a [String],
 }
 
+/// The stack of a container, and the aliases that the resolver answers for it.
+pub(crate) fn naming(container: &LocalContainer) -> Naming {
+    let mut naming = container.spec.as_ref().map(|spec| Naming::of_labels(&spec.labels)).unwrap_or_default();
+    let local = container.networks.iter().map(|at| (&at.network_id, &at.links));
+    let on_swarm = container.swarm_networks.iter().map(|at| (&at.network_id, &at.links));
+    for (network, links) in local.chain(on_swarm).filter(|(_, links)| !links.is_empty()) {
+        naming.links.insert(network.clone(), links.iter().map(|link| alias_and_name(link)).collect());
+    }
+    naming
+}
+
+/// Parses `NAME`, `NAME:ALIAS`, or `/NAME:/OWNER/ALIAS` as `inspect` shows it.
+fn alias_and_name(link: &str) -> (String, String) {
+    let (name, alias) = link.split_once(':').unwrap_or((link, link));
+    let name = name.trim_start_matches('/');
+    // The resolver knows the short form of an id.
+    let is_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let name = if is_id { &name[..12] } else { name };
+    (alias.rsplit('/').next().unwrap_or(alias).to_ascii_lowercase(), name.to_ascii_lowercase())
+}
+
 impl Engine {
-    /// Adds the containers that one is linked to, which have to run.
+    /// Adds the containers that one is linked to on the default network, which have to run.
     pub(crate) fn add_links(&self, container: &LocalContainer, wanted: &mut skep_runtime::ContainerSpec) -> Result<()> {
-        for at in &container.networks {
-            for (name, alias) in at.links.iter().filter_map(|link| link.split_once(':')) {
-                let Ok(other) = self.find(name).map(|entry| entry.record()) else { continue };
-                let Some(own) = other.networks.iter().find(|own| own.network_id == at.network_id) else { continue };
-                // The resolver knows these names, also when the address changes.
-                let is_known =
-                    other.name == alias || other.id.starts_with(alias) || own.aliases.iter().any(|n| n == alias);
-                if !own.address.is_empty() && !is_known {
-                    wanted.names.hosts.push((own.address.clone(), vec![alias.to_owned()]));
-                }
-            }
-        }
         for link in &container.links {
             let (name, alias) = link.split_once(':').unwrap_or((link, link));
             let other = self.find(name)?;
@@ -84,6 +94,14 @@ fn variables(own: &str, linked: &Linked<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn links_are_parsed() {
+        let id = format!("{}:db", "ab".repeat(32));
+        for (link, name) in [("db", "db"), ("PG:Db", "pg"), ("/pg:/web/db", "pg"), (id.as_str(), "abababababab")] {
+            assert_eq!(alias_and_name(link), ("db".to_owned(), name.to_owned()), "{link}");
+        }
+    }
 
     #[test]
     fn variables_are_those_that_programs_know() {

@@ -164,6 +164,7 @@ fn join(sandbox: &mut Sandbox, attachments: &BTreeMap<String, Attachment>, has_b
 
 /// Adds the networks that a user has connected to the sandbox of a task. The task's own links keep their names.
 fn extend(sandbox: &mut Sandbox, added: &Sandbox) {
+    sandbox.naming.links.clone_from(&added.naming.links);
     let gateway_link = sandbox.networks.values().map(|attachment| attachment.link + 1).max().unwrap_or_default();
     for (network, attachment) in &added.networks {
         let link = gateway_link + 1 + attachment.link;

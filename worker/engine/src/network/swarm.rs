@@ -183,8 +183,8 @@ impl Engine {
 
 /// An attachment that no manager has been asked for yet.
 fn on_swarm(attachment: LocalAttachment) -> SwarmAttachment {
-    let LocalAttachment { network_id: network, aliases, wanted_address, wanted_ipv6_address, .. } = attachment;
-    SwarmAttachment { network, aliases, wanted_address, wanted_ipv6_address, ..SwarmAttachment::default() }
+    let LocalAttachment { network_id: network, aliases, wanted_address, wanted_ipv6_address, links, .. } = attachment;
+    SwarmAttachment { network, aliases, wanted_address, wanted_ipv6_address, links, ..SwarmAttachment::default() }
 }
 
 fn replace_attachment(record: &mut LocalContainer, changed: SwarmAttachment) {

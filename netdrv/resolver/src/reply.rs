@@ -4,12 +4,12 @@
 //! for an IPv4 service: after NXDOMAIN, clients would give up the name. NXDOMAIN is only returned if there is no
 //! upstream server, and SERVFAIL if no upstream server answered.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use skep_net_plan::{LookupResult, NameTable, Sandbox, Upstream};
+use skep_net_plan::{LookupResult, NameTable, Scope};
 
 /// Answers must not be cached: otherwise clients would continue to use a removed endpoint.
 const TTL: u32 = 0;
@@ -21,7 +21,7 @@ const HEADER: usize = 12;
 
 /// How to handle a query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Reply {
+pub enum Reply {
     /// Send this answer.
     Answer(Vec<u8>),
     /// Forward the query to these servers.
@@ -30,16 +30,10 @@ pub(super) enum Reply {
     Nothing,
 }
 
-/// The reply to a query from a container in `sandbox`; `None`: the container has no networks. `node`: the node's own DNS
-/// servers. `rotation`: rotates the addresses.
-pub(super) fn reply(
-    bytes: &[u8],
-    names: &NameTable,
-    sandbox: Option<&Sandbox>,
-    node: &[SocketAddr],
-    rotation: usize,
-    udp: bool,
-) -> Reply {
+/// The reply to the message `bytes` from a container with this scope. `rotation` rotates the addresses of a name. `udp`:
+/// the answer must fit into a datagram.
+#[must_use]
+pub fn reply(bytes: &[u8], names: &NameTable, scope: &Scope, rotation: usize, udp: bool) -> Reply {
     let Ok(question) = Message::from_vec(bytes) else {
         return refusal(bytes, ResponseCode::FormErr).map_or(Reply::Nothing, Reply::Answer);
     };
@@ -51,22 +45,19 @@ pub(super) fn reply(
         return code(ResponseCode::NotImp);
     }
     let [query] = question.queries.as_slice() else { return code(ResponseCode::FormErr) };
-    match known(query, names, sandbox) {
+    match known(query, names, scope) {
         Some(mut records) => {
             let rotation = rotation.checked_rem(records.len()).unwrap_or(0);
             records.rotate_left(rotation);
             encode(&question, records, ResponseCode::NoError, udp)
         }
-        None => match sandbox.map_or(&Upstream::NoServer, |sandbox| &sandbox.upstream) {
-            Upstream::Node if !node.is_empty() => Reply::Forward(node.to_vec()),
-            Upstream::Servers(servers) if !servers.is_empty() => Reply::Forward(servers.clone()),
-            Upstream::Node | Upstream::Servers(_) | Upstream::NoServer => code(ResponseCode::NXDomain),
-        },
+        None if scope.servers.is_empty() => code(ResponseCode::NXDomain),
+        None => Reply::Forward(scope.servers.clone()),
     }
 }
 
 /// A SERVFAIL answer. Empty if the query was no DNS message.
-pub(super) fn failure(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn failure(bytes: &[u8]) -> Vec<u8> {
     let answer = Message::from_vec(bytes).map(|q| encode(&q, Vec::new(), ResponseCode::ServFail, true));
     match answer {
         Ok(Reply::Answer(answer)) => answer,
@@ -75,20 +66,19 @@ pub(super) fn failure(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// The records of a name that the cluster knows; `None`: the name is unknown.
-fn known(query: &Query, names: &NameTable, sandbox: Option<&Sandbox>) -> Option<Vec<Record>> {
-    let networks = || sandbox.into_iter().flat_map(|s| s.networks.keys());
+fn known(query: &Query, names: &NameTable, scope: &Scope) -> Option<Vec<Record>> {
     if query.query_class() != DNSClass::IN {
         return None;
     }
     let name = query.name().to_ascii();
     let record = |data| Record::from_rdata(query.name().clone(), TTL, data);
-    if let Some(address) = super::reversed(&name) {
-        let LookupResult::Name(found) = names.reverse(networks(), address) else { return None };
+    if let Some(address) = reversed(&name) {
+        let LookupResult::Name(found) = names.reverse(scope, address) else { return None };
         let target = Name::from_ascii(format!("{found}.")).ok()?;
         let asked = matches!(query.query_type(), RecordType::PTR | RecordType::ANY);
         return Some(asked.then(|| record(RData::PTR(PTR(target)))).into_iter().collect());
     }
-    let LookupResult::Addresses(addresses) = names.lookup(networks(), &name) else { return None };
+    let LookupResult::Addresses(addresses) = names.lookup(scope, &name) else { return None };
     let data = addresses.into_iter().map(|address| match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
@@ -96,6 +86,20 @@ fn known(query: &Query, names: &NameTable, sandbox: Option<&Sandbox>) -> Option<
     let asked =
         |data: &RData| matches!(query.query_type(), RecordType::ANY) || query.query_type() == data.record_type();
     Some(data.filter(asked).map(record).collect())
+}
+
+/// Parses the address of a reverse lookup: `4.3.2.1.in-addr.arpa`, or 32 hexadecimal digits before `ip6.arpa`.
+fn reversed(name: &str) -> Option<IpAddr> {
+    let name = name.trim_end_matches('.');
+    if let Some(digits) = name.strip_suffix(".ip6.arpa") {
+        let digits: Vec<&str> = digits.split('.').rev().collect();
+        let whole = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
+        let address = whole.then(|| u128::from_str_radix(&digits.concat(), 16).ok())??;
+        return Some(Ipv6Addr::from(address).into());
+    }
+    let labels: Vec<_> = name.strip_suffix(".in-addr.arpa")?.split('.').collect();
+    let [d, c, b, a] = labels.as_slice() else { return None };
+    Some(Ipv4Addr::new(a.parse().ok()?, b.parse().ok()?, c.parse().ok()?, d.parse().ok()?).into())
 }
 
 fn encode(question: &Message, records: Vec<Record>, code: ResponseCode, udp: bool) -> Reply {
@@ -129,9 +133,8 @@ fn refusal(bytes: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic)]
     use std::collections::BTreeMap;
-    use std::net::Ipv4Addr;
 
-    use skep_net_plan::{Attachment, Desired, Endpoint, Ipv4Net, Network, Overlay, Service, ServiceNetwork};
+    use skep_net_plan::{Desired, Endpoint, Ipv4Net, Network, Overlay, Sandbox, Service, ServiceNetwork, Upstream};
 
     use super::*;
 
@@ -177,15 +180,8 @@ mod tests {
         })
     }
 
-    fn sandbox(upstream: Upstream) -> Sandbox {
-        Sandbox {
-            networks: BTreeMap::from([(
-                "n".into(),
-                Attachment { address: ip(9), mac: None, link: 0, aliases: vec![] },
-            )]),
-            upstream,
-            ..Sandbox::default()
-        }
+    fn scope() -> Scope {
+        Scope::on(&["n"])
     }
 
     fn question(name: &str, kind: RecordType) -> Vec<u8> {
@@ -196,10 +192,7 @@ mod tests {
 
     fn ask(name: &str, kind: RecordType, rotation: usize) -> (ResponseCode, Vec<String>) {
         let bytes = question(name, kind);
-        let Reply::Answer(answer) = reply(&bytes, &world(3), Some(&sandbox(Upstream::NoServer)), &[], rotation, true)
-        else {
-            panic!("{name}")
-        };
+        let Reply::Answer(answer) = reply(&bytes, &world(3), &scope(), rotation, true) else { panic!("{name}") };
         let answer = Message::from_vec(&answer).unwrap();
         assert_eq!(answer.metadata.id, Message::from_vec(&bytes).unwrap().metadata.id);
         (answer.metadata.response_code, answer.answers.iter().map(|r| r.data.to_string()).collect())
@@ -234,16 +227,12 @@ mod tests {
     #[test]
     fn only_unknown_names_are_forwarded() {
         let [node, own] = ["192.0.2.53:53", "192.0.2.54:53"].map(|server| vec![server.parse::<SocketAddr>().unwrap()]);
-        let ask = |name, upstream, node: &[SocketAddr]| match reply(
-            &question(name, RecordType::A),
-            &world(1),
-            Some(&sandbox(upstream)),
-            node,
-            0,
-            true,
-        ) {
-            Reply::Forward(servers) => Some(servers),
-            _ => None,
+        let ask = |name, upstream, node: &[SocketAddr]| {
+            let servers = Scope::of(&Sandbox { upstream, ..Sandbox::default() }, node).servers;
+            match reply(&question(name, RecordType::A), &world(1), &Scope { servers, ..scope() }, 0, true) {
+                Reply::Forward(servers) => Some(servers),
+                _ => None,
+            }
         };
         for (name, upstream, servers, asked) in [
             ("example.org.", Upstream::Node, &node, Some(&node)),
@@ -259,18 +248,16 @@ mod tests {
     #[test]
     fn large_answers_are_truncated_over_udp() {
         let names = world(100);
-        let size =
-            |udp| match reply(&question("rr.", RecordType::A), &names, Some(&sandbox(Upstream::NoServer)), &[], 0, udp)
-            {
-                Reply::Answer(bytes) => (bytes.len() <= 512, Message::from_vec(&bytes).unwrap().metadata.truncation),
-                other => panic!("{other:?}"),
-            };
+        let size = |udp| match reply(&question("rr.", RecordType::A), &names, &scope(), 0, udp) {
+            Reply::Answer(bytes) => (bytes.len() <= 512, Message::from_vec(&bytes).unwrap().metadata.truncation),
+            other => panic!("{other:?}"),
+        };
         assert_eq!((size(true), size(false)), ((true, true), (false, false)));
     }
 
     #[test]
     fn invalid_queries_are_refused_or_ignored() {
-        let r = |bytes: &[u8]| reply(bytes, &world(1), Some(&sandbox(Upstream::NoServer)), &[], 0, true);
+        let r = |bytes: &[u8]| reply(bytes, &world(1), &scope(), 0, true);
         assert_eq!(r(b""), Reply::Nothing);
         assert_eq!(r(b"short"), Reply::Nothing);
         let mut garbage = vec![0_u8; 40];
