@@ -53,7 +53,7 @@ pub(crate) fn plan(
     let own = own.map(|node| node.spec().clone()).unwrap_or_default();
     let availability = if init.availability == Availability::Active { own.availability() } else { init.availability };
     let root = match &cluster.root_ca {
-        Some(root) if !root.key_pem.is_empty() => RootCa::load(root),
+        Some(root) if !root.key_pem.is_empty() => RootCa::import(&root.certificate_pem, &root.key_pem),
         // An external CA has the private key, so a new root CA is created. The join tokens change with it.
         _ => RootCa::create(SystemTime::now()),
     };

@@ -26,7 +26,7 @@ pub(crate) struct Ca {
     /// Root certificate of the new CA (PEM)
     #[arg(long, value_name = "FILE", requires = "rotate")]
     ca_cert: Option<PathBuf>,
-    /// Private key of the new CA (PEM, PKCS #8)
+    /// Private key of the new CA (PEM, not encrypted)
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
     /// Validity period for node certificates, e.g. 2160h

@@ -10,7 +10,7 @@ use rcgen::{
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivatePkcs8KeyDer};
+use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use sha2::{Digest, Sha256};
 use skep_proto::v1::{self, Role};
 
@@ -27,7 +27,7 @@ pub const DEFAULT_LIFETIME: Duration = Duration::from_nanos(skep_proto::DEFAULT_
 pub const CA_NAME: &str = "swarm-ca";
 
 /// Lifetime of the root certificate: 20 years of 365 days.
-pub(super) const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
+const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
 
 /// Size limit of a certificate request. A request for a P-256 key has about 250 bytes.
 const MAX_REQUEST_BYTES: usize = 8 * 1024;
@@ -39,7 +39,7 @@ pub enum Error {
     #[error("the cluster's root certificate is invalid: {0}")]
     Certificate(String),
     /// The root key is invalid, or does not match the root certificate.
-    #[error("the cluster's root key can't be used: {0}")]
+    #[error("the root key can't be used: {0}")]
     Key(String),
     /// The certificate request is invalid, is not signed with its own key, or has an unsupported key.
     #[error("the certificate request was refused: {0}")]
@@ -101,6 +101,32 @@ impl RootCa {
         })
     }
 
+    /// Loads a root CA that another program has made. Its key may have the format PKCS #8, SEC 1 (`EC PRIVATE KEY`) or PKCS #1
+    /// (`RSA PRIVATE KEY`).
+    ///
+    /// # Errors
+    /// The certificate is invalid. The key is encrypted, has an unsupported type, or does not belong to the certificate.
+    pub fn import(certificate_pem: &str, key_pem: &str) -> Result<Self, Error> {
+        let refused = |reason: &str| Error::Key(reason.to_owned());
+        let public_key = public_key(certificate_pem)?;
+        let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())
+            .map_err(|_| refused("it must be in PEM format, and not encrypted; `openssl pkey` decrypts a key"))?;
+        let key = KeyPair::try_from(key.secret_der()).ok().or_else(|| {
+            let pkcs8 = PrivatePkcs8KeyDer::from(wrap_in_pkcs8(key.secret_der(), &public_key)?);
+            KeyPair::try_from(&pkcs8).ok()
+        });
+        let key = key.ok_or_else(|| {
+            refused(
+                "use the key of the certificate, for ECDSA (P-256 or P-384), Ed25519, or RSA with 2048 to 4096 bits",
+            )
+        })?;
+        if key.subject_public_key_info() != public_key {
+            return Err(refused("it does not belong to the certificate"));
+        }
+        let (certificate_pem, key_pem) = (certificate_pem.to_owned(), key.serialize_pem());
+        Self::load(&v1::RootCa { certificate_pem, key_pem, ..v1::RootCa::default() })
+    }
+
     /// The root CA for the cluster object, including its private key.
     pub fn to_stored(&self) -> v1::RootCa {
         let (certificate_pem, key_pem) = (self.certificate_pem.clone(), self.key_pem.clone());
@@ -124,10 +150,7 @@ impl RootCa {
 
     /// The public key in the certificate, DER.
     pub(super) fn public_key(&self) -> Result<Vec<u8>, Error> {
-        let der = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes());
-        let der = der.map_err(|e| Error::Certificate(e.to_string()))?;
-        let (_, public_key) = certificate::issuer(&der).map_err(|e| Error::Certificate(e.to_string()))?;
-        Ok(public_key)
+        public_key(&self.certificate_pem)
     }
 
     /// Parses the private key of the CA.
@@ -182,6 +205,30 @@ impl RootCa {
     }
 }
 
+/// The public key in a certificate (PEM), DER.
+fn public_key(certificate_pem: &str) -> Result<Vec<u8>, Error> {
+    let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes());
+    let der = der.map_err(|e| Error::Certificate(e.to_string()))?;
+    let (_, public_key) = certificate::issuer(&der).map_err(|e| Error::Certificate(e.to_string()))?;
+    Ok(public_key)
+}
+
+/// Converts a key in the format SEC 1 or PKCS #1 to PKCS #8, which adds the algorithm (RFC 5208, 5). The algorithm is taken from the
+/// public key (RFC 5280, 4.1).
+fn wrap_in_pkcs8(key: &[u8], public_key: &[u8]) -> Option<Vec<u8>> {
+    let parts = yasna::parse_der(public_key, |reader| {
+        reader.read_sequence(|parts| Ok((parts.next().read_der()?, parts.next().read_der()?)))
+    });
+    let (algorithm, _) = parts.ok()?;
+    Some(yasna::construct_der(|writer| {
+        writer.write_sequence(|parts| {
+            parts.next().write_u8(0);
+            parts.next().write_der(&algorithm);
+            parts.next().write_bytes(key);
+        });
+    }))
+}
+
 /// SHA-256 of a certificate (PEM) in DER format. Join tokens contain the digest of the root certificate.
 ///
 /// # Errors
@@ -227,7 +274,7 @@ pub(super) fn serial() -> Result<SerialNumber, Error> {
 }
 
 /// Sets the validity. Times before 1970 are replaced by 1970.
-pub(super) fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
+fn set_validity(params: &mut CertificateParams, now: SystemTime, lifetime: Duration) {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(BACKDATE);

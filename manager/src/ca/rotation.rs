@@ -10,11 +10,7 @@
 
 use std::time::SystemTime;
 
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, KeyUsagePurpose, PublicKeyData as _,
-};
-use rustls_pki_types::PrivatePkcs8KeyDer;
-use rustls_pki_types::pem::PemObject as _;
+use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, KeyUsagePurpose};
 use skep_proto::v1::{self, Cluster, RootRotation};
 use x509_parser::der_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -28,8 +24,6 @@ use super::{new_tokens, token};
 pub(crate) enum Error {
     #[error("the new root certificate can't be used: {0}")]
     Certificate(String),
-    #[error("the new root key can't be used: {0}")]
-    Key(&'static str),
     #[error(
         "external CAs are not supported: managers sign the certificates of nodes; give the key of the new root CA, too \
          (--ca-key)"
@@ -100,7 +94,7 @@ fn start(cluster: &mut Cluster, new: &RootCa, now: SystemTime) -> Result<(), Err
     let earlier = certificate_texts(&old.intermediates_pem).next().unwrap_or_default();
     let root_ca = v1::RootCa {
         public_key: new.public_key()?.into(),
-        intermediates_pem: cross_sign(&current, new, now)? + &earlier,
+        intermediates_pem: cross_sign(&current, new)? + &earlier,
         former_pem: old.certificate_pem.clone(),
         ..new.to_stored()
     };
@@ -128,29 +122,20 @@ fn checked(given: &v1::RootCa, now: SystemTime) -> Result<RootCa, Error> {
     {
         return Err(refused("it is not valid now"));
     }
-    if PrivatePkcs8KeyDer::from_pem_slice(given.key_pem.as_bytes()).is_err() {
-        return Err(Error::Key(
-            "it must be in PEM format (PKCS #8), not encrypted; see `openssl pkcs8 -topk8 -nocrypt`",
-        ));
-    }
     let text = certificate_texts(&given.certificate_pem).next().unwrap_or_default();
-    let root =
-        RootCa::load(&v1::RootCa { certificate_pem: text, key_pem: given.key_pem.clone(), ..v1::RootCa::default() })?;
-    match root.key() {
-        Ok(key) if key.subject_public_key_info() == root.public_key()? => Ok(root),
-        Ok(_) => Err(Error::Key("it does not belong to the certificate")),
-        Err(_) => Err(Error::Key("use a key for ECDSA (P-256 or P-384), Ed25519, or RSA with at least 2048 bits")),
-    }
+    Ok(RootCa::import(&text, &given.key_pem)?)
 }
 
 /// A certificate with the name and the key of the new CA, signed by the old one. PEM.
-fn cross_sign(old: &RootCa, new: &RootCa, now: SystemTime) -> Result<String, Error> {
+fn cross_sign(old: &RootCa, new: &RootCa) -> Result<String, Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(new.certificate_pem())?;
     params.serial_number = Some(root::serial()?);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    root::set_validity(&mut params, now, root::ROOT_LIFETIME);
+    // Always valid (RFC 5280, 4.1.2.5): nodes that refused it because of a wrong clock could never end the rotation.
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(old.sign_params(&params, &new.key()?)?)
 }
 
@@ -260,11 +245,36 @@ mod tests {
             (with(&(certificate.to_owned() + "\n" + &other.certificate_pem), key), now, "exactly one certificate"),
             (with(&leaf, key), now, "not the certificate of a CA"),
             (with(certificate, key), SystemTime::UNIX_EPOCH, "not valid now"),
-            (with(certificate, &key.replace("PRIVATE KEY", "EC PRIVATE KEY")), now, "openssl pkcs8"),
+            (with(certificate, &key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")), now, "not encrypted"),
             (with(certificate, &other.key_pem), now, "does not belong to the certificate"),
         ] {
             let error = checked(&root, at).unwrap_err().to_string();
             assert!(error.contains(reason), "{reason}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_root_is_accepted_with_each_key_format_of_openssl() {
+        let dir = tempfile::tempdir().unwrap();
+        let openssl = |line: &str| {
+            let mut command = std::process::Command::new("openssl");
+            let output = command.args(line.split(' ')).current_dir(dir.path()).output().unwrap();
+            assert!(output.status.success(), "{line}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        for (line, label) in [
+            ("ecparam -genkey -name prime256v1 -noout", "EC PRIVATE KEY"),
+            ("ecparam -genkey -name secp384r1", "EC PARAMETERS"),
+            ("genrsa -traditional 2048", "RSA PRIVATE KEY"),
+            ("genpkey -algorithm ed25519", "PRIVATE KEY"),
+        ] {
+            let key_pem = openssl(line);
+            assert!(key_pem.starts_with(&format!("-----BEGIN {label}")), "{line}");
+            std::fs::write(dir.path().join("key"), &key_pem).unwrap();
+            let certificate_pem = openssl("req -x509 -new -key key -subj /CN=root -days 2");
+            let given = v1::RootCa { certificate_pem, key_pem, ..v1::RootCa::default() };
+            let started = change(&mut cluster(), false, Some(&given), SystemTime::now() + Duration::from_secs(60));
+            assert!(matches!(started, Ok(true)), "{line}: {started:?}");
         }
     }
 
@@ -294,9 +304,11 @@ mod tests {
             }
         };
         let old = node(&cluster);
-        change(&mut cluster, true, None, now).unwrap();
+        // The leader's clock is a day ahead, then 50 years behind.
+        let day = Duration::from_secs(86_400);
+        change(&mut cluster, true, None, now + day).unwrap();
         let renewed = node(&cluster);
-        change(&mut cluster, false, Some(&users_root()), now).unwrap();
+        change(&mut cluster, false, Some(&users_root()), now - day * 365 * 50).unwrap();
         let for_new_target = node(&cluster);
         accept_each_other(&[&old, &renewed, &for_new_target]);
         end(&mut cluster);

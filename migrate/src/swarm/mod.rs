@@ -6,7 +6,6 @@
 mod key;
 mod log;
 mod objects;
-mod pem;
 mod request;
 mod spec;
 

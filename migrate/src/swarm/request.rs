@@ -152,10 +152,10 @@ fn cluster(cluster: &Cluster, notes: &mut Notes) -> Value {
     if root.rotation.is_some() {
         notes.differs("root CA", "its rotation is not complete; the new swarm keeps the old certificate");
     }
-    let key = super::pem::to_pkcs8(&String::from_utf8_lossy(&root.key));
+    let key = Some(String::from_utf8_lossy(&root.key))
+        .filter(|key| key.contains("PRIVATE KEY") && !key.contains("ENCRYPTED"));
     if key.is_none() {
-        let text =
-            "its key is not in the state, or of an unsupported kind; the new swarm has its own CA and new join tokens";
+        let text = "its key is not in the state, or encrypted; the new swarm has its own CA and new join tokens";
         notes.differs("root CA", text);
     }
     let heartbeat = spec.dispatcher.and_then(|dispatcher| nanoseconds(dispatcher.heartbeat.as_ref()));

@@ -69,7 +69,7 @@ fn services_are_those_that_docker_shows() {
     let database = services.iter().find(|service| service["Spec"]["Name"] == "db").unwrap();
     assert_eq!(database["VolumeNodes"]["1/data"], body["NodeID"]);
     assert_eq!(body["Nodes"][0]["ID"], body["NodeID"]);
-    assert!(body["Swarm"]["RootCA"]["Key"].as_str().unwrap().starts_with("-----BEGIN PRIVATE KEY"));
+    assert!(body["Swarm"]["RootCA"]["Key"].as_str().unwrap().starts_with("-----BEGIN EC PRIVATE KEY"));
     assert_eq!(names(&store, "Networks"), ["back", "front", "ingress"]);
     assert!(!format!("{store:?}").contains("SWMTKN"));
 }
