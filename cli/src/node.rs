@@ -157,7 +157,13 @@ async fn ls(client: &Client, args: ListArgs) -> Result<()> {
         table: &["ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"],
         rows,
     };
-    list.print(&args, "ID")
+    list.print(&args, "ID")?;
+    if args.format.is_none() && !args.quiet {
+        for node in nodes.iter().filter(|node| cause(node).is_some_and(|cause| cause != "slow")) {
+            note(format!("Node {}: {}", node.text("Description.Hostname"), node.text("Status.Message")));
+        }
+    }
+    Ok(())
 }
 
 fn row(node: &Value, info: &Value, bare: bool) -> Value {
@@ -180,11 +186,17 @@ fn row(node: &Value, info: &Value, bare: bool) -> Value {
     })
 }
 
-/// The state of a node. One that is ready has a message when it is slow.
+/// The state of a node, with its [`cause`].
 fn status_word(node: &Value) -> String {
     let state = human::title(node.text("Status.State"));
-    let slow = state == "Ready" && node.text("Status.Message").starts_with("slow");
-    if slow { format!("{state} (slow)") } else { state }
+    cause(node).map(|cause| format!("{state} ({cause})")).unwrap_or(state)
+}
+
+/// The short form of a node's message, if the list of nodes shows it.
+fn cause(node: &Value) -> Option<&'static str> {
+    let causes = [("slow", "slow"), ("its certificate expired", "certificate expired"), ("its clock", "clock differs")];
+    let message = node.text("Status.Message");
+    causes.into_iter().find(|(start, _)| message.starts_with(start)).map(|(_, cause)| cause)
 }
 
 fn manager_word(node: &Value) -> String {

@@ -1,12 +1,13 @@
 //! Gives managers access to this node's Engine API: to its containers, images and volumes.
 //!
 //! This is root access, so a manager's certificate is not enough: it stays valid after a demotion, and this node may have missed a
-//! removal. The caller proves that it has the cluster's state, or this node's manager confirms that the caller is a manager.
+//! removal. The caller proves that it has the cluster's state, or this node's manager confirms that the caller is a manager. Its
+//! connections end when it is demoted.
 
 use std::io;
 use std::pin::Pin;
 
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
 use skep_proto::v1::ApiData;
@@ -21,6 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::identity::Holder;
+use crate::manager_check::ManagerCheck;
 
 /// Metadata key of a proof: the caller's Raft id (8 bytes, big-endian), then the signature.
 const PROOF_KEY: &str = "skep-proof-bin";
@@ -66,6 +68,7 @@ pub(crate) struct EngineService {
     pub(crate) engine: EngineServer,
     pub(crate) holder: Holder,
     pub(crate) worker: Worker,
+    pub(crate) managers: ManagerCheck,
 }
 
 impl EngineService {
@@ -89,11 +92,12 @@ impl NodeApi for EngineService {
         request: Request<Streaming<ApiData>>,
     ) -> Result<Response<Self::OpenConnectionStream>, Status> {
         let caller = require_manager(&request)?.node_id;
+        let demoted = self.managers.demoted(caller.clone());
         if !self.is_proven(&caller, &request) {
             // Managers of earlier versions send no proof.
             self.worker.confirm_manager(&caller).await?;
         }
-        self.engine.open_connection(request).await
+        self.engine.open(request.into_inner(), demoted)
     }
 }
 
@@ -106,12 +110,24 @@ impl NodeApi for EngineServer {
         request: Request<Streaming<ApiData>>,
     ) -> Result<Response<Self::OpenConnectionStream>, Status> {
         require_manager(&request)?;
+        self.open(request.into_inner(), std::future::pending())
+    }
+}
+
+impl EngineServer {
+    /// Passes a connection to the API. Both directions end when `revoked` is ready, even if the caller does not read.
+    fn open(
+        &self,
+        incoming: Streaming<ApiData>,
+        revoked: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<Response<<Self as NodeApi>::OpenConnectionStream>, Status> {
         let (connection, peer) = tokio::io::duplex(BUFFER);
         let (output, input) = tokio::io::split(peer);
         let queued = self.0.try_send(connection);
         queued.map_err(|_| Status::resource_exhausted("too many connections wait for the API of this node"))?;
-        tokio::spawn(receive(request.into_inner(), input));
-        Ok(Response::new(Box::pin(send(output).map(Ok))))
+        let revoked = revoked.boxed().shared();
+        tokio::spawn(futures::future::select(revoked.clone(), receive(incoming, input).boxed()).map(drop));
+        Ok(Response::new(Box::pin(send(output).take_until(revoked).map(Ok))))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use skep_image::{Digest, Store};
-use skep_manager::peer::{require_manager, require_node};
+use skep_manager::peer::require_node;
 use skep_proto::v1::images_server::{Images, ImagesServer};
 use skep_proto::v1::manager_address_server::ManagerAddressServer;
 use skep_proto::v1::node_api_server::NodeApiServer;
@@ -28,6 +28,7 @@ use tonic::{Request, Response, Status};
 
 use crate::engine_server::{EngineServer, EngineService};
 use crate::identity::{self, Holder, PeerCheck, Serving};
+use crate::manager_check::ManagerCheck;
 use crate::member::announcement::{Announced, AnnouncementServer};
 use crate::port_server::PortServer;
 
@@ -63,7 +64,8 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
         Ok(listener) => listener,
         Err(error) => return tracing::warn!(%address, %error, "this node can't serve images to other nodes"),
     };
-    let ports = PortsServer::new(PortServer(worker.clone()));
+    let managers = ManagerCheck::new(worker.clone());
+    let ports = PortsServer::new(PortServer(worker.clone(), managers.clone()));
     let check_worker = worker.clone();
     let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(&peer.node_id) {
         true => Err(skep_manager::peer::removed(peer)),
@@ -71,10 +73,11 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     });
     let announcements = AnnouncementServer { worker: worker.clone(), holder: holder.clone(), announced };
     let announcements = ManagerAddressServer::new(announcements);
-    let engine = EngineService { engine, holder: holder.clone(), worker: worker.clone() };
-    let images = ImagesServer::new(ImageServer { store, worker, authorized: Mutex::default() });
+    let engine = EngineService { engine, holder: holder.clone(), worker: worker.clone(), managers: managers.clone() };
+    let images = ImagesServer::new(ImageServer { store, worker, managers, authorized: Mutex::default() });
     let routes =
         Routes::new(images).add_service(ports).add_service(NodeApiServer::new(engine)).add_service(announcements);
+    let routes = routes.add_service(crate::clock_server::service());
     if let Err(error) = identity::serve(Serving { listener, routes, holder, peer_check: Some(peer_check) }, stop).await
     {
         tracing::error!(%error, "the image server failed");
@@ -84,6 +87,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
 struct ImageServer {
     store: Arc<Store>,
     worker: Worker,
+    managers: ManagerCheck,
     /// When a manager confirmed that a node may get an image. The key is the node id and the image digest.
     authorized: Mutex<HashMap<(String, String), Instant>>,
 }
@@ -126,7 +130,7 @@ impl Images for ImageServer {
     }
 
     async fn find_image(&self, request: Request<FindImageRequest>) -> Result<Response<FindImageResponse>, Status> {
-        require_manager(&request)?;
+        self.managers.require(&request).await?;
         let name = request.into_inner().name;
         let found = self.blocking(move |store| store.built_here(&name)).await?;
         let answer = found.map(|(descriptor, image)| FindImageResponse {

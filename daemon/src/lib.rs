@@ -8,6 +8,7 @@ mod addresses;
 mod api_socket;
 pub mod backup;
 mod caller;
+mod clock_server;
 pub mod config;
 mod disk_version;
 mod docker_paths;
@@ -23,6 +24,7 @@ mod image_server;
 mod import;
 mod lock;
 mod logging;
+mod manager_check;
 mod member;
 mod new_cluster;
 mod node;
@@ -60,6 +62,10 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long to wait for the lock on the data directory. The kernel releases the lock of a killed daemon only after it has freed
 /// the daemon's memory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long API requests wait for the swarm's state when the daemon starts. After that, requests about the swarm fail until it is
+/// loaded, and the others are answered.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An orderly stop that takes longer is forced.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(18);
@@ -128,9 +134,12 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         .merge(routes::engine(&swarm, &images, &backups, usage.clone()));
     let local_api = Api::new(routes, stop.clone());
     let api = local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers);
+    // Clients can connect at once. Their requests wait until this is cancelled.
+    let loaded = stop.child_token();
     let mut kept = api_socket::KeptSockets::take();
     for path in &sockets {
-        servers.spawn(skep_api::serve(api.clone(), kept.listen(path)?, caller::local_user));
+        servers
+            .spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), kept.listen(path)?, caller::local_user)));
     }
     let docker_paths = node.config().docker_paths.as_deref();
     let socket = sockets.first().map(PathBuf::as_path);
@@ -139,7 +148,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     engine.renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {
         let listener = tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
-        servers.spawn(skep_api::serve(api.clone(), listener, caller::certificate_name));
+        servers.spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), listener, caller::certificate_name)));
     }
     // Managers forward only requests about this node, so their connections need no user name and no forwarding.
     servers.spawn(skep_api::serve(local_api, managers, |_| String::new()));
@@ -160,6 +169,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let mut replaced = None;
     if resumed {
         node.resume_join();
+        loaded.cancel();
         tracing::info!(version = VERSION, "daemon ready");
         let _ = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]);
         replaced = tokio::select! {
@@ -199,6 +209,14 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
         let _ = std::fs::remove_file(path);
     }
     Ok(replaced)
+}
+
+/// Runs a server of the API when `loaded` is cancelled, or after [`LOAD_TIMEOUT`].
+async fn when_loaded(loaded: CancellationToken, server: impl Future<Output = ()>) {
+    if tokio::time::timeout(LOAD_TIMEOUT, loaded.cancelled()).await.is_err() {
+        tracing::warn!(waited = ?LOAD_TIMEOUT, "the swarm's state is not loaded yet; the API answers without it");
+    }
+    server.await;
 }
 
 /// Reloads the settings at SIGHUP.

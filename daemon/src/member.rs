@@ -5,6 +5,7 @@
 mod admission;
 pub(crate) mod announcement;
 mod autolock;
+mod clock;
 mod connector;
 mod leave;
 
@@ -210,11 +211,12 @@ impl Member {
         // Unlike the other loops, this one is not cancelled at an arbitrary point: a manager that it has just started
         // would have no owner.
         self.tasks.spawn(Arc::clone(self).role_loop());
-        let loops: [futures::future::BoxFuture<'static, ()>; 7] = [
+        let loops: [futures::future::BoxFuture<'static, ()>; _] = [
             Box::pin(Arc::clone(self).admission_loop()),
             Box::pin(Arc::clone(self).membership_check_loop()),
             Box::pin(Arc::clone(self).certificate_loop()),
             Box::pin(Arc::clone(self).ca_rotation_loop()),
+            Box::pin(Arc::clone(self).removed_nodes_loop()),
             Box::pin(Arc::clone(self).managers_loop()),
             Box::pin(Arc::clone(self).autolock_loop()),
             Box::pin(Arc::clone(self).announcement_loop()),
@@ -230,7 +232,7 @@ impl Member {
     /// Renews the certificate.
     async fn certificate_loop(self: Arc<Self>) {
         let managers = self.worker.managers();
-        let authority = || self.manager().and_then(|manager| sole_authority(&manager));
+        let authority = || self.manager().and_then(|manager| clock::own_authority(&manager, &self.identity));
         let own = self.membership().addresses.advertise.to_string();
         // This node's own manager comes last: if it has just been demoted, it finds no leader and the request times out.
         let managers = move || {
@@ -254,6 +256,18 @@ impl Member {
             let changed = assigned.wait_for(|assigned| assigned.renew_certificate() != wanted);
             let pause = if wanted > 0 { RENEWAL_RETRY } else { Duration::MAX };
             if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
+                return;
+            }
+        }
+    }
+
+    /// Closes the connections to and from nodes when they are removed.
+    async fn removed_nodes_loop(self: Arc<Self>) {
+        let mut removed = self.worker.removed_nodes();
+        loop {
+            let ids = removed.borrow_and_update().keys().cloned().collect();
+            self.identity.set_removed_nodes(ids);
+            if removed.changed().await.is_err() {
                 return;
             }
         }
@@ -462,17 +476,6 @@ impl RunningManager {
     }
 }
 
-/// The cluster's CA, if this node is the leader and the only manager: it then signs its own certificate.
-fn sole_authority(manager: &Manager) -> Option<identity::Authority> {
-    let raft = manager.raft();
-    if !raft.leadership().borrow().is_self || raft.members().len() != 1 {
-        return None;
-    }
-    let cluster = manager.store().view().state.cluster()?;
-    let issuer = skep_manager::ca::Issuer::of(&cluster).ok()?;
-    Some((issuer, skep_manager::ca::certificate_lifetime(&cluster)))
-}
-
 /// The addresses at which the worker looks for a manager. On a manager, its own address comes first.
 fn known_managers(membership: &SwarmRecord, role: Role) -> Vec<String> {
     let own = (role == Role::Manager).then(|| membership.addresses.advertise.to_string());
@@ -517,6 +520,8 @@ async fn start_manager(
         ManagerStart::Restore(backup) => Manager::restore(manager_config, dialer, Backup::clone(backup)).await?,
         _ => Manager::start(manager_config, dialer).await?,
     };
+    let clocks = manager.clocks().clone();
+    identity.clock().set_source(move || clocks.certificate_time());
     let (stop_server, server) = (CancellationToken::new(), TaskTracker::new());
     let serving = Serving { listener, routes: manager.routes(), holder: identity.clone(), peer_check: None };
     let serve = identity::serve(serving, stop_server.clone());

@@ -201,7 +201,8 @@ impl Node {
     }
 
     fn holder(&self, identity: Identity) -> Holder {
-        Holder::new(self.identity_dir(), identity, Clock::default())
+        let clock = identity.clock().clone();
+        Holder::new(self.identity_dir(), identity, clock)
     }
 
     async fn start_member(
@@ -464,12 +465,15 @@ impl Node {
             }
             None => membership.managers.iter().map(|address| (String::new(), address.clone())).collect(),
         };
+        // The member continues: its containers run, and it connects again if only the clock was wrong.
+        let expired = member.certificate_error();
+        let group_error = Some(member.group_error()).filter(|error| !error.is_empty());
         SwarmFacts {
-            state: SwarmState::Active,
+            state: if expired.is_some() && manager.is_none() { SwarmState::Error } else { SwarmState::Active },
             node_id: member.node_id(),
             node_address: membership.addresses.advertise.ip().to_string(),
             manager: manager.is_some(),
-            error: member.group_error(),
+            error: expired.or(group_error).or_else(|| member.clock_error()).unwrap_or_default(),
             managers,
         }
     }

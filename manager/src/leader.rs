@@ -194,7 +194,7 @@ async fn plan_loop(control: &Control) {
 async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration, store::Error> {
     let view = control.store.view();
     let state = &view.state;
-    let now = now_ns();
+    let now = skep_proto::time::unix_ns(control.clocks.now());
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
     let inputs = control.liveness.inputs(Instant::now());
     let plan = {

@@ -9,6 +9,7 @@ mod action;
 mod announcement;
 pub mod backup;
 pub mod ca;
+pub mod clocks;
 pub mod control;
 pub mod dispatch;
 mod force_new_cluster;
@@ -233,6 +234,7 @@ impl Manager {
             stop.clone(),
         ));
         tasks.spawn(relay::run(items, Arc::clone(&raft), control.leader.clone(), Arc::clone(&reports), stop.clone()));
+        tasks.spawn(clocks::run(control.clone(), stop.clone()));
         tasks.spawn(leader::run(control.clone(), stop.clone()));
         let dispatcher =
             Arc::new(Dispatcher::new(Arc::clone(&raft), Arc::clone(&store), liveness, relay, stop.child_token()));
@@ -352,9 +354,10 @@ impl Manager {
                 };
                 match tokio::time::timeout(JOIN_DEADLINE, call(PeersClient::new(channel))).await {
                     Ok(Ok(())) => return Ok(()),
-                    // The manager does not lead, or there is an election, or the leader is busy.
+                    // The manager does not lead, or there is an election, or the leader is busy or has closed the connection.
                     Ok(Err(status))
-                        if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded) =>
+                        if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
+                            || control::is_connection_lost(&status) =>
                     {
                         leader = leader.or_else(|| peers::leader_of(&status));
                         // An answer of the leader explains more than one of a follower.
@@ -397,6 +400,11 @@ impl Manager {
     /// The cluster's API.
     pub fn control(&self) -> &Control {
         &self.control
+    }
+
+    /// The clocks of the swarm.
+    pub fn clocks(&self) -> &clocks::Clocks {
+        &self.control.clocks
     }
 
     /// The replicated state.

@@ -21,6 +21,8 @@ pub struct Liveness {
     known: Mutex<(OrdMap<String, Heartbeat>, i64)>,
     /// How nodes without heartbeats answer a TCP connection; see `silent_nodes`.
     answers: Mutex<OrdMap<String, PortAnswer>>,
+    /// See [`Inputs::locked_out`].
+    locked_out: parking_lot::Mutex<OrdMap<String, String>>,
     /// See [`Inputs::disconnected`]. Followers keep this, too.
     disconnected: Mutex<OrdMap<String, i64>>,
     changed: watch::Sender<u64>,
@@ -34,6 +36,7 @@ impl Default for Liveness {
             epoch: Instant::now(),
             known: Mutex::default(),
             answers: Mutex::default(),
+            locked_out: parking_lot::Mutex::default(),
             disconnected: Mutex::default(),
             changed: watch::Sender::new(0),
             leadership: AtomicU64::default(),
@@ -50,6 +53,7 @@ impl Liveness {
     pub fn reset(&self, now: Instant) {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = (OrdMap::new(), self.clock(now));
         self.answers().clear();
+        self.locked_out.lock().clear();
         self.leadership.store(rand::random::<u64>().max(1), Ordering::Release);
     }
 
@@ -68,7 +72,21 @@ impl Liveness {
             Some(answer) => self.answers().insert(id.to_owned(), answer),
             None => self.answers().remove(id),
         };
+        if answer != Some(PortAnswer::Accepted) {
+            self.set_locked_out(id, None);
+        }
         if before != answer {
+            self.changed.send_modify(|n| *n += 1);
+        }
+    }
+
+    /// Stores why a silent node whose daemon runs can't open a session. `None`: no reason is known.
+    pub fn set_locked_out(&self, id: &str, reason: Option<String>) {
+        let before = match reason.clone() {
+            Some(reason) => self.locked_out.lock().insert(id.to_owned(), reason),
+            None => self.locked_out.lock().remove(id),
+        };
+        if before != reason {
             self.changed.send_modify(|n| *n += 1);
         }
     }
@@ -160,7 +178,15 @@ impl Liveness {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let answers = self.answers().clone();
         let disconnected = self.disconnected.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Inputs { heartbeats: known.0.clone(), answers, disconnected, since_ns: known.1, clock_ns: self.clock(now) }
+        let locked_out = self.locked_out.lock().clone();
+        Inputs {
+            heartbeats: known.0.clone(),
+            answers,
+            locked_out,
+            disconnected,
+            since_ns: known.1,
+            clock_ns: self.clock(now),
+        }
     }
 }
 

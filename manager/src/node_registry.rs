@@ -1,7 +1,7 @@
 //! The certificate authority's access to the replicated list of nodes. Works on any manager: writes are sent to the leader.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use skep_proto::v1::action::Kind;
 use skep_proto::v1::peers_client::PeersClient;
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use crate::action::put;
 use crate::ca::{NewNode, NodeRegistry, Reason};
-use crate::control::{Control, is_leaderless, leaderless, now_ns, raft_error, store_error};
+use crate::control::{Control, is_leaderless, leaderless, raft_error, store_error};
 use crate::store;
 
 /// Deadline for a read or a write, including an election.
@@ -38,6 +38,10 @@ impl NodeRegistry for ReplicatedRegistry {
     async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status> {
         self.0.raft.read_barrier(DEADLINE).await.map_err(raft_error)?;
         Ok(self.0.store.view().state.node(id))
+    }
+
+    fn times(&self) -> Vec<SystemTime> {
+        self.0.clocks.candidates()
     }
 
     fn expected_id(&self, hostname: &str) -> Option<String> {
@@ -90,7 +94,8 @@ impl ReplicatedRegistry {
     /// Has the leader commit an action. The attempts have the same call id, so that the action is applied only once.
     async fn write(&self, action: Action) -> Result<(), Status> {
         let call = Some(ApiCall { id: skep_proto::id::new(), ..ApiCall::default() });
-        let command = Command { at_ns: now_ns(), actions: vec![action], call, ..Command::default() };
+        let at_ns = skep_proto::time::unix_ns(self.0.clocks.now());
+        let command = Command { at_ns, actions: vec![action], call, ..Command::default() };
         let until = Instant::now() + DEADLINE;
         loop {
             match self.write_once(&command).await {

@@ -173,8 +173,9 @@ impl peers_server::Peers for PeersService {
 
     async fn task_logs(&self, request: Request<TaskLogsRequest>) -> Result<Response<Self::TaskLogsStream>, Status> {
         self.control.require_current_manager(&request)?;
+        let demoted = self.control.caller_demoted(&request);
         let lines = self.dispatcher.task_logs(request.into_inner()).await?;
-        Ok(Response::new(Box::pin(lines)))
+        Ok(Response::new(Box::pin(futures::StreamExt::take_until(lines, demoted))))
     }
 }
 

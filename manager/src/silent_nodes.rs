@@ -6,23 +6,26 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use skep_plan::Inputs;
+use skep_plan::clocks::Verdict;
 use skep_proto::v1::peers_client::PeersClient;
-use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, action};
+use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
 use skep_state::State;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::announcement::announce_leader;
+use crate::ca::certificate_lifetime;
+use crate::clocks::{self, NodeClock};
 use crate::control::Control;
 
 /// The port at which every node serves other nodes.
-const NODE_PORT: u16 = 7946;
+pub(crate) const NODE_PORT: u16 = 7946;
 /// Long enough for the kernel to repeat a lost SYN packet once, after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Without an answer after this time, the leader also asks other managers to probe the node.
@@ -103,8 +106,12 @@ async fn probe_repeatedly(control: Control, id: String) {
         let is_same = last.replace(answer) == Some(answer);
         interval = if is_same { (interval * 2).min(PROBE_INTERVAL_MAX) } else { PROBE_INTERVAL };
         control.liveness.set_answer(&id, Some(answer));
-        if answer == PortAnswer::Accepted && announce_leader(&control, &node, NODE_PORT).await {
-            control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
+        if answer == PortAnswer::Accepted {
+            let announced = announce_leader(&control, &node, NODE_PORT);
+            let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
+            if is_in_other_swarm {
+                control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
+            }
         }
         let closed = async {
             match &stream {
@@ -116,6 +123,54 @@ async fn probe_repeatedly(control: Control, id: String) {
         let _ = tokio::time::timeout(interval, closed).await;
         // A running daemon may close each connection immediately.
         tokio::time::sleep(PROBE_INTERVAL.min(interval / 2)).await;
+    }
+}
+
+/// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in `control.liveness`.
+async fn check_certificate(control: &Control, node: &Node) {
+    let Some(clock) = clocks::read_node(control, node).await else { return };
+    let Some(cluster) = control.store.view().state.cluster() else { return };
+    let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
+    let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, certificate_lifetime(&cluster));
+    control.liveness.set_locked_out(&node.id, lockout.map(|lockout| lockout.message(node.spec().role())));
+}
+
+/// Why a node whose daemon runs can't open a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lockout {
+    /// Its certificate expired at this time.
+    Expired(SystemTime),
+    /// By its clock, its own certificate or those of the managers have expired.
+    ClockAhead,
+}
+
+impl Lockout {
+    /// `now`: the time of the leader. `is_disputed`: other nodes contradict that time.
+    fn of(node: NodeClock, now: SystemTime, is_disputed: bool, lifetime: Duration) -> Option<Self> {
+        let expiry = node.certificate_expiry;
+        let is_expired_there = node.time.is_some_and(|time| time > expiry);
+        // Managers renew their certificates when at least a fifth of the lifetime is left.
+        let is_far_ahead = node.time.is_some_and(|time| time > now + lifetime / 5);
+        if now > expiry && (is_expired_there || !is_disputed) {
+            return Some(Self::Expired(expiry));
+        }
+        (is_expired_there || is_far_ahead && !is_disputed).then_some(Self::ClockAhead)
+    }
+
+    /// The message of the node's status. It has no current time, because each change is a log entry.
+    fn message(self, role: Role) -> String {
+        match self {
+            Self::Expired(at) => format!(
+                "its certificate expired at {}; run `skep swarm leave --force` on it, and then the command that \
+                 `skep swarm join-token {}` prints",
+                clocks::text(at),
+                if role == Role::Manager { "manager" } else { "worker" }
+            ),
+            Self::ClockAhead => {
+                "its clock is so far ahead of the leader's that certificates look expired there; set it with NTP"
+                    .to_owned()
+            }
+        }
     }
 }
 
@@ -183,6 +238,36 @@ pub(crate) fn log_state_changes(actions: &[Action]) {
                 state = status.state().as_str_name(),
                 reason = status.message,
                 "the node sends no heartbeats"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_cause_locks_a_node_out() {
+        let day = |day: u32| SystemTime::UNIX_EPOCH + Duration::from_secs(86_400) * day;
+        let (expired, ahead) = (Some(Lockout::Expired(day(90))), Some(Lockout::ClockAhead));
+        for (what, there, leader, is_disputed, expected) in [
+            ("only slow", Some(10), 10, false, None),
+            ("slow, and a day ahead", Some(11), 10, false, None),
+            ("expired", Some(91), 91, false, expired),
+            ("expired by both clocks", Some(91), 95, true, expired),
+            ("expired, and behind", Some(10), 91, false, expired),
+            ("expired, an earlier version", None, 91, false, expired),
+            ("the leader may be ahead", Some(10), 91, true, None),
+            ("ahead of its certificate", Some(91), 10, true, ahead),
+            ("ahead of the managers' certificates", Some(60), 10, false, ahead),
+            ("the leader may be behind", Some(60), 10, true, None),
+        ] {
+            let node = NodeClock { time: there.map(day), certificate_expiry: day(90) };
+            assert_eq!(
+                Lockout::of(node, day(leader), is_disputed, Duration::from_secs(90 * 86_400)),
+                expected,
+                "{what}"
             );
         }
     }

@@ -2,6 +2,7 @@
 //! it.
 #![forbid(unsafe_code)]
 
+pub mod clock;
 pub mod lookups;
 pub mod peer;
 

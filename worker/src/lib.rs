@@ -370,6 +370,11 @@ impl Worker {
         self.0.removed_nodes.contains(node_id)
     }
 
+    /// The removed nodes by id, each with the time at which its certificates have expired, in Unix nanoseconds.
+    pub fn removed_nodes(&self) -> watch::Receiver<std::collections::BTreeMap<String, i64>> {
+        self.0.removed_nodes.watch()
+    }
+
     /// Ends the session and the supervisors. Containers and networks are kept.
     pub async fn shutdown(&self) {
         self.0.background.stop.cancel();

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use prost::Message;
 use skep_common::record;
 use skep_proto::v1;
+use tokio::sync::watch;
 
 /// The most nodes in the list; managers keep fewer. The node whose certificates expire first is forgotten.
 const MAX_NODES: usize = 50_000;
@@ -16,7 +16,7 @@ const MAX_NODES: usize = 50_000;
 pub(crate) struct RemovedNodes {
     file: PathBuf,
     /// When the certificates of each node have expired, in Unix nanoseconds.
-    until: Mutex<BTreeMap<String, i64>>,
+    until: watch::Sender<BTreeMap<String, i64>>,
 }
 
 impl RemovedNodes {
@@ -28,31 +28,35 @@ impl RemovedNodes {
             None
         });
         let until = stored.unwrap_or_default().nodes.into_iter().map(|node| (node.id, node.until_ns)).collect();
-        Self { file, until: Mutex::new(until) }
+        Self { file, until: watch::Sender::new(until) }
     }
 
     /// Adds nodes, and forgets those whose certificates have expired at `now_ns`.
     pub(crate) fn add(&self, nodes: Vec<v1::RemovedNode>, now_ns: i64) {
-        let mut until = self.until.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = until.clone();
+        let mut until = self.until.borrow().clone();
         until.extend(nodes.into_iter().map(|node| (node.id, node.until_ns)));
         until.retain(|_, until_ns| *until_ns >= now_ns);
         while until.len() > MAX_NODES {
             let first = until.iter().min_by_key(|(_, until_ns)| **until_ns).map(|(id, _)| id.clone());
             first.map(|id| until.remove(&id));
         }
-        if *until == before {
+        if until == *self.until.borrow() {
             return;
         }
         let node = |(id, until_ns): (&String, &i64)| v1::RemovedNode { id: id.clone(), until_ns: *until_ns };
         let list = v1::RemovedNodes { nodes: until.iter().map(node).collect() };
+        self.until.send_replace(until);
         if let Err(error) = record::write(&self.file, &list.encode_to_vec()) {
             tracing::warn!(%error, file = %self.file.display(), "the list of removed nodes can't be stored");
         }
     }
 
     pub(crate) fn contains(&self, node_id: &str) -> bool {
-        self.until.lock().unwrap_or_else(PoisonError::into_inner).contains_key(node_id)
+        self.until.borrow().contains_key(node_id)
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<BTreeMap<String, i64>> {
+        self.until.subscribe()
     }
 }
 

@@ -59,7 +59,9 @@ impl NodeInfo for InfoFacility {
     fn warnings(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let of_worker = match self.0.member() {
-                Some(member) => member.worker().warnings().await,
+                Some(member) => {
+                    member.worker().warnings().await.into_iter().chain(member.clock_warning().await).collect()
+                }
                 None => Vec::new(),
             };
             let successor = self.0.manager().and_then(|manager| manager.control().successor());

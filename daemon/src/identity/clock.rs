@@ -1,25 +1,34 @@
-//! The wall clock for the validity of certificates. Tests use other clocks.
+//! The wall clock for the validity of certificates. A manager corrects it with the clocks of the other managers.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::RwLock;
+pub(super) use skep_manager::clocks::text;
 use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::time_provider::TimeProvider;
 
+type TimeSource = Box<dyn Fn() -> SystemTime + Send + Sync>;
+
 /// A wall clock. Clones share it.
 #[derive(Clone)]
-pub struct Clock(Arc<dyn Fn() -> SystemTime + Send + Sync>);
+pub struct Clock(Arc<RwLock<TimeSource>>);
 
 impl Clock {
-    /// A clock for tests.
+    /// A clock that gets its time from `now`.
     pub fn new(now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
-        Self(Arc::new(now))
+        Self(Arc::new(RwLock::new(Box::new(now))))
+    }
+
+    /// From now on, this clock and its clones get their time from `now`.
+    pub(crate) fn set_source(&self, now: impl Fn() -> SystemTime + Send + Sync + 'static) {
+        *self.0.write() = Box::new(now);
     }
 
     /// The current time.
     pub fn now(&self) -> SystemTime {
-        (self.0)()
+        (self.0.read())()
     }
 
     /// The current time in Unix nanoseconds.
@@ -46,9 +55,4 @@ impl TimeProvider for Clock {
     fn current_time(&self) -> Option<UnixTime> {
         self.now().duration_since(SystemTime::UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
     }
-}
-
-/// Formats a time for messages: RFC 3339, whole seconds, UTC.
-pub(super) fn text(at: SystemTime) -> String {
-    jiff::Timestamp::try_from(at).map_or_else(|_| "a time out of range".to_owned(), |t| format!("{t:.0}"))
 }

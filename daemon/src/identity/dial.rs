@@ -2,11 +2,15 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use skep_common::error_chain;
+use skep_manager::clocks::NodeClock;
+use skep_proto::v1::GetRootCaRequest;
+use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -15,6 +19,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError};
 use tonic::transport::{Channel, Endpoint};
 
+use super::connection::{Revocable, rights_lost};
+use super::join::MAX_ANSWER;
 use super::{Error, Holder, clock};
 use skep_manager::ca::certificate::{self, MANAGER};
 
@@ -129,11 +135,24 @@ impl Dialer {
             let (holder, address, node_id) = (holder.clone(), address.clone(), node_id.clone());
             async move {
                 let identity = holder.current();
-                identity.check(holder.clock().now())?;
+                identity.check_expiry(holder.clock().now())?;
                 let config = super::tls::for_node(&identity, &node_id, holder.clock())?;
-                connect(&address, config, deadline).await.map(TokioIo::new)
+                let stream = connect(&address, config, deadline).await?;
+                of_this_cluster(&holder, &address, stream).map(TokioIo::new)
             }
         })))
+    }
+
+    /// Reads the clock and the certificate of the node at `address`, whatever the clocks say. `node_id`: `None` accepts any node of
+    /// the cluster. Returns `None` if the node does not answer. The caller sets the deadline.
+    pub(crate) async fn read_clock(&self, address: &str, node_id: Option<&str>) -> Option<NodeClock> {
+        let config = super::tls::for_clock(&self.holder.current(), node_id).ok()?;
+        let stream = connect(address, config, Duration::from_secs(1)).await.ok()?;
+        let certificate_expiry = certificate::read(stream.get_ref().1.peer_certificates()?.first()?).ok()?.not_after;
+        let client = CertificateAuthorityClient::new(channel_over(stream, address).await.ok()?);
+        let answer = client.max_decoding_message_size(MAX_ANSWER).get_root_ca(GetRootCaRequest {}).await.ok();
+        let time = answer.map(|answer| SystemTime::UNIX_EPOCH + skep_proto::time::duration(answer.get_ref().now_ns));
+        Some(NodeClock { time, certificate_expiry })
     }
 }
 
@@ -149,20 +168,33 @@ impl skep_manager::raft::Dialer for Dialer {
     fn node_channel(&self, address: &str, node_id: &str) -> io::Result<Channel> {
         Dialer::node_channel(self, address, node_id, Duration::from_secs(1))
     }
+
+    fn read_clock(&self, address: &str, node_id: &str) -> BoxFuture<'static, Option<NodeClock>> {
+        let (dialer, address, node_id) = (self.clone(), address.to_owned(), node_id.to_owned());
+        Box::pin(async move { Dialer::read_clock(&dialer, &address, Some(&node_id)).await })
+    }
 }
 
-async fn connect_as_node(
+async fn connect_as_node(holder: &Holder, address: &str, deadline: Duration) -> Result<Revocable<()>, ConnectError> {
+    let identity = holder.current();
+    identity.check_expiry(holder.clock().now())?;
+    let stream = connect(&holder.detour(address), Arc::clone(&identity.client), deadline).await?;
+    of_this_cluster(holder, address, stream)
+}
+
+/// Checks that the server is a node of this cluster. The connection is closed when that node loses its rights.
+fn of_this_cluster(
     holder: &Holder,
     address: &str,
-    deadline: Duration,
-) -> Result<TlsStream<TcpStream>, ConnectError> {
-    let identity = holder.current();
-    identity.check(holder.clock().now())?;
-    let stream = connect(&holder.detour(address), Arc::clone(&identity.client), deadline).await?;
+    stream: TlsStream<TcpStream>,
+) -> Result<Revocable<()>, ConnectError> {
     // Each cluster has its own root certificate. This check is for two clusters that were configured with the same one.
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     match chain.first().map(|leaf| certificate::read(leaf)) {
-        Some(Ok(read)) if read.subject.cluster_id == identity.subject.cluster_id => Ok(stream),
+        Some(Ok(read)) if read.subject.cluster_id == holder.current().subject.cluster_id => {
+            let revoked = rights_lost(holder, &read, chain);
+            Ok(Revocable::new(stream.into(), (), revoked))
+        }
         _ => Err(ConnectError::Untrusted {
             address: address.to_owned(),
             reason: "its certificate belongs to another cluster".into(),
@@ -301,7 +333,7 @@ fn alert_text(alert: &str) -> String {
 
 fn classify(address: &str, error: &io::Error) -> ConnectError {
     let address = address.to_owned();
-    let time = |at: UnixTime| clock::text(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(at.as_secs()));
+    let time = |at: UnixTime| clock::text(SystemTime::UNIX_EPOCH + Duration::from_secs(at.as_secs()));
     let Some(tls) = tls_error(error) else {
         return ConnectError::NotAManager {
             address,

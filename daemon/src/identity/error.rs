@@ -44,7 +44,7 @@ pub enum Error {
     /// The certificate has expired.
     #[error(
         "the certificate of node {node_id} expired at {until} and this machine's clock says {now}: set the clock if it is \
-         wrong; otherwise use `skep swarm leave` and join again"
+         wrong; otherwise run `skep swarm leave --force`, and then the command that `skep swarm join-token` prints on a manager"
     )]
     Expired {
         /// Id of the node.

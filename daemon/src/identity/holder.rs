@@ -1,5 +1,7 @@
-//! The current identity of a running node. A new certificate applies to new connections only.
+//! The current identity of a running node. A new certificate applies to new connections only. A new root certificate
+//! also closes the connections of nodes that it does not accept.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,6 +19,8 @@ struct Inner {
     dir: PathBuf,
     clock: Clock,
     current: watch::Sender<Arc<Identity>>,
+    /// The ids of the nodes that were removed from the swarm.
+    removed: watch::Sender<BTreeSet<String>>,
     wake: Notify,
     seal: Seal,
     /// Held while the files are written.
@@ -30,7 +34,16 @@ impl Holder {
     pub fn new(dir: PathBuf, identity: Identity, clock: Clock) -> Self {
         let current = watch::Sender::new(Arc::new(identity));
         let (seal, writing, detour) = (Seal::default(), Mutex::default(), Mutex::default());
-        Self(Arc::new(Inner { dir, clock, current, wake: Notify::new(), seal, writing, detour }))
+        Self(Arc::new(Inner {
+            dir,
+            clock,
+            current,
+            removed: watch::Sender::default(),
+            wake: Notify::new(),
+            seal,
+            writing,
+            detour,
+        }))
     }
 
     /// The current identity.
@@ -41,6 +54,15 @@ impl Holder {
     /// Subscribes to changes of the identity.
     pub fn watch(&self) -> watch::Receiver<Arc<Identity>> {
         self.0.current.subscribe()
+    }
+
+    /// Sets the ids of the nodes that were removed from the swarm. Their open connections are closed.
+    pub(crate) fn set_removed_nodes(&self, ids: BTreeSet<String>) {
+        self.0.removed.send_replace(ids);
+    }
+
+    pub(super) fn removed_nodes(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.0.removed.subscribe()
     }
 
     /// Writes a new identity of this node to disk, then makes it the current one. Blocks while it writes.

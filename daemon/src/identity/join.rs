@@ -29,7 +29,7 @@ const ROOT_DEADLINE: Duration = Duration::from_secs(12);
 const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// The size limit of an answer. Certificates are much smaller.
-const MAX_ANSWER: usize = 64 * 1024;
+pub(super) const MAX_ANSWER: usize = 64 * 1024;
 
 /// Why a node could not join.
 #[derive(Debug, thiserror::Error)]

@@ -2,10 +2,12 @@
 //!
 //! [`join()`] requests the first certificate, and [`renew`] the next ones. [`serve`] adds the verified identity of the caller to
 //! each request; without a certificate, a caller reaches only the certificate authority. [`Dialer`] connects to other nodes and
-//! verifies their certificates. The gRPC services check the role of the caller.
+//! verifies their certificates. The gRPC services check the role of the caller. Both ends close a connection when the other
+//! one loses its rights.
 
 pub(crate) mod accept;
 mod clock;
+mod connection;
 mod connection_slots;
 mod dial;
 mod error;
@@ -25,8 +27,9 @@ use std::time::{Duration, SystemTime};
 use skep_manager::ca::{self, Issuer, certificate};
 use skep_manager::peer::Peer;
 use skep_proto::v1::{CertificateIssuer, Role};
-use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
 pub use clock::Clock;
@@ -54,6 +57,9 @@ pub struct Identity {
     key_pem: String,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
+    /// Verifies the certificates of nodes of either role.
+    verifier: Arc<dyn ClientCertVerifier>,
+    clock: Clock,
 }
 
 impl std::fmt::Debug for Identity {
@@ -86,7 +92,7 @@ impl Identity {
         let (subject, public_key) = certificate::issuer(issuer)?;
         let issuer = CertificateIssuer { subject: subject.into(), public_key: public_key.into() };
         let authorities = trusted.into_iter().chain(chain[1..].iter().cloned()).collect();
-        let tls = tls::configs(root_pem, chain, key_pem, read.not_before, clock)?;
+        let tls = tls::configs(root_pem, chain, key_pem, clock)?;
         Ok(Self {
             subject: read.subject,
             not_before: read.not_before,
@@ -98,6 +104,8 @@ impl Identity {
             key_pem: key_pem.to_owned(),
             server: tls.server,
             client: tls.client,
+            verifier: tls.verifier,
+            clock: clock.clone(),
         })
     }
 
@@ -115,6 +123,17 @@ impl Identity {
     /// The certificates of the CAs that this node knows: the trusted root, and those that have signed its certificate.
     pub fn authorities(&self) -> &[CertificateDer<'static>] {
         &self.authorities
+    }
+
+    /// Whether the trusted root has issued this chain of certificates, whatever the time is.
+    fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let earliest = UnixTime::since_unix_epoch(Duration::ZERO);
+        chain.split_first().is_some_and(|(leaf, rest)| self.verifier.verify_client_cert(leaf, rest, earliest).is_ok())
+    }
+
+    /// The clock with which the TLS settings check certificates.
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.clock
     }
 
     /// The root certificate, PEM.
@@ -143,12 +162,21 @@ impl Identity {
     /// # Errors
     /// [`Error::Expired`], [`Error::NotYetValid`].
     pub fn check(&self, now: SystemTime) -> Result<(), Error> {
-        let (node_id, now_text) = (self.subject.node_id.clone(), clock::text(now));
-        if now > self.not_after {
-            return Err(Error::Expired { node_id, until: clock::text(self.not_after), now: now_text });
-        }
         if now < self.not_before {
-            return Err(Error::NotYetValid { node_id, from: clock::text(self.not_before), now: now_text });
+            let node_id = self.subject.node_id.clone();
+            return Err(Error::NotYetValid { node_id, from: clock::text(self.not_before), now: clock::text(now) });
+        }
+        self.check_expiry(now)
+    }
+
+    /// Checks that the certificate has not expired at this time. Other nodes accept it before its validity begins.
+    ///
+    /// # Errors
+    /// [`Error::Expired`].
+    pub fn check_expiry(&self, now: SystemTime) -> Result<(), Error> {
+        if now > self.not_after {
+            let node_id = self.subject.node_id.clone();
+            return Err(Error::Expired { node_id, until: clock::text(self.not_after), now: clock::text(now) });
         }
         Ok(())
     }

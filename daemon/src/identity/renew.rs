@@ -1,7 +1,7 @@
 //! Renews the certificate at a random time between 50 and 80 % of its lifetime, so that the nodes of a large cluster do not renew at
 //! the same time. Renews it at once when the node's role changes. Failures are retried with increasing pauses.
 //!
-//! With an expired certificate, a node can't connect to managers. The only manager of a cluster then signs its own certificate.
+//! With an expired certificate, a node can't connect to managers. A manager then signs its own certificate.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +18,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// The longest pause between checks of the wall clock, which may jump after a suspend or with NTP.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The shortest pause after a renewal. If the clock is far ahead, every new certificate is due at once.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ enum RenewalFailure {
 pub type Authority = (Issuer, Duration);
 
 /// Renews the certificate until `stop` is cancelled. `managers` returns the addresses to try, in this order; `authority` returns the
-/// cluster's CA if this node is the only manager.
+/// cluster's CA if this node is a manager that can't get a valid certificate from another one.
 ///
 /// Returns a message if the node was removed from the cluster. A quorum has confirmed that, or has rotated the root CA since then.
 pub async fn renew(
@@ -96,7 +96,7 @@ async fn run(
                 let until = super::clock::text(identity.not_after);
                 tracing::info!(node.id = identity.subject.node_id, role, until, "certificate renewed");
                 (failures, urgent) = (0, false);
-                min_pause = pause_after_renewal(identity.not_after, holder.clock().now());
+                min_pause = pause_after_renewal(identity.not_after, holder.clock().now().max(identity.not_before));
                 fraction = rand::rng().random_range(0.5..0.8);
             }
             Err(error @ (RenewalFailure::Removed { .. } | RenewalFailure::UnknownCa { .. })) => {
@@ -113,7 +113,7 @@ async fn run(
 fn report(holder: &Holder, error: &RenewalFailure, now: SystemTime) {
     let identity = holder.current();
     let (id, until) = (identity.subject.node_id.as_str(), super::clock::text(identity.not_after));
-    if identity.check(now).is_err() {
+    if identity.check_expiry(now).is_err() {
         tracing::error!(node.id = id, until, error = %error, "the certificate has expired and can't be renewed");
     } else {
         tracing::warn!(node.id = id, until, error = %error, "the certificate can't be renewed; retrying");
@@ -165,7 +165,7 @@ async fn replace_identity(holder: &Holder, identity: Identity) -> Result<std::sy
 
 async fn request_from(holder: &Holder, address: &str) -> Result<Identity, RenewalFailure> {
     let refused = |reason: String| RenewalFailure::Refused { address: address.to_owned(), reason };
-    holder.current().check(holder.clock().now())?;
+    holder.current().check_expiry(holder.clock().now())?;
     let channel = Dialer::new(holder.clone()).channel(address, CONNECT_DEADLINE).map_err(|e| refused(e.to_string()))?;
     let (key_pem, csr) = certificate::request().map_err(Error::from)?;
     let request = IssueCertificateRequest {
@@ -186,7 +186,7 @@ async fn request_from(holder: &Holder, address: &str) -> Result<Identity, Renewa
         })?
         .into_inner();
     let identity = Identity::new(&answer.root_pem, &answer.chain_pem, &key_pem, holder.clock())?;
-    identity.check(holder.clock().now())?;
+    identity.check_expiry(holder.clock().now())?;
     Ok(identity)
 }
 

@@ -3,20 +3,14 @@
 //! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is closed after
 //! a deadline.
 
-use std::future::Future;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use skep_manager::ca::certificate;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +19,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::accept::{ACCEPT_QUEUE, Accepted, accept};
+use super::connection::{Revocable, rights_lost};
 use super::connection_slots::{ConnectionLimits, ConnectionSlots};
 use super::guard::{Caller, GuardLayer, PeerCheck};
 use super::{Error, Holder};
@@ -109,77 +104,33 @@ fn connection(
     holder: &Holder,
     unauthenticated: &ConnectionSlots,
     close_all: &CancellationToken,
-) -> Connection {
-    let leaf = stream.get_ref().1.peer_certificates().and_then(<[CertificateDer<'_>]>::first);
+) -> Revocable<Caller> {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     // The handshake has verified the signature of the certificate. This checks the cluster id.
-    let peer = leaf
+    let certificate = chain
+        .first()
         .and_then(|leaf| certificate::read(leaf).ok())
-        .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id)
-        .map(|read| (read.subject, read.not_after));
-    let close_all = close_all.clone().cancelled_owned();
-    let closed: Pin<Box<dyn Future<Output = ()> + Send>> = if peer.is_some() {
-        Box::pin(close_all)
-    } else {
-        let slot = unauthenticated.take(address.ip());
-        Box::pin(async move {
-            tokio::select! { () = close_all => {} () = sleep(UNAUTHENTICATED_DEADLINE) => {} () = slot.evicted().cancelled() => {} }
-        })
+        .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
+    let revoked = match &certificate {
+        Some(certificate) => rights_lost(holder, certificate, chain),
+        None => {
+            let slot = unauthenticated.take(address.ip());
+            Box::pin(async move {
+                slot.evicted().run_until_cancelled(sleep(UNAUTHENTICATED_DEADLINE)).await;
+                "connections without a certificate are limited"
+            })
+        }
     };
-    Connection { stream, caller: Caller { address: Some(address), peer }, closed }
+    let close_all = close_all.clone();
+    let closed = async move { close_all.run_until_cancelled(revoked).await.unwrap_or("the server has stopped") };
+    let peer = certificate.map(|read| (read.subject, read.not_after));
+    Revocable::new(stream.into(), Caller { address: Some(address), peer }, Box::pin(closed))
 }
 
-/// A connection after its handshake. Reads fail as soon as `closed` is ready.
-struct Connection {
-    stream: TlsStream<TcpStream>,
-    caller: Caller,
-    closed: Pin<Box<dyn Future<Output = ()> + Send>>,
-}
-
-impl Connected for Connection {
+impl Connected for Revocable<Caller> {
     type ConnectInfo = Caller;
 
     fn connect_info(&self) -> Caller {
-        self.caller.clone()
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if self.closed.as_mut().poll(context).is_ready() {
-            // A completed future must not be polled again. The new one makes all later reads fail too.
-            self.closed = Box::pin(std::future::ready(()));
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        Pin::new(&mut self.stream).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, data)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        self.peer.clone()
     }
 }

@@ -1,18 +1,24 @@
 //! TLS settings: version 1.3, HTTP/2, and certificates of the cluster's root on both sides. Session resumption is off, because a
 //! resumed session would continue with the old certificate after its renewal.
+//!
+//! Members accept a certificate before its validity begins. That only shows that the clock of this node or of the signing manager
+//! was wrong, and a refusal would separate the nodes until that time.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
+    SignatureScheme,
+};
 
 use skep_manager::ca::certificate;
 
@@ -24,14 +30,14 @@ const ALPN: &[u8] = b"h2";
 pub(super) struct Configs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
+    pub(super) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Creates the settings. Checks that the root has signed the certificate chain; `valid_at` is a time at which the chain is valid.
+/// Creates the settings. Checks that the root has signed the certificate chain.
 pub(super) fn configs(
     root_pem: &str,
     chain: Vec<CertificateDer<'static>>,
     key_pem: &str,
-    valid_at: SystemTime,
     clock: &Clock,
 ) -> Result<Configs, Error> {
     let tls = |e: rustls::Error| Error::Tls(e.to_string());
@@ -41,14 +47,16 @@ pub(super) fn configs(
         .allow_unauthenticated()
         .build()
         .map_err(|e| Error::Tls(e.to_string()))?;
-    let valid_at = UnixTime::since_unix_epoch(valid_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+    let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ExpiryOnly(verifier));
+    let managers = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
+    let managers = managers.map_err(|e| Error::Tls(e.to_string()))?;
     if let Some((leaf, rest)) = chain.split_first() {
-        verifier.verify_client_cert(leaf, rest, valid_at).map_err(tls)?;
+        verifier.verify_client_cert(leaf, rest, UnixTime::since_unix_epoch(Duration::ZERO)).map_err(tls)?;
     }
     let mut server = ServerConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(tls)?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(Arc::clone(&verifier))
         .with_single_cert(chain.clone(), key(key_pem)?)
         .map_err(tls)?;
     server.alpn_protocols = vec![ALPN.to_vec()];
@@ -57,22 +65,18 @@ pub(super) fn configs(
     let client = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(tls)?
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ExpiryOnly(managers)))
         .with_client_auth_cert(chain, key(key_pem)?)
         .map_err(tls)?;
-    Ok(Configs { server: Arc::new(server), client: client_defaults(client) })
+    Ok(Configs { server: Arc::new(server), client: client_defaults(client), verifier })
 }
 
 /// Client settings for a connection to a certain node. Certificates of workers are client certificates without a host name, so
 /// they are verified like those of clients, and the node id is compared.
 pub(super) fn for_node(identity: &super::Identity, node_id: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
     let tls = |e: rustls::Error| Error::Tls(e.to_string());
-    let roots = Arc::new(roots(&identity.root_pem)?);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .build()
-        .map_err(|e| Error::Tls(e.to_string()))?;
-    let member =
-        NodeVerifier { verifier, node_id: node_id.to_owned(), cluster_id: identity.subject.cluster_id.clone() };
+    let member = NodeVerifier::new(identity, Some(node_id));
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(tls)?
@@ -80,6 +84,18 @@ pub(super) fn for_node(identity: &super::Identity, node_id: &str, clock: &Clock)
         .with_custom_certificate_verifier(Arc::new(member))
         .with_client_auth_cert(super::chain(&identity.chain_pem)?, key(&identity.key_pem)?)
         .map_err(tls)?;
+    Ok(client_defaults(config))
+}
+
+/// Client settings for reading the clock of a node, which must work with any clocks: the node's certificate may have expired, and
+/// this node shows none. `node_id`: `None` accepts any node of the cluster.
+pub(super) fn for_clock(identity: &super::Identity, node_id: Option<&str>) -> Result<Arc<ClientConfig>, Error> {
+    let config = ClientConfig::builder_with_details(provider(), Arc::new(Clock::new(|| SystemTime::UNIX_EPOCH)))
+        .with_protocol_versions(&[&TLS13])
+        .map_err(|e| Error::Tls(e.to_string()))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(identity, node_id)))
+        .with_no_client_auth();
     Ok(client_defaults(config))
 }
 
@@ -136,12 +152,116 @@ fn key(pem: &str) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|e| Error::Pem { what: "private key", reason: e.to_string() })
 }
 
-/// Accepts only the certificate of one node of the cluster.
+/// Verifies like the inner verifier, but also accepts certificates whose validity has not begun.
+#[derive(Debug)]
+struct ExpiryOnly<V: ?Sized>(Arc<V>);
+
+/// Calls `verify` with `now`, and again with a later time while a certificate of the chain is not valid yet.
+fn ignoring_start<T>(
+    mut now: UnixTime,
+    verify: impl Fn(UnixTime) -> Result<T, rustls::Error>,
+) -> Result<T, rustls::Error> {
+    // A chain has up to three certificates below the root.
+    for _ in 0..3 {
+        match verify(now) {
+            Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
+                now = not_before;
+            }
+            verified => return verified,
+        }
+    }
+    verify(now)
+}
+
+impl ClientCertVerifier for ExpiryOnly<dyn ClientCertVerifier> {
+    fn client_auth_mandatory(&self) -> bool {
+        self.0.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        ignoring_start(now, |at| self.0.verify_client_cert(leaf, chain, at))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+impl ServerCertVerifier for ExpiryOnly<WebPkiServerVerifier> {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        ignoring_start(now, |at| self.0.verify_server_cert(leaf, chain, name, ocsp, at))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+/// Accepts only the certificate of one node of the cluster, or of any.
 #[derive(Debug)]
 struct NodeVerifier {
     verifier: Arc<dyn ClientCertVerifier>,
-    node_id: String,
+    node_id: Option<String>,
     cluster_id: String,
+}
+
+impl NodeVerifier {
+    fn new(identity: &super::Identity, node_id: Option<&str>) -> Self {
+        let (verifier, cluster_id) = (Arc::clone(&identity.verifier), identity.subject.cluster_id.clone());
+        Self { verifier, node_id: node_id.map(str::to_owned), cluster_id }
+    }
 }
 
 impl ServerCertVerifier for NodeVerifier {
@@ -155,10 +275,11 @@ impl ServerCertVerifier for NodeVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.verifier.verify_client_cert(leaf, chain, now)?;
         let read = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?;
-        if read.subject.node_id == self.node_id && read.subject.cluster_id == self.cluster_id {
+        let expected = self.node_id.as_ref().unwrap_or(&read.subject.node_id);
+        if read.subject.node_id == *expected && read.subject.cluster_id == self.cluster_id {
             return Ok(ServerCertVerified::assertion());
         }
-        Err(rustls::Error::General(format!("node {} answers instead of node {}", read.subject.node_id, self.node_id)))
+        Err(rustls::Error::General(format!("node {} answers instead of node {expected}", read.subject.node_id)))
     }
 
     fn verify_tls12_signature(

@@ -10,6 +10,7 @@
 
 mod allocate;
 pub mod assignment;
+pub mod clocks;
 mod constraint;
 mod cron;
 mod defaults;
@@ -58,6 +59,8 @@ pub struct Inputs {
     pub heartbeats: OrdMap<String, Heartbeat>,
     /// Answers of the hosts of nodes that send no heartbeats, by node id.
     pub answers: OrdMap<String, PortAnswer>,
+    /// Why nodes whose daemons run can't open a session, by node id: a message for users.
+    pub locked_out: OrdMap<String, String>,
     /// When this manager learned that a node is disconnected, by node id. Known since before it was elected, if it was a manager
     /// then. Times are of the monotonic clock.
     pub disconnected: OrdMap<String, i64>,

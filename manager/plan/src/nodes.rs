@@ -3,7 +3,7 @@
 //! After three missed heartbeats, managers try to connect to the node's daemon. If the host does not answer, the node is down
 //! and its tasks are replaced. If the host refuses the connection, only the daemon has stopped: the node is disconnected, and
 //! its tasks are replaced after a longer timeout. If the daemon accepts the connection, the node is slow and keeps its tasks.
-//! The next heartbeat makes the node ready again.
+//! But if its certificate or its clock prevents a session, it is down. The next heartbeat makes the node ready again.
 //!
 //! A node that received a certificate but never connected is removed, because its join was interrupted.
 
@@ -66,9 +66,12 @@ impl DirtyNodes {
         let answers = last.answers.diff(&inputs.answers).map(|item| match item {
             DiffItem::Update { old: (id, _), .. } | DiffItem::Add(id, _) | DiffItem::Remove(id, _) => id,
         });
+        let locked_out = last.locked_out.diff(&inputs.locked_out).map(|item| match item {
+            DiffItem::Update { old: (id, _), .. } | DiffItem::Add(id, _) | DiffItem::Remove(id, _) => id,
+        });
         let changed = difference.nodes.iter().filter_map(|(old, new)| Some(&new.as_ref().or(old.as_ref())?.id));
         let expired = self.by_time.range(..(inputs.clock_ns.saturating_add(1), String::new())).map(|(_, id)| id);
-        heartbeats.chain(answers).chain(changed).chain(expired).cloned().collect()
+        heartbeats.chain(answers).chain(locked_out).chain(changed).chain(expired).cloned().collect()
     }
 
     fn set_deadline(&mut self, id: String, deadline: Option<i64>) {
@@ -164,6 +167,16 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
         Some(since_ns) if heartbeat.is_none() && answer == PortAnswer::Refused => silence.max(now - since_ns),
         _ => silence,
     };
+    let is_silent = match node_state(node) {
+        NodeState::Down => heartbeat.is_none() || since_heartbeat > timeout,
+        _ => silence > timeout,
+    };
+    let locked_out = inputs.locked_out.get(&node.id).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
+    if let Some(message) = locked_out.filter(|message| **message != node.status().message).cloned() {
+        let state = NodeState::Down.into();
+        set_status(draft, node, NodeStatus { state, message, machine_answers: true, ..NodeStatus::default() });
+        return Some(now);
+    }
     let (state, message) = match node_state(node) {
         NodeState::Down if left => return None,
         _ if left => (NodeState::Down, "left the swarm"),

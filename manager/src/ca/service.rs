@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use super::issuer::Issuer;
 use super::root::{self, BACKDATE, RootCa};
 use super::token::{JoinToken, Validity};
+use crate::clocks;
 use crate::peer::{self, Address, Peer};
 
 /// Longest host name on Linux.
@@ -38,6 +39,10 @@ pub trait NodeRegistry: Send + Sync + 'static {
     fn known_cluster(&self) -> Option<Arc<Cluster>>;
     /// A node. `None` if it does not exist or was removed.
     async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status>;
+    /// The current time. If the clocks of the managers differ and none has a majority: all their times, this manager's first.
+    fn times(&self) -> Vec<SystemTime> {
+        vec![SystemTime::now()]
+    }
     /// The id of the node with this host name that is known from another swarm and has not joined yet.
     fn expected_id(&self, _hostname: &str) -> Option<String> {
         None
@@ -151,7 +156,6 @@ impl CaService {
         &self,
         request: &IssueCertificateRequest,
         address: Option<SocketAddr>,
-        now: SystemTime,
     ) -> Result<IssueCertificateResponse, Status> {
         // Callers are not authenticated. To protect the quorum from load, check first whether this cluster has issued the token.
         if let Some(known) = self.registry.known_cluster()
@@ -163,6 +167,13 @@ impl CaService {
         let cluster = self.registry.cluster().await?;
         let role = check_token(&request.token, &load(&cluster)?, &cluster)?;
         let issuer = issuer(&cluster)?;
+        let node_time = node_time(request);
+        let distance = |time: &SystemTime| clocks::offset(*time, node_time).unsigned_abs();
+        let now = self.registry.times().into_iter().min_by_key(distance).unwrap_or_else(SystemTime::now);
+        // Only new nodes are refused for this: members accept certificates whose validity has not begun.
+        if node_time + BACKDATE < now {
+            return Err(wrong_clock(node_time, now));
+        }
         let mut node_id = skep_proto::id::new();
         if let Some(expected) = self.registry.expected_id(&request.hostname) {
             node_id = expected;
@@ -183,12 +194,7 @@ impl CaService {
     }
 
     /// Issues a certificate to an existing node, with the role that the node has now.
-    async fn renew(
-        &self,
-        request: &IssueCertificateRequest,
-        peer: &Peer,
-        now: SystemTime,
-    ) -> Result<IssueCertificateResponse, Status> {
+    async fn renew(&self, request: &IssueCertificateRequest, peer: &Peer) -> Result<IssueCertificateResponse, Status> {
         let cluster = self.registry.cluster().await?;
         let removed = || peer::removed(peer);
         if peer.cluster_id != cluster.id {
@@ -198,6 +204,7 @@ impl CaService {
         let role = node.spec().role();
         let issuer = issuer(&cluster)?;
         let subject = Peer { role, ..peer.clone() };
+        let now = self.registry.times().first().copied().unwrap_or_else(SystemTime::now);
         let chain_pem = sign(&issuer, request, &subject, certificate_lifetime(&cluster), now)?;
         if node.certificate_role() != role {
             self.registry.set_certificate_role(&peer.node_id, role).await?;
@@ -225,10 +232,9 @@ impl CertificateAuthority for CaService {
         let peer = request.extensions().get::<Peer>().cloned();
         let address = request.extensions().get::<Address>().map(|address| address.0);
         let request = request.into_inner();
-        let now = SystemTime::now();
         let answer = match peer {
-            _ if !request.token.is_empty() => self.admit(&request, address, now).await,
-            Some(peer) => self.renew(&request, &peer, now).await,
+            _ if !request.token.is_empty() => self.admit(&request, address).await,
+            Some(peer) => self.renew(&request, &peer).await,
             None => Err(Status::unauthenticated("a join token or a valid node certificate is needed")),
         };
         if let Err(status) = &answer {
@@ -280,25 +286,24 @@ fn sign(
     lifetime: Duration,
     now: SystemTime,
 ) -> Result<String, Status> {
-    // The certificate must be valid at the time of the node's clock.
-    let node_time = SystemTime::UNIX_EPOCH + Duration::from_nanos(u64::try_from(request.now_ns).unwrap_or_default());
-    let is_behind = now.duration_since(node_time).is_ok_and(|behind| behind > BACKDATE);
-    let is_ahead = node_time.duration_since(now).is_ok_and(|ahead| ahead >= lifetime);
-    if is_behind || is_ahead {
-        let (direction, difference) = if is_behind {
-            ("behind", now.duration_since(node_time))
-        } else {
-            ("ahead of", node_time.duration_since(now))
-        };
-        return Err(Reason::Clock.status(format!(
-            "the node's clock is {} s {direction} the manager's; set it and try again",
-            difference.unwrap_or_default().as_secs()
-        )));
+    // The certificate must not have expired by the node's clock.
+    if node_time(request) >= now + lifetime {
+        return Err(wrong_clock(node_time(request), now));
     }
     issuer.sign(&request.csr, subject, lifetime, now).map_err(|error| match error {
         root::Error::Request(_) => Reason::Request.status(error.to_string()),
         _ => Status::internal(error.to_string()),
     })
+}
+
+fn node_time(request: &IssueCertificateRequest) -> SystemTime {
+    SystemTime::UNIX_EPOCH + skep_proto::time::duration(request.now_ns)
+}
+
+fn wrong_clock(node_time: SystemTime, now: SystemTime) -> Status {
+    let difference = clocks::difference(clocks::offset(node_time, now));
+    Reason::Clock
+        .status(format!("the node's clock is {difference} the manager's; set the one that is wrong, and try again"))
 }
 
 fn response(issuer: &Issuer, subject: Peer, chain_pem: String) -> IssueCertificateResponse {

@@ -45,7 +45,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
         next.unlock_key = rand::random::<[u8; 32]>().to_vec().into();
     }
     let forced = next.spec().force_rotate != force_rotate;
-    change_ca(&call.view.state, &mut next, forced, request.root_ca.as_ref())?;
+    change_ca(&call.view.state, &mut next, forced, request.root_ca.as_ref(), control.clocks.now())?;
     let root = next.root_ca.clone().unwrap_or_default();
     let tokens = next.join_tokens.get_or_insert_default();
     if request.rotate_worker_token {
@@ -59,9 +59,15 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
 }
 
 /// Starts a rotation of the root CA if the request wants one.
-fn change_ca(state: &State, next: &mut Cluster, forced: bool, given: Option<&RootCa>) -> Result<(), Status> {
-    let started = ca::rotation::change(next, forced, given, SystemTime::now())
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+fn change_ca(
+    state: &State,
+    next: &mut Cluster,
+    forced: bool,
+    given: Option<&RootCa>,
+    now: SystemTime,
+) -> Result<(), Status> {
+    let started =
+        ca::rotation::change(next, forced, given, now).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let is_old = |node: &&std::sync::Arc<Node>| {
         let description = node.description();
         !description.root_ca_pem.is_empty() && description.certificate_issuer.is_none()

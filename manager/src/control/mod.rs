@@ -19,6 +19,7 @@ mod tasks;
 pub(crate) use errors::{invalid, is_leaderless, kind_name, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
+pub(crate) use route::is_connection_lost;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -30,6 +31,7 @@ use skep_state::State;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
+use crate::clocks::Clocks;
 use crate::leader_channel::LeaderChannel;
 use crate::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
@@ -51,6 +53,7 @@ pub struct Control {
     pub(crate) store: Arc<Store>,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) dialer: Arc<dyn Dialer>,
+    pub(crate) clocks: Clocks,
     /// The channel to the leader.
     pub(crate) leader: LeaderChannel,
     /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same time would
@@ -82,6 +85,7 @@ impl Control {
             store,
             liveness,
             dialer,
+            clocks: Clocks::default(),
             leader,
             creating_network: Arc::default(),
             last_successor: Arc::default(),
@@ -114,6 +118,18 @@ impl Control {
             // The node was removed, or this manager has not applied its creation. Another manager may know.
             None => Err(Status::unavailable(format!("node {} is not known to this manager", peer.node_id))),
         }
+    }
+
+    /// Returns when the caller of a request is demoted or removed. Streams for managers end then. Never returns for the Engine API
+    /// of this node.
+    pub(crate) fn caller_demoted<T>(&self, request: &Request<T>) -> futures::future::BoxFuture<'static, ()> {
+        let Some(peer) = request.extensions().get::<Peer>().cloned() else { return Box::pin(std::future::pending()) };
+        let (store, mut applied) = (Arc::clone(&self.store), self.store.applied());
+        Box::pin(async move {
+            let is_manager =
+                || store.view().state.node(&peer.node_id).is_some_and(|n| n.spec().role() == Role::Manager);
+            while is_manager() && applied.changed().await.is_ok() {}
+        })
     }
 
     /// A state that contains everything that was acknowledged before this call.
@@ -303,7 +319,8 @@ macro_rules! control_calls {
                 request: Request<skep_proto::v1::WatchEventsRequest>,
             ) -> Result<Response<Self::WatchEventsStream>, Status> {
                 route::authorise(self, &request)?;
-                Ok(Response::new(events::watch(&self.store, self.stop.clone())))
+                let events = events::watch(&self.store, self.stop.clone());
+                Ok(Response::new(Box::pin(futures::StreamExt::take_until(events, self.caller_demoted(&request)))))
             }
         }
     };

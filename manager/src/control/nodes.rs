@@ -152,8 +152,8 @@ fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
 /// The message of a node whose state is still the one that the last leader knew. `skep status` shows it.
 const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 
-/// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, and whether the leader
-/// still waits for the node's first heartbeat.
+/// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, whose clock is
+/// wrong, and whether the leader still waits for the node's first heartbeat.
 fn show(control: &Control, node: &Node) -> Node {
     let mut shown = node.clone();
     if let Some(status) = &mut shown.status
@@ -162,6 +162,14 @@ fn show(control: &Control, node: &Node) -> Node {
         && control.liveness.awaits(&node.id)
     {
         NO_HEARTBEAT_YET.clone_into(&mut status.message);
+    }
+    let is_self = node.manager.as_ref().is_some_and(|manager| manager.raft_id == control.raft.id());
+    if let Some(status) = &mut shown.status
+        && status.state() == NodeState::Ready
+        && !status.machine_answers
+        && let Some(message) = control.clocks.node_message(node, is_self)
+    {
+        status.message = message;
     }
     if let Some(manager) = &mut shown.manager {
         if manager.raft_id == control.raft.id()

@@ -210,7 +210,7 @@ fn should_retry(status: &Status, elapsed: Duration, in_time: bool) -> bool {
 }
 
 /// Whether the connection was lost during the call, for example because the leader's process was killed.
-fn is_connection_lost(status: &Status) -> bool {
+pub(crate) fn is_connection_lost(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         if error.is::<tonic::transport::Error>() {

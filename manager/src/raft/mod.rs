@@ -124,6 +124,11 @@ pub trait Dialer: Send + Sync + 'static {
         failure_detector::probe_port(address)
     }
 
+    /// The clock of the node `node_id` at `address`, also if a certificate has expired. `None`: the node does not answer.
+    fn read_clock(&self, _address: &str, _node_id: &str) -> BoxFuture<'static, Option<crate::clocks::NodeClock>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// The value of the metadata key [`PROOF`] in each call. The [`Authorizer`] of the other manager checks it.
     fn proof(&self) -> Option<http::HeaderValue> {
         None

@@ -7,6 +7,7 @@ mod assignments;
 mod autolock;
 mod backups;
 mod build;
+mod certificates;
 mod clients;
 mod compatibility;
 mod containers;

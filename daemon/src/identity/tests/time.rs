@@ -12,15 +12,10 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
     let error = error_of(&own, &manager).await;
     assert!(error.contains("expired at") && error.contains("clock says"), "{error}");
 
-    let early = manager.node(state.identity(Role::Worker, DAY, &Clock::default()), past.clone());
-    let error = error_of(&early, &manager).await;
-    assert!(error.contains("valid from") && error.contains("clock says"), "{error}");
-
-    // The certificate is valid only by the node's clock.
-    let theirs = manager.node(state.identity(Role::Worker, DAY * 10, &shifted(DAY * 12, false)), past);
-    let stream = dial::connect(&manager.address, Arc::clone(&theirs.current().client), DEADLINE).await;
-    let error = stream.unwrap_err();
-    assert!(matches!(error, ConnectError::PeerClock { .. }), "the manager's certificate is not valid yet: {error}");
+    // Members accept certificates whose validity has not begun: with a clock that is behind, or from a manager that was ahead.
+    let made = state.identity(Role::Worker, DAY, &shifted(DAY * 3, true));
+    let early = Identity::new(&made.root_pem, &made.chain_pem, &made.key_pem, &past).unwrap();
+    assert_call_succeeds(&manager.node(early, past), &manager).await;
 
     // The manager's own certificate has expired.
     let old = state.identity(Role::Manager, DAY, &shifted(DAY * 3, false));
@@ -30,6 +25,12 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
     assert!(error.contains("valid until"), "{error}");
     let error = expired.join(&state.tokens().worker, &Clock::default()).await.unwrap_err();
     assert!(matches!(error, JoinError::Clock { .. }), "{error}");
+
+    // Its clock and its certificate can still be read, but only as those of this node.
+    let (dialer, old) = (Dialer::new(own), expired.holder.current());
+    let clock = dialer.read_clock(&expired.address, Some(&old.subject.node_id)).await.unwrap();
+    assert!(clock.certificate_expiry == old.not_after && clock.time > Some(old.not_after), "{clock:?}");
+    assert_eq!(dialer.read_clock(&expired.address, Some("another")).await, None);
 }
 
 #[tokio::test]
@@ -47,17 +48,54 @@ async fn a_manager_whose_clock_is_ahead_says_so_to_the_client() {
 
 #[tokio::test]
 async fn a_connection_does_not_outlive_its_certificate() {
-    let state = State::new(DAY);
-    let manager = Manager::start(Arc::clone(&state)).await;
-    let node = manager.node(state.identity(Role::Worker, Duration::from_secs(2), &Clock::default()), Clock::default());
+    let (state, clock) = (State::new(DAY), Clock::default());
+    let manager =
+        Manager::start_as(Arc::clone(&state), state.identity(Role::Manager, DAY, &clock), clock.clone(), None).await;
+    let node = manager.node(state.identity(Role::Worker, HOUR, &Clock::default()), Clock::default());
     let mut client = manager.client(&node);
     let request = report_of(&node);
     client.report(request.clone()).await.unwrap();
-    let until = node.current().not_after;
-    wait_until("the certificate expires", || SystemTime::now() > until).await;
+    clock.set_source(|| SystemTime::now() + HOUR * 2);
     let status = client.report(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status:?}");
     assert!(status.message().contains("has expired since it connected"), "{status:?}");
+}
+
+/// Each end must close the stream by itself: the other one may be an attacker with a copied key.
+#[tokio::test]
+async fn a_stream_ends_when_the_other_node_loses_its_rights() {
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum Loss {
+        Expiry,
+        Rotation,
+        Removal,
+    }
+    for loss in [Loss::Expiry, Loss::Rotation, Loss::Removal] {
+        for by_server in [true, false] {
+            let (state, clock) = (State::new(DAY), Clock::default());
+            // A stopped clock, by which the other certificate has a few seconds left.
+            let at = SystemTime::now() + DAY - Duration::from_secs(3);
+            let late = Clock::new(move || at);
+            let clock_of = |closes: bool| if closes && loss == Loss::Expiry { late.clone() } else { clock.clone() };
+            let lifetime = |closes: bool| if closes { DAY * 2 } else { DAY };
+            let identity = state.identity(Role::Manager, lifetime(by_server), &clock);
+            let manager = Manager::start_as(Arc::clone(&state), identity, clock_of(by_server), None).await;
+            let node = manager.node(state.identity(Role::Worker, lifetime(!by_server), &clock), clock_of(!by_server));
+            let mut stream = manager.client(&node).session(SessionRequest::default()).await.unwrap().into_inner();
+            let (own, other) = if by_server { (&manager.holder, &node) } else { (&node, &manager.holder) };
+            match loss {
+                Loss::Expiry => {}
+                Loss::Rotation => {
+                    let new_root = State::new(DAY).issuer();
+                    own.replace(Identity::issue(&new_root, &own.current().subject, DAY, &clock).unwrap()).unwrap();
+                }
+                Loss::Removal => own.set_removed_nodes([other.current().subject.node_id.clone()].into()),
+            }
+            let ended = async { while let Some(Ok(_)) = stream.next().await {} };
+            let ended = tokio::time::timeout(Duration::from_secs(30), ended).await;
+            assert!(ended.is_ok(), "{loss:?}, by the server: {by_server}");
+        }
+    }
 }
 
 /// By this node's clock, every new certificate is due for renewal at once.
@@ -133,8 +171,6 @@ async fn new_connections_use_the_renewed_certificate_and_open_ones_stay() {
     let joined = manager.join(&manager.state.tokens().worker, &clock).await.unwrap();
     let (first, first_key) = (joined.chain_pem.clone(), joined.key_pem.clone());
     let node = manager.node(joined, clock.clone());
-    let mut stream = manager.client(&node).session(SessionRequest::default()).await.unwrap().into_inner();
-    stream.next().await.unwrap().unwrap();
 
     let stop = CancellationToken::new();
     let address = manager.address.clone();
@@ -162,7 +198,12 @@ async fn new_connections_use_the_renewed_certificate_and_open_ones_stay() {
     let stored = Identity::load(&manager.dir.path().join(&renewed.subject.node_id), &clock).unwrap().unwrap();
     assert_eq!((stored.subject.clone(), stored.root_pem()), (renewed.subject.clone(), renewed.root_pem()));
 
-    // The manager's certificate changes too. The stream was opened with the old certificates and still works.
+    // Both certificates change again. The stream was opened with the old certificates and still works.
+    let own = || Identity::issue(&manager.state.issuer(), &renewed.subject, DAY, &clock).unwrap();
+    node.replace(own()).unwrap();
+    let mut stream = manager.client(&node).session(SessionRequest::default()).await.unwrap().into_inner();
+    stream.next().await.unwrap().unwrap();
+    node.replace(own()).unwrap();
     let next = Identity::issue(&manager.state.issuer(), &manager.holder.current().subject, DAY, &clock).unwrap();
     manager.holder.replace(next).unwrap();
     let shown = dial::connect(&manager.address, Arc::clone(&node.current().client), DEADLINE).await.unwrap();

@@ -172,7 +172,7 @@ impl World {
         let disconnected = disconnected.map(|node| (node.id.clone(), node.meta().updated_ns)).collect();
         let silent = self.workers.iter().filter(|(_, w)| self.now - w.last_beat > 3 * SECOND / 2);
         let answers = silent.map(|(id, w)| (id.clone(), w.answer)).collect();
-        Inputs { heartbeats, answers, disconnected, since_ns: self.elected_ns, clock_ns: self.now }
+        Inputs { heartbeats, answers, disconnected, since_ns: self.elected_ns, clock_ns: self.now, ..Inputs::default() }
     }
 
     /// Another leader plans from now on: it remembers nothing.
