@@ -15,6 +15,7 @@ mod locks;
 mod progress;
 mod pull;
 mod push;
+pub mod redirect;
 mod retry;
 mod search;
 mod session;

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use crate::challenge::Challenge;
 use crate::endpoint::{self, Endpoint};
 use crate::error::{self, Error, Result};
+use crate::redirect::{self, Redirects, is_same_server};
 use crate::{Credentials, Registries, Settings, retry, tls};
 
 /// Maximum size in bytes of a document, such as a manifest, an error or a tag list.
@@ -93,7 +94,10 @@ impl Session {
     ) -> Result<Self> {
         let mut session = Self::new(endpoint, repository, access, credentials, settings)?;
         let response = session.send_once(&Method::GET, session.url("")?, &|request| request, None).await?;
-        session.challenge = challenge_of(response.headers());
+        // After a redirect, another host must not choose the token service that gets the password.
+        if is_same_server(&session.url("")?, response.url()) {
+            session.challenge = challenge_of(response.headers());
+        }
         let known = matches!(response.status(), StatusCode::OK | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if known { Ok(session) } else { Err(session.refused(response).await) }
     }
@@ -169,7 +173,7 @@ impl Session {
             }
             // Some registries answer 403 for an expired token. After a redirect, another host must not get a new token.
             let expired = status == StatusCode::UNAUTHORIZED || (status == StatusCode::FORBIDDEN && used.is_some());
-            let own = response.url().host_str() == url.host_str() && response.url().port() == url.port();
+            let own = is_same_server(&self.url("")?, response.url());
             let Some(challenge) = challenge_of(response.headers()).or_else(|| self.challenge.clone()) else {
                 return Err(self.refused(response).await);
             };
@@ -203,11 +207,29 @@ impl Session {
         customize: &(impl Fn(RequestBuilder) -> RequestBuilder + Send + Sync),
         authorization: Option<&HeaderValue>,
     ) -> Result<Response> {
-        let mut request = customize(self.http.request(method.clone(), url));
-        if let Some(value) = authorization {
-            request = request.header(header::AUTHORIZATION, value);
-        }
-        request.send().await.map_err(|error| self.broken(&error))
+        // Also the first address may be that of another host, because the registry names the addresses of uploads.
+        let prepare = |request, is_own: bool| match authorization.filter(|_| is_own) {
+            Some(value) => customize(request).header(header::AUTHORIZATION, value),
+            None => customize(request),
+        };
+        self.follow(&self.url("")?, method, url, prepare).await
+    }
+
+    /// Sends a request whose credentials are for `server`, and follows redirects.
+    async fn follow(
+        &self,
+        server: &Url,
+        method: &Method,
+        url: Url,
+        prepare: impl Fn(RequestBuilder, bool) -> RequestBuilder + Send + Sync,
+    ) -> Result<Response> {
+        let redirects = Redirects { client: &self.http, server, allow_downgrade: false };
+        redirects.send(method, url, prepare).await.map_err(|error| match error {
+            redirect::Error::Request(error) => self.broken(&error),
+            redirect::Error::TooMany | redirect::Error::Downgrade => {
+                Error::Unreachable { registry: self.endpoint.host.clone(), why: error.to_string(), refused: true }
+            }
+        })
     }
 
     async fn authenticate(&self, challenge: &Challenge) -> Result<HeaderValue> {
@@ -245,13 +267,19 @@ impl Session {
         };
         let mut fields = vec![("service", service)];
         fields.extend(scope.as_deref().map(|scope| ("scope", scope)));
-        let request = if user.identitytoken.is_empty() {
+        let response = if user.identitytoken.is_empty() {
             if !user.username.is_empty() {
                 fields.push(("account", &user.username));
             }
             url.query_pairs_mut().extend_pairs(fields);
-            let request = self.http.get(url);
-            if user.username.is_empty() { request } else { request.header(header::AUTHORIZATION, self.basic()) }
+            let prepare = |request: RequestBuilder, is_own: bool| {
+                if is_own && !user.username.is_empty() {
+                    request.header(header::AUTHORIZATION, self.basic())
+                } else {
+                    request
+                }
+            };
+            self.follow(&url, &Method::GET, url.clone(), prepare).await?
         } else {
             fields.extend([("grant_type", "refresh_token"), ("client_id", "skep")]);
             fields.push(("refresh_token", &user.identitytoken));
@@ -259,9 +287,12 @@ impl Session {
             let mut form = url.clone();
             form.query_pairs_mut().clear().extend_pairs(fields);
             let body = form.query().unwrap_or_default().to_owned();
-            self.http.post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(body)
+            let prepare = |request: RequestBuilder, is_own: bool| {
+                let request = request.header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+                if is_own { request.body(body.clone()) } else { request }
+            };
+            self.follow(&url, &Method::POST, url.clone(), prepare).await?
         };
-        let response = request.send().await.map_err(|error| self.broken(&error))?;
         if response.status() == StatusCode::UNAUTHORIZED {
             let why = self.reason(response).await;
             return Err(Error::Unauthorized { registry: self.endpoint.host.clone(), why });
@@ -335,7 +366,7 @@ impl Session {
 
 pub(crate) fn broken(registry: &str, error: &reqwest::Error) -> Error {
     let why = if error.is_timeout() { "it does not answer in time".to_owned() } else { error::innermost(error) };
-    let refused = (error.is_connect() && !error.is_timeout()) || error.is_redirect();
+    let refused = error.is_connect() && !error.is_timeout();
     Error::Unreachable { registry: registry.to_owned(), why, refused }
 }
 

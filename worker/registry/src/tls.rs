@@ -1,10 +1,10 @@
-//! Creates the HTTP client for a registry, with certificates, timeouts and rules for redirects.
+//! Creates the HTTP client for a registry, with certificates and timeouts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use reqwest::redirect::{Action, Attempt, Policy};
+use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, Identity};
 
 use crate::endpoint::Endpoint;
@@ -15,7 +15,6 @@ use crate::{Settings, error};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_REDIRECTS: usize = 10;
 /// Maximum size of a certificate file in bytes. Usually, they have a few kilobytes.
 const MAX_FILE: u64 = 1 << 20;
 
@@ -28,7 +27,7 @@ pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client>
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
-        .redirect(Policy::custom(follow));
+        .redirect(Policy::none());
     if !endpoint.verify {
         client = client.tls_danger_accept_invalid_certs(true);
     }
@@ -55,18 +54,6 @@ pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client>
     client.build().map_err(|e| {
         wrong(format!("{}; install the package ca-certificates if this system has none", error::innermost(&e)))
     })
-}
-
-/// Limits redirects, and refuses those from HTTPS to HTTP. The client removes credentials in redirects to another host.
-fn follow(attempt: Attempt<'_>) -> Action {
-    let secure = attempt.previous().last().is_some_and(|from| from.scheme() == "https");
-    if attempt.previous().len() > MAX_REDIRECTS {
-        attempt.error("too many redirects")
-    } else if secure && attempt.url().scheme() != "https" {
-        attempt.error("it redirects from https to http")
-    } else {
-        attempt.follow()
-    }
 }
 
 /// The sorted certificate files for a registry.

@@ -1,7 +1,7 @@
 //! Tests with malicious registries.
 #![allow(clippy::unwrap_used)]
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
@@ -23,6 +23,8 @@ fn server(answer: impl Fn(&str) -> String + Send + 'static) -> (String, Arc<Mute
             if request.is_empty() {
                 continue;
             }
+            let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut request);
             // Store the request before answering, because the test checks it after the answer.
             received.lock().unwrap().push(request.to_lowercase());
             let _ = (&stream).write_all(answer(&request).as_bytes());
@@ -43,24 +45,51 @@ fn ann() -> Credentials {
 
 const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"x\"\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
+fn moved(to: &str) -> String {
+    format!("HTTP/1.1 307 Moved\r\nLocation: {to}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+}
+
+/// An answer that names the token service at the host of a request.
+fn needs_token(request: &str) -> String {
+    let host = request.lines().find_map(|line| line.strip_prefix("host: ")).unwrap_or_default();
+    UNAUTHORIZED.replace("Basic realm=\"x\"", &format!("Bearer realm=\"http://{host}/token\",service=\"x\""))
+}
+
 #[tokio::test]
 async fn credentials_do_not_follow_a_redirect_to_another_host() {
-    let (other, received) = server(|_| UNAUTHORIZED.to_owned());
-    let (registry, asked) = server(move |request| {
-        if !request.to_lowercase().contains("authorization: basic") {
-            return UNAUTHORIZED.to_owned();
+    let with_token = Credentials { identitytoken: "secret".to_owned(), ..Credentials::default() };
+    for (redirected, credentials) in
+        [("/manifests/", ann()), ("/v2/", ann()), ("/token", ann()), ("/token", with_token)]
+    {
+        // The other host redirects once more, and then asks for credentials.
+        let (other, received) =
+            server(|request| if request.contains(" /first ") { moved("/second") } else { needs_token(request) });
+        let (registry, _) = server(move |request| match redirected {
+            path if request.lines().next().is_some_and(|line| line.contains(path)) => {
+                moved(&format!("http://{other}/first"))
+            }
+            "/token" => needs_token(request),
+            _ => UNAUTHORIZED.to_owned(),
+        });
+        let (_dir, registries) = registries();
+        let name = Reference::parse(&format!("{registry}/web:1")).unwrap();
+        registries.find(&name, None, &credentials).await.unwrap_err();
+        let received = received.lock().unwrap();
+        assert!(received.iter().any(|request| request.contains(" /second ")), "{redirected}: {received:?}");
+        for secret in ["authorization", "referer", "secret"] {
+            assert!(received.iter().all(|request| !request.contains(secret)), "{redirected}: {received:?}");
         }
-        format!("HTTP/1.1 307 Moved\r\nLocation: http://{other}/x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-    });
+    }
+}
+
+#[tokio::test]
+async fn credentials_follow_a_redirect_within_the_registry() {
+    let (registry, received) =
+        server(|request| if request.contains("/manifests/") { moved("/moved") } else { UNAUTHORIZED.to_owned() });
     let (_dir, registries) = registries();
-    let name = Reference::parse(&format!("{registry}/web:1")).unwrap();
-    registries.find(&name, None, &ann()).await.unwrap_err();
-    assert!(
-        asked.lock().unwrap().iter().any(|request| request.contains("authorization")),
-        "the registry got the credentials"
-    );
+    registries.find(&Reference::parse(&format!("{registry}/web:1")).unwrap(), None, &ann()).await.unwrap_err();
     let received = received.lock().unwrap();
-    assert!(!received.is_empty() && received.iter().all(|request| !request.contains("authorization")), "{received:?}");
+    assert!(received.iter().any(|request| request.contains(" /moved ") && request.contains("authorization")));
 }
 
 #[tokio::test]

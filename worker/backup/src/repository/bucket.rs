@@ -83,6 +83,8 @@ impl Bucket {
             .connect_timeout(CONNECT_TIMEOUT)
             .read_timeout(READ_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
+            // A signature is valid for one address only, and another host would get it as `Referer`.
+            .redirect(reqwest::redirect::Policy::none())
             .build()
             .map_err(|error| with_context("the HTTP client can't be started", &error))?;
         let path = path.trim_matches('/');
