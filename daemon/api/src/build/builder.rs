@@ -200,7 +200,7 @@ async fn checkout(
 ) -> Result<String, String> {
     let token = client.secret(GIT_TOKEN).await?.and_then(|token| String::from_utf8(token).ok());
     let scratch = workspace.directory().map_err(|error| error.to_string())?;
-    git::checkout(repository, token.as_deref(), &scratch, to).await
+    git::checkout(repository, token.as_deref(), &scratch, to).await.map_err(|error| error.to_string())
 }
 
 /// The node's facilities for builds.

@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use reqwest::{Client, header, redirect};
+use reqwest::{Client, Method, Url, header, redirect};
+use skep_registry::redirect::Redirects;
 use tokio::io::AsyncWriteExt;
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT: Duration = Duration::from_secs(10);
 /// Timeout for each read.
 const READ: Duration = Duration::from_secs(60);
-const REDIRECTS: usize = 10;
 /// Maximum size of a file in bytes.
 const MAX_FILE: u64 = 64 << 30;
 
-/// A client for servers that a build names.
+/// A client for servers that a build names. Use it with [`Redirects`].
 pub(super) fn client() -> Result<Client, String> {
     // Another part of the process may have installed a crypto provider already.
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -22,7 +22,7 @@ pub(super) fn client() -> Result<Client, String> {
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT)
         .read_timeout(READ)
-        .redirect(redirect::Policy::limited(REDIRECTS));
+        .redirect(redirect::Policy::none());
     client.build().map_err(|error| skep_common::error_chain(&error))
 }
 
@@ -31,7 +31,11 @@ pub(super) fn client() -> Result<Client, String> {
 pub(super) async fn download(url: &str, to: &Path) -> Result<Option<String>, String> {
     let wrong =
         |error: &dyn std::error::Error| format!("{url} can't be downloaded: {}", skep_common::error_chain(error));
-    let mut response = client()?.get(url).send().await.map_err(|error| wrong(&error))?;
+    let server = Url::parse(url).map_err(|error| wrong(&error))?;
+    let client = client()?;
+    let redirects = Redirects { client: &client, server: &server, allow_downgrade: true };
+    let mut response =
+        redirects.send(&Method::GET, server.clone(), |request, _| request).await.map_err(|error| wrong(&error))?;
     if !response.status().is_success() {
         return Err(format!("{url} can't be downloaded: the server answers {}", response.status()));
     }

@@ -1,192 +1,68 @@
-//! Fetches the files of one commit from a Git repository and its submodules, for builds. Uses version 2 of Git's protocol
-//! over HTTP (gitprotocol-v2(5)). The server is untrusted: the size of its answers is limited, and no file gets out of the
-//! directory.
+//! Fetches the files of one commit from a Git repository and its submodules, for builds. The server is untrusted: it can't
+//! make the daemon use much memory, and no file gets out of the directory.
 
+mod http;
 mod pack;
+mod remote;
 mod submodules;
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use reqwest::{Client, RequestBuilder, Response, header};
+use gix::ObjectId;
+use gix::objs::tree::EntryKind;
+use gix::objs::{CommitRefIter, Kind, TreeRefIter};
+use reqwest::Url;
 use skep_build::{Entry, Incoming, Repository};
+use skep_registry::redirect::is_same_server;
+use tokio_util::sync::CancellationToken;
 
 use super::download::client;
-use pack::{Id, Pack};
+use http::Backend;
+use pack::Pack;
+use remote::Remote;
 
-/// Maximum size of the list of branches and tags that the server returns for one name.
-const MAX_REFERENCES: usize = 1 << 20;
-/// Maximum size of the compressed files, which are read into memory.
-const MAX_PACK: u64 = 1 << 30;
-/// The mode of directories.
-const DIRECTORY: &[u8] = b"40000";
-/// The mode of submodules. Their id is that of a commit in another repository.
-const SUBMODULE: &[u8] = b"160000";
+const HASH: gix::hash::Kind = gix::hash::Kind::Sha1;
+/// Maximum size of a commit, or of the list of one directory: about 200,000 names.
+const MAX_LIST: usize = 8 << 20;
+/// Maximum size of `.gitmodules`.
+const MAX_GITMODULES: usize = 256 << 10;
+/// Maximum length of a path, or of the target of a link, as in Linux.
+const MAX_PATH: usize = 4095;
 /// Maximum depth of directories.
 const MAX_DEPTH: usize = 256;
+/// Maximum memory for the directories of a commit: 100,000 with usual names. A few objects can describe billions.
+const MAX_DIRECTORY_MEMORY: usize = 32 << 20;
+/// The memory for a directory without its path.
+const DIRECTORY_MEMORY: usize = 256;
 /// Maximum number of submodules, with those of submodules.
 const MAX_SUBMODULES: usize = 200;
 
-/// A repository whose server has answered.
-struct Remote {
-    client: Client,
+/// A repository can't be fetched.
+#[derive(Debug, thiserror::Error)]
+#[error("repository {url}: {why}")]
+pub(super) struct Error {
     url: String,
-    /// Value of the `Authorization` header.
-    login: Option<String>,
+    why: io::Error,
 }
 
-/// A packet of the protocol.
-#[derive(Debug, PartialEq, Eq)]
-enum Packet<'a> {
-    Data(&'a [u8]),
-    /// The end of a section or of the answer.
-    End,
+fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
-/// Takes the first packet from a buffer. `None`: it is not complete yet.
-fn packet<'a>(buffer: &mut &'a [u8]) -> Result<Option<Packet<'a>>, String> {
-    let Some((length, rest)) = buffer.split_at_checked(4) else { return Ok(None) };
-    let invalid = || "the server's answer is not one of Git's protocol".to_owned();
-    let length = std::str::from_utf8(length).ok().and_then(|hex| usize::from_str_radix(hex, 16).ok());
-    match length.ok_or_else(invalid)? {
-        0..=2 => {
-            *buffer = rest;
-            Ok(Some(Packet::End))
-        }
-        3 => Err(invalid()),
-        length => Ok(rest.split_at_checked(length - 4).map(|(data, rest)| {
-            *buffer = rest;
-            Packet::Data(data)
-        })),
-    }
+fn too_large(why: &str) -> io::Error {
+    invalid(format!("{why}; clone the repository, and build in its directory"))
 }
 
-/// The body of a request: a command, and its arguments.
-fn command(name: &str, arguments: &[String]) -> Vec<u8> {
-    let line = |text: &str| format!("{:04x}{text}\n", text.len() + 5);
-    let arguments: String = arguments.iter().map(|argument| line(argument)).collect();
-    format!("{}0001{arguments}0000", line(&format!("command={name}"))).into_bytes()
+fn cancelled() -> io::Error {
+    io::Error::other("the build was cancelled")
 }
 
-/// The names that a reference can mean, in Git's order.
-fn candidates(reference: &str) -> Vec<String> {
-    match reference {
-        "" => vec!["HEAD".to_owned()],
-        full if full.starts_with("refs/") => vec![full.to_owned()],
-        short => ["refs/tags/", "refs/heads/"].map(|kind| format!("{kind}{short}")).to_vec(),
-    }
-}
-
-/// Finds the commit for one of the names in a list of references. For an annotated tag, that is the `peeled` id.
-fn find(listed: &[u8], names: &[String]) -> Result<Option<String>, String> {
-    let (mut rest, mut found) = (listed, Vec::new());
-    while let Some(packet) = packet(&mut rest)? {
-        let Packet::Data(line) = packet else { break };
-        let line = String::from_utf8_lossy(line);
-        let mut words = line.split_whitespace();
-        if let (Some(id), Some(name)) = (words.next(), words.next()) {
-            let peeled = words.find_map(|word| word.strip_prefix("peeled:"));
-            found.push((name.to_owned(), peeled.unwrap_or(id).to_owned()));
-        }
-    }
-    Ok(names.iter().find_map(|name| found.iter().find(|(other, _)| other == name)).map(|(_, id)| id.clone()))
-}
-
-impl Remote {
-    async fn open(url: &str, token: Option<&str>) -> Result<Self, String> {
-        let login = token.map(|token| format!("Basic {}", STANDARD.encode(format!("x-access-token:{}", token.trim()))));
-        let mut remote = Self { client: client()?, url: url.trim_end_matches('/').to_owned(), login };
-        let request = remote.client.get(format!("{}/info/refs?service=git-upload-pack", remote.url));
-        let answer = remote.send(request).await?;
-        // The repository may have moved.
-        if let Some((moved, _)) = answer.url().as_str().split_once("/info/refs") {
-            moved.clone_into(&mut remote.url);
-        }
-        let text = read(answer).await?;
-        if text.windows(9).any(|part| part == b"version 2") {
-            return Ok(remote);
-        }
-        Err("the server does not support version 2 of Git's protocol".to_owned())
-    }
-
-    async fn send(&self, request: RequestBuilder) -> Result<Response, String> {
-        let request = request.header("Git-Protocol", "version=2");
-        let request = match &self.login {
-            Some(login) => request.header(header::AUTHORIZATION, login),
-            None => request,
-        };
-        let answer = request.send().await.map_err(|error| skep_common::error_chain(&error))?;
-        if answer.status().is_success() { Ok(answer) } else { Err(format!("the server answers {}", answer.status())) }
-    }
-
-    async fn call(&self, body: Vec<u8>) -> Result<Response, String> {
-        let request = self.client.post(format!("{}/git-upload-pack", self.url));
-        self.send(request.header(header::CONTENT_TYPE, "application/x-git-upload-pack-request").body(body)).await
-    }
-
-    /// The id of the commit that a reference names.
-    async fn resolve(&self, reference: &str) -> Result<String, String> {
-        let names = candidates(reference);
-        let prefixes = names.iter().map(|name| format!("ref-prefix {name}"));
-        let listed =
-            self.call(command("ls-refs", &std::iter::once("peel".to_owned()).chain(prefixes).collect::<Vec<_>>()));
-        if let Some(id) = find(&read(listed.await?).await?, &names)? {
-            return Ok(id);
-        }
-        let is_id = reference.len() == 40 && reference.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if is_id { Ok(reference.to_owned()) } else { Err(format!("it has no branch or tag {reference:?}")) }
-    }
-
-    /// Writes the objects of a commit to a file.
-    async fn fetch(&self, commit: &str, to: &mut File) -> Result<(), String> {
-        let arguments = ["ofs-delta", "no-progress", "deepen 1", &format!("want {commit}"), "done"];
-        let mut answer = self.call(command("fetch", &arguments.map(str::to_owned))).await?;
-        let (mut buffer, mut in_pack, mut size) = (Vec::new(), false, 0);
-        while let Some(piece) = answer.chunk().await.map_err(|error| skep_common::error_chain(&error))? {
-            buffer.extend_from_slice(&piece);
-            let mut rest = buffer.as_slice();
-            while let Some(packet) = packet(&mut rest)? {
-                let Packet::Data(data) = packet else { continue };
-                match (in_pack, data) {
-                    // The number of the channel comes first.
-                    (true, [1, objects @ ..]) => {
-                        size += objects.len() as u64;
-                        if size > MAX_PACK {
-                            return Err(format!("it is larger than {} GiB", MAX_PACK >> 30));
-                        }
-                        let written = skep_image::check_room(&*to, objects.len() as u64);
-                        written.and_then(|()| to.write_all(objects)).map_err(|error| error.to_string())?;
-                    }
-                    (true, [3, error @ ..]) => return Err(String::from_utf8_lossy(error).trim().to_owned()),
-                    (true, _) => {}
-                    (false, line) if line.starts_with(b"packfile") => in_pack = true,
-                    (false, line) if line.starts_with(b"ERR ") => {
-                        return Err(String::from_utf8_lossy(&line[4..]).trim().to_owned());
-                    }
-                    (false, _) => {}
-                }
-            }
-            let read = buffer.len() - rest.len();
-            buffer.drain(..read);
-        }
-        if size == 0 { Err(format!("the server has no commit {commit}")) } else { Ok(()) }
-    }
-}
-
-/// Reads a short answer.
-async fn read(mut answer: Response) -> Result<Vec<u8>, String> {
-    let mut text = Vec::new();
-    while let Some(piece) = answer.chunk().await.map_err(|error| skep_common::error_chain(&error))? {
-        text.extend_from_slice(&piece);
-        if text.len() > MAX_REFERENCES {
-            return Err("the server's answer is too long".to_owned());
-        }
-    }
-    Ok(text)
+/// Converts an error of `gix`, with its causes.
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+    io::Error::other(format!("{:#}", gix::Error::from_error(error)))
 }
 
 /// A submodule whose files are to be fetched.
@@ -197,154 +73,151 @@ struct Submodule {
 }
 
 /// Writes the files of a repository's commit and of its submodules to an empty directory, and returns the id of the commit.
-/// `token`: for private repositories on the same server. `scratch`: an empty directory for temporary files.
+/// `token`: for private repositories on the same server. `scratch`: an empty directory for temporary files. Dropping the future
+/// stops the work.
 pub(super) async fn checkout(
     repository: &Repository,
     token: Option<&str>,
     scratch: &Path,
     to: &Path,
-) -> Result<String, String> {
-    let (commit, mut left) = checkout_one(repository, token, scratch, to).await?;
-    let mut fetched = 0;
-    while let Some(module) = left.pop() {
-        fetched += 1;
-        if fetched > MAX_SUBMODULES {
-            return Err(format!("repository {}: it has more than {MAX_SUBMODULES} submodules", repository.url));
+) -> Result<String, Error> {
+    let stop = CancellationToken::new();
+    let _stop_on_drop = stop.clone().drop_guard();
+    let fetch = Fetch { root: repository.clone(), token: token.map(str::to_owned), pack: scratch.join("pack"), stop };
+    let to = to.to_owned();
+    let done = tokio::task::spawn_blocking(move || fetch.all(&to)).await;
+    done.map_err(|error| Error { url: repository.url.clone(), why: error.into() })?
+}
+
+/// Fetches a repository and its submodules. Blocks.
+struct Fetch {
+    root: Repository,
+    token: Option<String>,
+    /// The temporary file for each pack.
+    pack: PathBuf,
+    stop: CancellationToken,
+}
+
+impl Fetch {
+    fn all(&self, to: &Path) -> Result<String, Error> {
+        let one = |repository: &Repository, to: &Path| {
+            self.one(repository, to).map_err(|why| Error { url: repository.url.clone(), why })
+        };
+        let (commit, mut left) = one(&self.root, to)?;
+        let mut fetched = 0;
+        while let Some(module) = left.pop() {
+            fetched += 1;
+            if fetched + left.len() > MAX_SUBMODULES {
+                return Err(Error { url: self.root.url.clone(), why: too_many_submodules() });
+            }
+            left.extend(one(&module.repository, &module.to)?.1);
         }
-        let token = token.filter(|_| submodules::same_server(&repository.url, &module.repository.url));
-        let (_, found) = checkout_one(&module.repository, token, scratch, &module.to).await?;
-        left.extend(found);
+        Ok(commit.to_string())
     }
-    Ok(commit)
-}
 
-/// Checks out one repository without the files of submodules, whose directories stay empty.
-async fn checkout_one(
-    repository: &Repository,
-    token: Option<&str>,
-    scratch: &Path,
-    to: &Path,
-) -> Result<(String, Vec<Submodule>), String> {
-    let failed = |why: String| format!("repository {}: {why}", repository.url);
-    if !repository.url.starts_with("http") {
-        let why = "this node fetches repositories over HTTP only: use the https:// address, for a private repository with \
-                   --secret id=GIT_AUTH_TOKEN,env=GIT_AUTH_TOKEN, or clone it and build in its directory";
-        return Err(failed(why.to_owned()));
+    /// Checks out one repository without the files of submodules, whose directories stay empty.
+    fn one(&self, repository: &Repository, to: &Path) -> io::Result<(ObjectId, Vec<Submodule>)> {
+        let url = Url::parse(&repository.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+        let url = url.ok_or_else(|| {
+            invalid(
+                "this node fetches repositories over HTTP only: use the https:// address, for a private repository with \
+                 --secret id=GIT_AUTH_TOKEN,env=GIT_AUTH_TOKEN, or clone it and build in its directory",
+            )
+        })?;
+        let is_own = Url::parse(&self.root.url).is_ok_and(|root| is_same_server(&root, &url));
+        let token = self.token.as_deref().filter(|_| is_own);
+        let backend = Backend::new(client().map_err(io::Error::other)?, url.clone(), token, self.stop.clone());
+        let mut remote = Remote::open(url, backend)?;
+        let commit = remote.resolve(&repository.reference)?;
+        remote.fetch(commit, &File::create_new(&self.pack)?)?;
+        let submodules = write_commit(&Pack::open(&self.pack, self.stop.clone())?, commit, repository, to)?;
+        std::fs::remove_file(&self.pack)?;
+        Ok((commit, submodules))
     }
-    let remote = Remote::open(&repository.url, token).await.map_err(failed)?;
-    let commit = remote.resolve(&repository.reference).await.map_err(failed)?;
-    let objects = scratch.join("objects");
-    let mut file = File::create_new(&objects).map_err(|error| failed(error.to_string()))?;
-    remote.fetch(&commit, &mut file).await.map_err(failed)?;
-    let (to, id, source) = (to.to_owned(), commit.clone(), repository.clone());
-    let written = tokio::task::spawn_blocking(move || {
-        let written = write_files(&objects, &id, &source, &to)?;
-        std::fs::remove_file(&objects).map(|()| written)
-    });
-    let found = written.await.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))?;
-    Ok((commit, found))
 }
 
-/// An entry of a directory.
-struct TreeEntry<'a> {
-    mode: &'a [u8],
-    name: String,
-    id: Id,
+fn too_many_submodules() -> io::Error {
+    too_large(&format!("it has more than {MAX_SUBMODULES} submodules"))
 }
 
-fn invalid(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+/// The id of an entry of a directory.
+fn find(pack: &Pack, tree: ObjectId, name: &str, kind: EntryKind) -> io::Result<Option<ObjectId>> {
+    let list = pack.read(&tree, Kind::Tree, MAX_LIST)?;
+    let mut entries = TreeRefIter::from_bytes(&list, HASH).map_while(Result::ok);
+    let is_kind = |found: EntryKind| found == kind || (found, kind) == (EntryKind::BlobExecutable, EntryKind::Blob);
+    Ok(entries.find(|entry| entry.filename == name && is_kind(entry.mode.kind())).map(|entry| entry.oid.to_owned()))
 }
 
-/// Parses an id in hexadecimal digits.
-fn id(text: &[u8]) -> Option<Id> {
-    let digits = text.chunks_exact(2).map(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
-    digits.collect::<Option<Vec<u8>>>()?.try_into().ok()
-}
-
-/// The entries of a directory: each has a mode, a space, a name, a zero and an id.
-fn entries(mut tree: &[u8]) -> io::Result<Vec<TreeEntry<'_>>> {
-    let mut found = Vec::new();
-    let malformed = || invalid("the server sent an invalid directory");
-    while !tree.is_empty() {
-        let space = tree.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
-        let (mode, rest) = (&tree[..space], &tree[space + 1..]);
-        let end = rest.iter().position(|byte| *byte == 0).ok_or_else(malformed)?;
-        let name = String::from_utf8(rest[..end].to_vec()).map_err(|_| invalid("a file name is not UTF-8"))?;
-        let (id, rest) = rest[end + 1..].split_at_checked(20).ok_or_else(malformed)?;
-        found.push(TreeEntry { mode, name, id: id.try_into().map_err(|_| malformed())? });
-        tree = rest;
-    }
-    Ok(found)
-}
-
-/// Writes the files below a directory of a commit. Returns the submodules there.
-fn write_files(pack: &Path, commit: &str, repository: &Repository, to: &Path) -> io::Result<Vec<Submodule>> {
-    let pack = Pack::parse(&std::fs::read(pack)?).map_err(invalid)?;
-    let commit = id(commit.as_bytes()).ok_or_else(|| invalid("the server named an invalid commit"))?;
-    let commit = pack.read(&commit, "commit").map_err(invalid)?;
-    let tree = commit.strip_prefix(b"tree ").and_then(|rest| id(rest.get(..40)?));
-    let root = tree.ok_or_else(|| invalid("the server sent an invalid commit"))?;
+/// Writes the files below the repository's directory in a commit. Returns the submodules there.
+fn write_commit(pack: &Pack, commit: ObjectId, repository: &Repository, to: &Path) -> io::Result<Vec<Submodule>> {
+    let root =
+        CommitRefIter::from_bytes(&pack.read(&commit, Kind::Commit, MAX_LIST)?, HASH).tree_id().map_err(failed)?;
     let (directory, mut tree) = (&repository.directory, root);
     let parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     for part in &parts {
-        let found = entries(pack.read(&tree, "tree").map_err(invalid)?)?;
-        let found = found.into_iter().find(|entry| entry.name == *part && entry.mode == DIRECTORY);
-        tree = found.ok_or_else(|| invalid(format!("it has no directory {directory}")))?.id;
+        let found = find(pack, tree, part, EntryKind::Tree)?;
+        tree = found.ok_or_else(|| invalid(format!("it has no directory {directory}")))?;
     }
+    let submodules = write_tree(pack, tree, to)?;
+    if submodules.is_empty() {
+        return Ok(Vec::new());
+    }
+    let named = find(pack, root, ".gitmodules", EntryKind::Blob)?;
+    let named = named.map(|id| pack.read(&id, Kind::Blob, MAX_GITMODULES)).transpose()?;
+    let addresses = submodules::parse(&named.unwrap_or_default())?;
+    let submodule = |(path, id): (PathBuf, ObjectId)| {
+        let full = parts.iter().collect::<PathBuf>().join(&path).to_string_lossy().into_owned();
+        let url = addresses.get(&full).and_then(|url| submodules::address(&repository.url, url));
+        let url = url.ok_or_else(|| invalid(format!("submodule {full} has no valid address in .gitmodules")))?;
+        let repository = Repository { url, reference: id.to_string(), directory: String::new() };
+        Ok(Submodule { repository, to: to.join(path) })
+    };
+    submodules.into_iter().map(submodule).collect()
+}
+
+/// Writes a directory with all that it contains. Returns the paths and commits of its submodules.
+fn write_tree(pack: &Pack, tree: ObjectId, to: &Path) -> io::Result<Vec<(PathBuf, ObjectId)>> {
     let modified_ns = skep_proto::time::unix_ns(SystemTime::now());
     let (mut incoming, mut open) = (Incoming::new(to)?, vec![(PathBuf::new(), tree)]);
-    let mut submodules = Vec::new();
+    let (mut submodules, mut directory_memory) = (Vec::new(), 0);
     while let Some((parent, tree)) = open.pop() {
         if parent.components().count() > MAX_DEPTH {
             return Err(invalid(format!("{} is more than {MAX_DEPTH} directories deep", parent.display())));
         }
-        for TreeEntry { mode, name, id } in entries(pack.read(&tree, "tree").map_err(invalid)?)? {
-            if name.contains('/') {
-                return Err(invalid(format!("invalid file name {name:?}")));
+        for entry in TreeRefIter::from_bytes(&pack.read(&tree, Kind::Tree, MAX_LIST)?, HASH) {
+            let entry = entry.map_err(failed)?;
+            let name = std::str::from_utf8(entry.filename).map_err(|_| invalid("a file name is not UTF-8"))?;
+            let path = parent.join(name);
+            if ["", ".", ".."].contains(&name) || name.contains('/') || path.as_os_str().len() > MAX_PATH {
+                return Err(invalid(format!("invalid file name {:?}", &name[..name.floor_char_boundary(MAX_PATH)])));
             }
-            let path = parent.join(&name);
-            let shown = path.to_string_lossy().into_owned();
-            let blob = || pack.read(&id, "blob").map_err(invalid);
-            let is_submodule = mode == SUBMODULE;
-            let (mode, link) = match mode {
-                DIRECTORY => (0o040_755, String::new()),
-                b"120000" => (0o120_777, String::from_utf8_lossy(blob()?).into_owned()),
-                SUBMODULE => {
-                    submodules.push((path.clone(), id));
-                    (0o040_755, String::new())
+            let (mode, link) = match entry.mode.kind() {
+                EntryKind::Blob => (0o100_644, Vec::new()),
+                EntryKind::BlobExecutable => (0o100_755, Vec::new()),
+                EntryKind::Link => (0o120_777, pack.read(entry.oid, Kind::Blob, MAX_PATH)?),
+                EntryKind::Tree => {
+                    directory_memory += DIRECTORY_MEMORY + path.as_os_str().len();
+                    if directory_memory > MAX_DIRECTORY_MEMORY {
+                        return Err(too_large("it has too many directories"));
+                    }
+                    open.push((path.clone(), entry.oid.to_owned()));
+                    (0o040_755, Vec::new())
                 }
-                b"100755" => (0o100_755, String::new()),
-                _ => (0o100_644, String::new()),
+                EntryKind::Commit if submodules.len() >= MAX_SUBMODULES => return Err(too_many_submodules()),
+                EntryKind::Commit => {
+                    submodules.push((path.clone(), entry.oid.to_owned()));
+                    (0o040_755, Vec::new())
+                }
             };
-            let number = incoming.entry(Entry { path: shown, mode, modified_ns, link })?;
-            if let Some(number) = number {
-                let content = blob()?;
-                if !content.is_empty() {
-                    incoming.content(number, content)?;
-                }
+            let (path, link) = (path.to_string_lossy().into_owned(), String::from_utf8_lossy(&link).into_owned());
+            if let Some(number) = incoming.entry(Entry { path, mode, modified_ns, link })? {
+                pack.stream(entry.oid, Kind::Blob, &mut |piece| incoming.content(number, piece))?;
                 incoming.content(number, b"")?;
-            } else if mode == 0o040_755 && !is_submodule {
-                open.push((path, id));
             }
         }
     }
     incoming.finish()?;
-    if submodules.is_empty() {
-        return Ok(Vec::new());
-    }
-    let named =
-        entries(pack.read(&root, "tree").map_err(invalid)?)?.into_iter().find(|entry| entry.name == ".gitmodules");
-    let named = named.map(|entry| pack.read(&entry.id, "blob").map_err(invalid)).transpose()?.unwrap_or_default();
-    let addresses = submodules::parse(&String::from_utf8_lossy(named));
-    let submodule = |(path, id): (PathBuf, Id)| {
-        let full = parts.iter().collect::<PathBuf>().join(&path).to_string_lossy().into_owned();
-        let url = addresses.get(&full).and_then(|url| submodules::address(&repository.url, url));
-        let url = url.ok_or_else(|| invalid(format!("submodule {full} has no valid address in .gitmodules")))?;
-        let reference = id.iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Submodule { repository: Repository { url, reference, directory: String::new() }, to: to.join(path) })
-    };
-    submodules.into_iter().map(submodule).collect()
+    Ok(submodules)
 }
 
 #[cfg(test)]

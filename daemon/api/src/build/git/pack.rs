@@ -1,236 +1,162 @@
-//! Reads the objects of a pack, as Git's servers send them (gitformat-pack(5)). Pure.
+//! Finds and reads the objects of a pack file, with limited memory. `gix` decodes the entries and applies the deltas.
+//!
+//! The index is built here, because the one of `gix` needs memory without a limit: it holds the base of each level of a tree of
+//! deltas. `gix` also reads every file into memory; here, only deltas are. The test `the_index_of_gix_needs_too_much_memory`
+//! shows both.
 
-use std::collections::HashMap;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::path::Path;
 
-use flate2::{Decompress, FlushDecompress, Status};
-use sha1::{Digest as _, Sha1};
+use flate2::bufread::ZlibDecoder;
+use gix::ObjectId;
+use gix::objs::Kind;
+use gix::odb::pack::data::decode::entry::ResolvedBase;
+use gix::odb::pack::{cache, data};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
-/// The id of an object.
-pub(super) type Id = [u8; 20];
+use super::{HASH, cancelled, failed, invalid, too_large};
 
-/// The largest sum of all objects in bytes. They are held in memory.
-const MAX_SIZE: usize = 1 << 30;
-/// Names of the object types by their numbers, from 1.
-const KINDS: [&str; 4] = ["commit", "tree", "blob", "tag"];
-/// Types of delta objects: the base is identified by its offset, or by its id.
-const BY_DISTANCE: u8 = 6;
-const BY_ID: u8 = 7;
+/// Maximum memory for a delta: its instructions, and twice the size of the file.
+pub(super) const MAX_DELTA_MEMORY: usize = 128 << 20;
+/// Maximum number of objects. The index needs about 50 bytes for each. Linux has 100,000.
+const MAX_OBJECTS: u32 = 1_000_000;
+/// Size of the pieces in which objects are read.
+const PIECE: usize = 64 << 10;
 
-/// The objects of a pack.
-#[derive(Debug, Default)]
+/// Locked while a delta is in memory, so that [`MAX_DELTA_MEMORY`] is the limit for all builds together.
+static DELTA: Mutex<()> = Mutex::new(());
+
+/// Gets the content of an object in pieces that are not empty.
+pub(super) type Consumer<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+
+/// A pack file with an index.
 pub(super) struct Pack {
-    objects: HashMap<Id, (&'static str, Vec<u8>)>,
-    /// The ids of objects by their positions in the pack.
-    positions: HashMap<usize, Id>,
-    size: usize,
-}
-
-/// An object that is stored as a delta of another object.
-struct Delta {
-    position: usize,
-    base: Base,
-    changes: Vec<u8>,
-}
-
-enum Base {
-    Position(usize),
-    Id(Id),
-}
-
-fn invalid() -> String {
-    "the server sent an invalid pack".to_owned()
-}
-
-fn take(rest: &mut &[u8]) -> Result<u8, String> {
-    let (first, after) = rest.split_first().ok_or_else(invalid)?;
-    *rest = after;
-    Ok(*first)
-}
-
-/// Reads a number, seven bits a byte, the lowest first.
-fn number(rest: &mut &[u8], mut value: usize, mut shift: u32) -> Result<usize, String> {
-    loop {
-        let byte = take(rest)?;
-        let bits = usize::from(byte & 0x7f).checked_shl(shift).filter(|bits| bits >> shift == usize::from(byte & 0x7f));
-        value |= bits.ok_or_else(invalid)?;
-        if byte & 0x80 == 0 {
-            return Ok(value);
-        }
-        shift += 7;
-    }
-}
-
-/// Reads the distance to a base. Each further byte adds one, so that no distance has two notations.
-fn distance(rest: &mut &[u8]) -> Result<usize, String> {
-    let mut byte = take(rest)?;
-    let mut value = usize::from(byte & 0x7f);
-    while byte & 0x80 != 0 {
-        byte = take(rest)?;
-        value = value.checked_add(1).and_then(|value| value.checked_mul(128)).ok_or_else(invalid)?;
-        value += usize::from(byte & 0x7f);
-    }
-    Ok(value)
+    entries: data::File,
+    /// The same file. Large objects are read from it, so that they do not stay in the mapping of `entries`.
+    file: File,
+    offsets: BTreeMap<ObjectId, data::Offset>,
+    stop: CancellationToken,
 }
 
 impl Pack {
-    /// Parses a pack.
-    ///
-    /// # Errors
-    /// It is malformed or too large.
-    pub(super) fn parse(pack: &[u8]) -> Result<Self, String> {
-        let (head, mut rest) = pack.split_at_checked(12).ok_or_else(invalid)?;
-        let count = head.strip_prefix(b"PACK\0\0\0\x02").and_then(|count| count.try_into().ok());
-        let count = u32::from_be_bytes(count.ok_or_else(invalid)?);
-        let (mut found, mut deltas) = (Self::default(), Vec::new());
-        for _ in 0..count {
-            let position = pack.len() - rest.len();
-            let first = take(&mut rest)?;
-            let low = usize::from(first & 0x0f);
-            let size = if first & 0x80 == 0 { low } else { number(&mut rest, low, 4)? };
-            let kind = first >> 4 & 7;
-            let base = match kind {
-                BY_DISTANCE => {
-                    let distance = distance(&mut rest)?;
-                    Some(Base::Position(position.checked_sub(distance).ok_or_else(invalid)?))
-                }
-                BY_ID => {
-                    let (id, after) = rest.split_at_checked(20).ok_or_else(invalid)?;
-                    rest = after;
-                    Some(Base::Id(id.try_into().map_err(|_| invalid())?))
-                }
-                _ => None,
-            };
-            let content = found.inflate(&mut rest, size)?;
-            match base {
-                Some(base) => deltas.push(Delta { position, base, changes: content }),
-                None => {
-                    let kind = usize::from(kind).checked_sub(1).and_then(|kind| KINDS.get(kind)).ok_or_else(invalid)?;
-                    found.add(position, kind, content);
-                }
-            }
+    /// Opens a pack, and computes the id of each object.
+    pub(super) fn open(path: &Path, stop: CancellationToken) -> io::Result<Self> {
+        let entries = data::File::at(path, HASH).map_err(failed)?.with_alloc_limit_bytes(Some(MAX_DELTA_MEMORY));
+        if entries.num_objects() > MAX_OBJECTS {
+            return Err(too_large(&format!("it has more than {MAX_OBJECTS} files and directories")));
         }
-        // A base may come later, or be a delta itself.
+        let mut pack = Self { entries, file: File::open(path)?, offsets: BTreeMap::new(), stop };
+        let (mut offset, mut deltas) = (data::header::SIZE as u64, Vec::new());
+        for _ in 0..pack.entries.num_objects() {
+            let entry = pack.entries.entry(offset).map_err(failed)?;
+            let compressed = if let Some(kind) = entry.header.as_kind() {
+                let mut hasher = gix::hash::hasher(HASH);
+                hasher.update(&gix::objs::encode::loose_header(kind, entry.decompressed_size));
+                let compressed = pack.inflate(&entry, &mut |piece| {
+                    hasher.update(piece);
+                    Ok(())
+                })?;
+                pack.offsets.insert(hasher.try_finalize().map_err(failed)?, offset);
+                compressed
+            } else {
+                deltas.push(offset);
+                pack.inflate(&entry, &mut |_| Ok(()))?
+            };
+            offset = entry.data_offset + compressed;
+        }
+        // The base of a delta may be a later delta.
         while !deltas.is_empty() {
             let before = deltas.len();
-            for delta in std::mem::take(&mut deltas) {
-                let id = match delta.base {
-                    Base::Position(position) => found.positions.get(&position).copied(),
-                    Base::Id(id) => Some(id),
-                };
-                match id.and_then(|id| found.objects.get(&id)) {
-                    Some((kind, base)) => {
-                        let (kind, content) = (*kind, apply(base, &delta.changes, MAX_SIZE - found.size)?);
-                        found.size += content.len();
-                        found.add(delta.position, kind, content);
-                    }
-                    None => deltas.push(delta),
+            for offset in std::mem::take(&mut deltas) {
+                let entry = pack.entries.entry(offset).map_err(failed)?;
+                match pack
+                    .with_delta(entry, |kind, bytes| gix::objs::compute_hash(HASH, kind, bytes).map_err(failed))?
+                {
+                    Some(id) => drop(pack.offsets.entry(id).or_insert(offset)),
+                    None => deltas.push(offset),
                 }
             }
             if deltas.len() == before {
-                return Err(invalid());
+                return Err(invalid("the server sent a delta without its base"));
             }
         }
-        Ok(found)
+        Ok(pack)
     }
 
-    fn add(&mut self, position: usize, kind: &'static str, content: Vec<u8>) {
-        let head = format!("{kind} {}\0", content.len());
-        let id: Id = Sha1::new().chain_update(head).chain_update(&content).finalize().into();
-        self.positions.insert(position, id);
-        self.objects.insert(id, (kind, content));
+    /// Passes the content of an object to `consume`.
+    pub(super) fn stream(&self, id: &gix::oid, kind: Kind, consume: Consumer<'_>) -> io::Result<()> {
+        let missing = || invalid(format!("the server did not send the {kind} {id}"));
+        let entry = self.entries.entry(*self.offsets.get(id).ok_or_else(missing)?).map_err(failed)?;
+        match entry.header.as_kind() {
+            Some(found) if found == kind => self.inflate(&entry, consume).map(drop),
+            Some(_) => Err(missing()),
+            None => {
+                let pieces = |found, bytes: &[u8]| {
+                    if found == kind { bytes.chunks(PIECE).try_for_each(consume) } else { Err(missing()) }
+                };
+                self.with_delta(entry, pieces)?.ok_or_else(missing)
+            }
+        }
     }
 
-    /// Decompresses the next `size` bytes.
-    fn inflate(&mut self, rest: &mut &[u8], size: usize) -> Result<Vec<u8>, String> {
-        if size > MAX_SIZE - self.size {
-            return Err(too_large());
-        }
-        self.size += size;
-        let mut decompress = Decompress::new(true);
-        // With room for one more byte, the end of the stream is seen.
-        let mut content = Vec::with_capacity(size + 1);
-        let status = decompress.decompress_vec(rest, &mut content, FlushDecompress::Finish);
-        if !matches!(status, Ok(Status::StreamEnd)) || content.len() != size {
-            return Err(invalid());
-        }
-        let read = usize::try_from(decompress.total_in()).ok().and_then(|read| rest.get(read..));
-        *rest = read.ok_or_else(invalid)?;
+    /// Reads an object of at most `limit` bytes into memory.
+    pub(super) fn read(&self, id: &gix::oid, kind: Kind, limit: usize) -> io::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        self.stream(id, kind, &mut |piece| {
+            content.extend_from_slice(piece);
+            if content.len() > limit {
+                Err(too_large(&format!("its {kind} {id} has more than {limit} bytes")))
+            } else {
+                Ok(())
+            }
+        })?;
         Ok(content)
     }
 
-    /// The content of an object.
-    pub(super) fn read(&self, id: &Id, kind: &str) -> Result<&[u8], String> {
-        let found = self.objects.get(id).filter(|(found, _)| *found == kind);
-        found
-            .map(|(_, content)| content.as_slice())
-            .ok_or_else(|| format!("the server did not send the {kind} that it named"))
+    /// Decompresses the data of an entry. Returns its compressed size.
+    fn inflate(&self, entry: &data::Entry, consume: Consumer<'_>) -> io::Result<u64> {
+        (&self.file).seek(SeekFrom::Start(entry.data_offset))?;
+        let mut decoder = ZlibDecoder::new(BufReader::new(&self.file));
+        let mut piece = vec![0; PIECE];
+        while !self.stop.is_cancelled() {
+            match (decoder.read(&mut piece)?, decoder.total_out()) {
+                (0, size) if size == entry.decompressed_size => return Ok(decoder.total_in()),
+                (length @ 1.., size) if size <= entry.decompressed_size => consume(&piece[..length])?,
+                _ => return Err(invalid("the server sent an object with a wrong size")),
+            }
+        }
+        Err(cancelled())
     }
-}
 
-fn too_large() -> String {
-    format!("its files have more than {} GiB: clone the repository, and build in its directory", MAX_SIZE >> 30)
-}
-
-/// Applies a delta: copies of parts of the base, and new bytes.
-fn apply(base: &[u8], mut changes: &[u8], most: usize) -> Result<Vec<u8>, String> {
-    let changes = &mut changes;
-    let (before, after) = (number(changes, 0, 0)?, number(changes, 0, 0)?);
-    if before != base.len() {
-        return Err(invalid());
-    }
-    if after > most {
-        return Err(too_large());
-    }
-    let mut content = Vec::with_capacity(after);
-    while !changes.is_empty() {
-        let command = take(changes)?;
-        let part = if command & 0x80 == 0 {
-            let (part, rest) = changes.split_at_checked(command.into()).filter(|_| command != 0).ok_or_else(invalid)?;
-            *changes = rest;
-            part
-        } else {
-            // Each bit stands for a byte of the offset or of the length that is given.
-            let mut field = |bits: std::ops::Range<u32>| {
-                let given = bits.clone().filter(|bit| command >> bit & 1 == 1);
-                given
-                    .map(|bit| Ok(usize::from(take(changes)?) << (8 * (bit - bits.start))))
-                    .sum::<Result<usize, String>>()
-            };
-            let (offset, length) = (field(0..4)?, field(4..7)?);
-            let length = if length == 0 { 0x10000 } else { length };
-            base.get(offset..offset + length).ok_or_else(invalid)?
+    /// Applies a delta, and calls `consume` with the result. `None`: its base is not in the index.
+    fn with_delta<T>(
+        &self,
+        entry: data::Entry,
+        consume: impl FnOnce(Kind, &[u8]) -> io::Result<T>,
+    ) -> io::Result<Option<T>> {
+        let _lock = DELTA.lock();
+        if self.stop.is_cancelled() {
+            return Err(cancelled());
+        }
+        let lacks_base = Cell::new(false);
+        let find_base = |id: &gix::oid, _: &mut Vec<u8>| {
+            let offset = self.offsets.get(id);
+            lacks_base.set(offset.is_none());
+            offset.map(|offset| self.entries.entry(*offset).map(ResolvedBase::InPack)).transpose()
         };
-        if part.len() > after - content.len() {
-            return Err(invalid());
+        let (mut bytes, mut inflate) = (Vec::new(), gix::zlib::Inflate::default());
+        match self.entries.decode_entry(entry, &mut bytes, &mut inflate, &find_base, &mut cache::Never) {
+            Ok(object) => consume(object.kind, &bytes).map(Some),
+            Err(_) if lacks_base.get() => Ok(None),
+            Err(error) if error.is_resource_exhausted() => Err(too_large(&format!(
+                "a delta of its files needs more than {} MiB of memory",
+                MAX_DELTA_MEMORY >> 20
+            ))),
+            Err(error) => Err(failed(error)),
         }
-        content.extend_from_slice(part);
-    }
-    if content.len() == after { Ok(content) } else { Err(invalid()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn differences_stay_within_their_base() {
-        // Copy 3 bytes from offset 1, then insert "xy".
-        let changes = [5, 5, 0x91, 1, 3, 2, b'x', b'y'];
-        assert_eq!(apply(b"abcde", &changes, 100).as_deref(), Ok(&b"bcdxy"[..]));
-        for wrong in [&[4, 5][..], &[5, 5], &[5, 5, 0], &[5, 5, 0x91, 4, 3], &[5, 5, 0x91, 1], &[5, 1, 2, b'x', b'y']] {
-            assert!(apply(b"abcde", wrong, 100).is_err(), "{wrong:?}");
-        }
-        assert!(apply(b"abcde", &changes, 4).is_err());
-    }
-
-    #[test]
-    fn malformed_packs_are_refused() {
-        let huge = [&b"PACK\0\0\0\x02\0\0\0\x01"[..], &[0xbf, 0xff, 0xff, 0xff, 0xff, 0x7f]].concat();
-        for pack in
-            [&b""[..], b"PACK\0\0\0\x03\0\0\0\0", b"PACK\0\0\0\x02\0\0\0\x01", b"PACK\0\0\0\x02\0\0\0\x01\x31x", &huge]
-        {
-            assert!(Pack::parse(pack).is_err(), "{pack:?}");
-        }
-        assert!(Pack::parse(b"PACK\0\0\0\x02\0\0\0\0").is_ok());
     }
 }

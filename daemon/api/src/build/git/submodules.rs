@@ -1,29 +1,15 @@
 //! The submodules that a repository's `.gitmodules` names (gitmodules(5)). Pure.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use reqwest::Url;
 
 /// The addresses of the submodules by their paths.
-pub(super) fn parse(text: &str) -> BTreeMap<String, String> {
-    let (mut found, mut path, mut url) = (BTreeMap::new(), None, None);
-    for line in text.lines().map(str::trim) {
-        if line.starts_with('[') {
-            (path, url) = (None, None);
-            continue;
-        }
-        let Some((name, value)) = line.split_once('=') else { continue };
-        let value = value.trim().trim_matches('"').to_owned();
-        match name.trim().to_ascii_lowercase().as_str() {
-            "path" => path = Some(value),
-            "url" => url = Some(value),
-            _ => continue,
-        }
-        if let (Some(path), Some(url)) = (&path, &url) {
-            found.insert(path.clone(), url.clone());
-        }
-    }
-    found
+pub(super) fn parse(text: &[u8]) -> io::Result<BTreeMap<String, String>> {
+    let file = gix::submodule::File::from_bytes(text, None, &gix::config::File::default()).map_err(super::failed)?;
+    let value = |name, key: &str| Some(file.config().string_by("submodule", Some(name), key)?.to_string());
+    Ok(file.names().filter_map(|name| value(name, "path").zip(value(name, "url"))).collect())
 }
 
 /// The address of a submodule. It may be relative to that of the repository, which Git treats as a directory.
@@ -35,11 +21,6 @@ pub(super) fn address(repository: &str, url: &str) -> Option<String> {
     base.join(url).ok().map(String::from)
 }
 
-/// Whether credentials for one address may be sent to the other one.
-pub(super) fn same_server(one: &str, other: &str) -> bool {
-    matches!((Url::parse(one), Url::parse(other)), (Ok(one), Ok(other)) if one.origin() == other.origin())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -48,7 +29,11 @@ mod tests {
     fn addresses_may_be_relative_to_the_repository() {
         let text =
             "[submodule \"a\"]\n\turl = ../a.git\n\tpath = libs/a\n[submodule \"b\"]\n path = \"b\"\n branch = x\n";
-        assert_eq!(parse(text), BTreeMap::from([("libs/a".to_owned(), "../a.git".to_owned())]), "b has no address");
+        assert_eq!(
+            parse(text.as_bytes()).ok(),
+            Some(BTreeMap::from([("libs/a".to_owned(), "../a.git".to_owned())])),
+            "b has no address"
+        );
         let repository = "https://git.example/team/app.git";
         for (url, expected) in [
             ("../a.git", "https://git.example/team/a.git"),
@@ -58,19 +43,6 @@ mod tests {
             ("git@git.example:a.git", "git@git.example:a.git"),
         ] {
             assert_eq!(address(repository, url).as_deref(), Some(expected), "{url}");
-        }
-    }
-
-    #[test]
-    fn credentials_are_for_one_server() {
-        let repository = "https://git.example/app.git";
-        for (other, expected) in [
-            ("https://git.example:443/a", true),
-            ("http://git.example/a", false),
-            ("https://git.example.org/a", false),
-            ("git@git.example:a.git", false),
-        ] {
-            assert_eq!(same_server(repository, other), expected, "{other}");
         }
     }
 }
