@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_engine::spec::TASK_LABEL;
 use skep_engine::task_container_id;
 use skep_proto::HOST_NETWORK;
 use skep_proto::v1::assignment::Kind;
@@ -78,6 +79,14 @@ pub(crate) fn labels(task: &Task, assignment: &TaskAssignment, spec: &ContainerS
     ];
     labels.extend(own.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
     labels
+}
+
+/// The credentials for a registry that the task of a container has in these assignments.
+pub(crate) fn registry_auth(assignments: &Assignments, container: &ContainerSpec) -> Option<String> {
+    let Kind::Task(assigned) = assignments.get(AssignmentKind::Task, container.labels.get(TASK_LABEL)?)? else {
+        return None;
+    };
+    spec(assigned).map(|spec| spec.registry_auth.clone())
 }
 
 /// Whether the task uses the node's own network.

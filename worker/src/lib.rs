@@ -523,7 +523,16 @@ impl skep_engine::Agent for TaskAgent {
     }
 
     fn image<'a>(&'a self, spec: &'a ContainerSpec) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.images.ensure(spec))
+        Box::pin(async move {
+            let mut spec = spec.clone();
+            if spec.registry_auth.is_empty() {
+                // The task may come from the stored assignments, which have no credentials. A manager sends them again.
+                let mut assigned = self.assigned.clone();
+                drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
+                spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
+            }
+            self.images.ensure(&spec).await
+        })
     }
 
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String> {

@@ -317,3 +317,67 @@ fn nodes_share_images_and_download_each_layer_once() -> Result<()> {
     cluster.wait_for_tasks("n1", "web", 6)?;
     cluster.down()
 }
+
+/// The worker's daemon restarts while it waits for the registry, so it needs the credentials from a manager again.
+#[test]
+fn a_worker_does_not_store_credentials_and_pulls_after_a_restart() -> Result<()> {
+    /// `{"username":"ann","password":"secret"}`
+    const LOGIN: &str = "eyJ1c2VybmFtZSI6ImFubiIsInBhc3N3b3JkIjoic2VjcmV0In0=";
+    if !tools() {
+        return Ok(());
+    }
+    let cluster = Cluster::up("logins", 2, 1)?;
+    let lab = &cluster.lab;
+    let registry = Registry::start(lab, true)?;
+    for node in ["n1", "n2"] {
+        fs::write(
+            lab.settings(node),
+            format!("registry-certificates = [\"{}\"]\n", registry.certificates().display()),
+        )?;
+        lab.restart_daemon(node)?;
+    }
+    let (logins, name) = (tempfile::tempdir()?, format!("{}/private:1", registry.address));
+    cluster.skep("n1", &["image", "import", &skep_tests::shell_archive()?.path().to_string_lossy(), &name])?;
+    docker(lab, "n1", logins.path(), &["login", "-u", "ann", "-p", "secret", &registry.address])?;
+    docker(lab, "n1", logins.path(), &["push", &name])?;
+    cluster.skep("n1", &["rmi", &name])?;
+    let service = serde_json::json!({
+        "Name": "private", "Mode": { "Replicated": { "Replicas": 0 } },
+        "TaskTemplate": {
+            "ContainerSpec": { "Image": name, "Args": ["sleep", "600"] },
+            "Placement": { "Constraints": ["node.hostname==n2"] }, "RestartPolicy": { "Condition": "none" },
+        },
+    });
+    eventually("the service is created", || {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSf", "-H", &format!("X-Registry-Auth: {LOGIN}"), "-H", "Content-Type: application/json"]);
+        curl.args(["-d", &service.to_string(), "--unix-socket"])
+            .arg(lab.socket("n1"))
+            .arg("http://skep/services/create");
+        let output = curl.output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    })?;
+    let pid = fs::read_to_string(registry.dir.path().join("pid"))?;
+    lab.exec(OUTSIDE, "kill")?.args(["-STOP", pid.trim()]).status()?;
+    cluster.skep("n1", &["service", "scale", "--detach", "private=1"])?;
+    let run_dir = lab.socket("n2").parent().context("no directory")?.to_owned();
+    let files_with = |text: &str| -> Result<String> {
+        let mut grep = Command::new("grep");
+        grep.args(["-rlsF", "-D", "skip", text]).args([&run_dir, &lab.data_dir("n2"), &lab.log("n2")]);
+        Ok(String::from_utf8(grep.output()?.stdout)?)
+    };
+    eventually("the worker has stored the task", || {
+        ensure!(files_with(&name)?.contains("assignments"));
+        Ok(())
+    })?;
+    let task = cluster.tasks("n1", "private")?.pop().context("no task")?.id;
+    lab.kill_daemon("n2")?;
+    lab.exec(OUTSIDE, "kill")?.args(["-CONT", pid.trim()]).status()?;
+    lab.restart("n2")?;
+    ensure!(cluster.wait_for_tasks("n1", "private", 1)?.contains_key(&task), "the task was replaced");
+    let found = files_with(LOGIN.trim_end_matches('='))?;
+    ensure!(found.is_empty(), "the credentials are in {found}");
+    drop(registry);
+    cluster.down()
+}

@@ -99,8 +99,11 @@ impl TaskSteps for NodeSteps {
         }
         let spec = task.container.container.spec.clone().unwrap_or_default();
         for mount in spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image) {
-            let (image, registry_auth) = (mount.source.clone(), spec.registry_auth.clone());
-            self.0.fetch_image(task, &ContainerSpec { image, registry_auth, ..ContainerSpec::default() }).await?;
+            let (image, registry_auth, labels) =
+                (mount.source.clone(), spec.registry_auth.clone(), spec.labels.clone());
+            self.0
+                .fetch_image(task, &ContainerSpec { image, registry_auth, labels, ..ContainerSpec::default() })
+                .await?;
         }
         // The id is kept, because the name may refer to another image when the container is created or renewed.
         let image_id = self.0.fetch_image(task, &spec).await?.id;
