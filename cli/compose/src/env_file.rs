@@ -35,14 +35,14 @@ pub(crate) fn parse(text: &str, variables: &Variables) -> Result<BTreeMap<String
             }
             Some(quote) => {
                 // A quoted value can have several lines.
+                let mut start = 0;
                 let end = loop {
-                    match closing_quote(&value, quote) {
-                        Some(end) => break end,
-                        None => match lines.next() {
-                            Some((_, next)) => value = format!("{value}\n{next}"),
-                            None => return Err(wrong("the quotation mark at the end is missing")),
-                        },
+                    if let Some(end) = closing_quote(&value[start..], quote) {
+                        break start + end;
                     }
+                    let (_, next) = lines.next().ok_or_else(|| wrong("the quotation mark at the end is missing"))?;
+                    start = value.len();
+                    value.extend(["\n", next]);
                 };
                 let inner = &value[1..end];
                 if quote == '\'' {

@@ -175,6 +175,11 @@ impl<'a> Fields<'a> {
         Fields::new(self.place(key), value, self.ignored)
     }
 
+    /// All members, for a mapping whose keys the user chooses.
+    pub(crate) fn into_values(self) -> Map<String, Value> {
+        self.values
+    }
+
     /// All mappings below a key, with their names.
     pub(crate) fn each(&mut self, key: &str) -> Result<Vec<(String, Fields<'a>)>> {
         let all = self.fields(key)?;

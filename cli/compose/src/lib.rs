@@ -7,6 +7,7 @@
 //! that, so this crate works on documents.
 #![forbid(unsafe_code)]
 
+mod budget;
 mod difference;
 mod env_file;
 mod error;

@@ -1,7 +1,7 @@
 //! Makes one document of all Compose files of a project.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind::FileTooLarge, ErrorKind::TimedOut};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
@@ -60,9 +60,13 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    fn text(&self, path: &Path) -> Result<String> {
-        let content = (self.read)(path).and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
-        content.map_err(|error| Error::new(path.display().to_string(), format!("can't be read: {error}")))
+    /// The text of a file. `content`: the result of reading it.
+    fn text(&self, path: &Path, content: io::Result<Vec<u8>>) -> Result<String> {
+        let place = path.display().to_string();
+        let content = content.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
+        let content = content.map_err(|error| Error::new(&place, format!("can't be read: {error}")))?;
+        self.variables.budget.spend_file(&place, content.as_bytes())?;
+        Ok(content)
     }
 
     /// Adds the variables of files, or of `.env` in the project's directory. Known variables keep their values.
@@ -70,9 +74,10 @@ impl Loader<'_> {
         let (default, mut found) = (directory.join(".env"), BTreeMap::new());
         let files = if files.is_empty() { std::slice::from_ref(&default) } else { files };
         for file in files {
-            let content = match self.text(file) {
-                Err(_) if file == &default => continue,
-                content => content?,
+            let content = match (self.read)(file) {
+                // `.env` is optional, and Python projects have a directory of this name.
+                Err(error) if file == &default && !matches!(error.kind(), FileTooLarge | TimedOut) => continue,
+                content => self.text(file, content)?,
             };
             let parsed = env_file::parse(&content, &self.variables);
             found.extend(parsed.map_err(|reason| Error::new(file.display().to_string(), reason))?);
@@ -102,7 +107,7 @@ impl Loader<'_> {
         if depth > MAX_DEPTH {
             return Err(Error::new(file.display().to_string(), "the files include or extend each other in a circle"));
         }
-        let content = self.text(file)?;
+        let content = self.text(file, (self.read)(file))?;
         // As in Docker's own parser, 0444 is an octal number.
         let options = serde_saphyr::options! { legacy_octal_numbers: true };
         let parsed = serde_saphyr::from_str_with_options::<Option<Value>>(&content, options);
@@ -111,14 +116,20 @@ impl Loader<'_> {
         if !document.is_object() {
             return Err(Error::new(file.display().to_string(), "it is no Compose file: it needs the key \"services\""));
         }
+        let (budget, place) = (self.variables.budget.clone(), file.display().to_string());
+        budget.spend_value(&place, &document)?;
         let tags = Tags::read(&content).map_err(|reason| Error::new(file.display().to_string(), reason))?;
         tags.remove_own(&mut document);
         expand(&mut document, "", &mut self.variables).map_err(in_file)?;
-        normalize(&mut document, directory).map_err(in_file)?;
+        normalize(&mut document, directory, &budget).map_err(in_file)?;
+        budget.spend_value(&place, &document)?;
         self.extend_services(&mut document, &tags, file, directory, depth)?;
         let Some(included) = document.as_object_mut().and_then(|document| document.remove("include")) else {
             return Ok((document, tags));
         };
+        if !included.is_array() && !included.is_null() {
+            return Err(in_file(Error::new("include", "write a list")));
+        }
         let mut all = Value::Object(Map::new());
         for entry in included.as_array().into_iter().flatten() {
             merge(&mut all, self.include(entry, directory, depth)?);
@@ -139,6 +150,7 @@ impl Loader<'_> {
         let own = paths(&entry["project_directory"]).into_iter().next();
         let own = own.unwrap_or_else(|| first.parent().unwrap_or(directory).to_owned());
         let outer = self.variables.values.clone();
+        self.variables.budget.spend("include", outer.iter().map(|(name, value)| name.len() + value.len()).sum())?;
         self.add_variables(&paths(&entry["env_file"]), &own)?;
         let included = self.files(&files, &own, depth + 1);
         self.variables.values = outer;
@@ -158,6 +170,7 @@ impl Loader<'_> {
             Some(services) => services.keys().cloned().collect(),
             None => return Ok(()),
         };
+        let mut others: BTreeMap<PathBuf, Value> = BTreeMap::new();
         for name in names {
             let mut seen = vec![name.clone()];
             while let Some(extends) = document["services"][&name].as_object_mut().and_then(|own| own.remove("extends"))
@@ -168,8 +181,11 @@ impl Loader<'_> {
                 let other = text(&extends["file"]).map(|other| PathBuf::from(absolute(directory, &other)));
                 let found = match other.filter(|other| other != file) {
                     Some(other) => {
-                        let own = other.parent().unwrap_or(directory).to_owned();
-                        self.file(&other, &own, depth + 1)?.0["services"][&base].take()
+                        if !others.contains_key(&other) {
+                            let (loaded, _) = self.file(&other, other.parent().unwrap_or(directory), depth + 1)?;
+                            others.insert(other.clone(), loaded);
+                        }
+                        others[&other]["services"][&base].clone()
                     }
                     None if seen.contains(&base) => {
                         return Err(Error::new(&place, "the services extend each other in a circle"));
@@ -179,6 +195,7 @@ impl Loader<'_> {
                 if !found.is_object() {
                     return Err(Error::new(&place, format!("there is no service {base:?}")));
                 }
+                self.variables.budget.spend_value(&place, &found)?;
                 seen.push(base);
                 let own = std::mem::replace(&mut document["services"][&name], found);
                 tags.remove_earlier(&mut document["services"][&name], &["services", &name]);

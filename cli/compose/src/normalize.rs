@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
+use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::fields::text;
 use crate::security::seccomp_file;
@@ -12,6 +13,10 @@ use crate::variables::Variables;
 
 /// The most ports that one entry may stand for.
 const MAX_RANGE: u16 = 1000;
+/// Maximum length of the short form of a port. Each port of a range has a copy of its parts.
+const MAX_PORT_TEXT: usize = 128;
+
+const MAPPING_EXPECTED: &str = "write a mapping: key: value";
 
 /// Replaces the variables in all texts of a document.
 pub(crate) fn expand(value: &mut Value, place: &str, variables: &mut Variables) -> Result<()> {
@@ -28,9 +33,15 @@ pub(crate) fn expand(value: &mut Value, place: &str, variables: &mut Variables) 
 }
 
 /// Writes all short forms of a file in `directory` as long ones.
-pub(crate) fn normalize(document: &mut Value, directory: &Path) -> Result<()> {
+pub(crate) fn normalize(document: &mut Value, directory: &Path, budget: &Budget) -> Result<()> {
+    for key in ["services", "networks", "volumes", "secrets", "configs"] {
+        // Another value would replace the mapping of an earlier file.
+        if !document[key].is_object() && !document[key].is_null() {
+            return Err(Error::new(key, MAPPING_EXPECTED));
+        }
+    }
     for (name, service) in mappings(document, "services") {
-        self::service(service, directory)
+        self::service(service, directory, budget)
             .map_err(|error| Error::new(format!("services.{name}.{}", error.place), error.reason))?;
     }
     for kind in ["networks", "volumes", "secrets", "configs"] {
@@ -50,7 +61,7 @@ fn mappings<'a>(document: &'a mut Value, key: &str) -> impl Iterator<Item = (&'a
     all.filter(|(_, value)| value.is_object())
 }
 
-fn service(service: &mut Value, directory: &Path) -> Result<()> {
+fn service(service: &mut Value, directory: &Path, budget: &Budget) -> Result<()> {
     for key in ["environment", "labels", "annotations", "sysctls"] {
         to_mapping(service, key, &['=']);
     }
@@ -63,13 +74,17 @@ fn service(service: &mut Value, directory: &Path) -> Result<()> {
     each_item(service, "env_file", |item| match item {
         Value::String(path) => Ok(vec![json!({ "path": absolute(directory, &path) })]),
         mut item => {
-            item["path"] = json!(absolute(directory, item["path"].as_str().unwrap_or_default()));
+            let path = item["path"].as_str().ok_or_else(|| Error::new("env_file", "write the path of a file"))?;
+            item["path"] = json!(absolute(directory, path));
             Ok(vec![item])
         }
     })?;
     if let Some(build) = service.get_mut("build").filter(|build| !build.is_null()) {
         if let Some(context) = build.as_str() {
             *build = json!({ "context": context });
+        }
+        if !build.is_object() {
+            return Err(Error::new("build", "write the path of a directory, or a mapping"));
         }
         let context = build["context"].as_str().unwrap_or(".").to_owned();
         let is_remote = context.contains("://") || context.starts_with("git@");
@@ -89,9 +104,14 @@ fn service(service: &mut Value, directory: &Path) -> Result<()> {
         }
     })?;
     each_item(service, "ports", |item| match text(&item) {
-        Some(short) => ports(&short).ok_or_else(|| {
-            Error::new("ports", format!("invalid port {short:?}: write it like 8080:80, or 8000-8002:80-82/udp"))
-        }),
+        Some(short) => {
+            let ports = Some(&short).filter(|short| short.len() <= MAX_PORT_TEXT).and_then(|short| ports(short));
+            let ports = ports.ok_or_else(|| {
+                Error::new("ports", format!("invalid port {short:?}: write it like 8080:80, or 8000-8002:80-82/udp"))
+            })?;
+            ports.iter().try_for_each(|port| budget.spend_value("ports", port))?;
+            Ok(ports)
+        }
         None => Ok(vec![item]),
     })?;
     each_item(service, "security_opt", |item| match item.as_str().and_then(seccomp_file) {
@@ -229,7 +249,7 @@ mod tests {
 
     fn normalized(service: Value) -> Value {
         let mut document = json!({ "services": { "web": service } });
-        normalize(&mut document, Path::new("/srv/app")).unwrap();
+        normalize(&mut document, Path::new("/srv/app"), &Budget::default()).unwrap();
         document["services"]["web"].take()
     }
 
@@ -276,7 +296,7 @@ mod tests {
     #[test]
     fn errors_name_the_place() {
         let mut document = json!({ "services": { "web": { "ports": ["1-3:80"] } } });
-        let error = normalize(&mut document, Path::new("/")).unwrap_err().to_string();
+        let error = normalize(&mut document, Path::new("/"), &Budget::default()).unwrap_err().to_string();
         assert!(error.starts_with("services.web.ports: invalid port \"1-3:80\""), "{error}");
         let mut document = json!({ "services": { "web": { "image": "$" } } });
         let error = expand(&mut document, "", &mut Variables::default()).unwrap_err().to_string();

@@ -6,10 +6,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::fields::Fields;
 use crate::load::Read;
 use crate::stack::NAMESPACE_LABEL;
+
+/// Maximum length of the name of an object in bytes. Each reference to the object repeats it.
+const MAX_NAME: usize = 255;
 
 /// A network, secret or config.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,6 +30,7 @@ pub(crate) struct Context<'a> {
     pub(crate) stack: &'a str,
     pub(crate) variables: &'a BTreeMap<String, String>,
     pub(crate) read: Read<'a>,
+    pub(crate) budget: Budget,
 }
 
 impl Context<'_> {
@@ -41,7 +46,11 @@ impl Context<'_> {
             external => external == Some(json!(true)) || external == Some(json!("true")),
         };
         let default = if is_external { key.to_owned() } else { format!("{}_{key}", self.stack) };
-        Ok((named.unwrap_or(default), is_external))
+        let name = named.unwrap_or(default);
+        if name.len() > MAX_NAME {
+            return Err(fields.error("name", format!("the name is longer than {MAX_NAME} bytes")));
+        }
+        Ok((name, is_external))
     }
 
     /// The labels of an object, with the one that names the stack.
@@ -105,6 +114,7 @@ impl Context<'_> {
                 .ok_or_else(|| Error::new(&place, format!("the variable {variable} has no value")))?,
             _ => return Err(Error::new(&place, "it needs one of: file, content, environment, external")),
         };
+        self.budget.spend_file(&place, &data)?;
         let mut spec = json!({ "Name": name, "Labels": self.labels(&mut fields)?, "Data": STANDARD.encode(data) });
         if let Some(driver) = fields.text("template_driver")? {
             spec["Templating"] = json!({ "Name": driver });

@@ -117,6 +117,7 @@ impl Context<'_> {
         if let Some(mode) = deploy.text("endpoint_mode")? {
             spec["EndpointSpec"]["Mode"] = json!(mode);
         }
+        self.budget.spend_value(&format!("services.{key}"), &spec)?;
         deploy.finish();
         fields.finish();
         Ok(Service { name, spec: without_empty(spec), needs, build })
@@ -192,7 +193,9 @@ impl Context<'_> {
                 content => content.and_then(|bytes| String::from_utf8(bytes).map_err(std::io::Error::other)),
             };
             let content = content.map_err(|error| Error::new(&path, format!("can't be read: {error}")))?;
-            let known = Variables { values: self.variables.clone(), ..Variables::default() };
+            self.budget.spend_file(&path, content.as_bytes())?;
+            let known =
+                Variables { values: self.variables.clone(), budget: self.budget.clone(), ..Variables::default() };
             let parsed = if is_raw { Ok(env_file::parse_raw(&content)) } else { env_file::parse(&content, &known) };
             all.extend(parsed.map_err(|reason| Error::new(&path, reason))?);
             file.finish();
@@ -239,6 +242,7 @@ impl Context<'_> {
                 let (name, options) = names.volumes.get(&key).ok_or_else(|| {
                     volume.error("source", format!("there is no volume {key:?}: define it below the key \"volumes\""))
                 })?;
+                self.budget.spend_value(&volume.place("source"), options)?;
                 (mount["Source"], mount["VolumeOptions"]) = (json!(name), options.clone());
             } else if kind == "volume" {
                 mount["VolumeOptions"]["Labels"] = json!({ NAMESPACE_LABEL: self.stack });
@@ -319,7 +323,7 @@ fn words(fields: &mut Fields<'_>, key: &str) -> Result<Vec<String>> {
 
 /// Lines of a hosts file: `address name`.
 fn hosts(fields: &mut Fields<'_>) -> Result<Vec<String>> {
-    let Some(Value::Object(hosts)) = fields.take("extra_hosts") else { return Ok(Vec::new()) };
+    let hosts = fields.fields("extra_hosts")?.into_values();
     let lines = hosts.into_iter().flat_map(|(name, addresses)| {
         let addresses = if let Value::Array(addresses) = addresses { addresses } else { vec![addresses] };
         let lines =
@@ -330,7 +334,7 @@ fn hosts(fields: &mut Fields<'_>) -> Result<Vec<String>> {
 }
 
 fn ulimits(fields: &mut Fields<'_>) -> Result<Vec<Value>> {
-    let Some(Value::Object(limits)) = fields.take("ulimits") else { return Ok(Vec::new()) };
+    let limits = fields.fields("ulimits")?.into_values();
     let limit = |(name, value): (String, Value)| {
         let number = |value: &Value| text(value).and_then(|text| text.parse::<i64>().ok());
         let (soft, hard) = if value.is_object() {
@@ -350,7 +354,8 @@ fn health_check(mut fields: Fields<'_>) -> Result<Value> {
     let test = match fields.take("test") {
         Some(Value::String(command)) => json!(["CMD-SHELL", command]),
         Some(Value::Array(words)) => words.iter().filter_map(text).collect(),
-        _ => Value::Null,
+        Some(_) => return Err(fields.error("test", "write a text or a list of texts")),
+        None => Value::Null,
     };
     let is_disabled = fields.flag("disable")? == Some(true);
     let check = json!({

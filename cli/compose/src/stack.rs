@@ -1,9 +1,10 @@
 //! A whole stack as requests of the Engine API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
+use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::fields::{Fields, Ignored};
 use crate::load::Read;
@@ -55,7 +56,7 @@ impl Stack {
         }
         let ignored = Ignored::default();
         let mut root = Fields::new("", document, &ignored)?;
-        let context = Context { stack: name, variables, read };
+        let context = Context { stack: name, variables, read, budget: Budget::default() };
         let default_network = format!("{name}_default");
         let (mut stack, mut names) = (Self::default(), Names { default_network, ..Names::default() });
         for (key, fields) in root.each("networks")? {
@@ -117,13 +118,14 @@ fn make_jobs(services: &mut [Service]) {
 /// Sorts services so that each comes after those that it waits for.
 fn in_order(mut rest: Vec<Service>) -> Result<Vec<Service>> {
     let mut sorted: Vec<Service> = Vec::new();
+    let mut unsorted: BTreeSet<String> = rest.iter().map(|service| service.name.clone()).collect();
     while !rest.is_empty() {
-        let waits =
-            |service: &Service| service.needs.iter().any(|(other, _)| rest.iter().any(|next| next.name == *other));
+        let waits = |service: &Service| service.needs.iter().any(|(other, _)| unsorted.contains(other));
         let Some(next) = rest.iter().position(|service| !waits(service)) else {
             let names: Vec<&str> = rest.iter().map(|service| service.name.as_str()).collect();
             return Err(Error::new("depends_on", format!("these services wait for each other: {}", names.join(", "))));
         };
+        unsorted.remove(&rest[next].name);
         sorted.push(rest.remove(next));
     }
     Ok(sorted)
@@ -138,8 +140,15 @@ mod tests {
     use crate::{Sources, load};
 
     fn stack(text: &str) -> Result<Stack> {
+        with_other(text, "")
+    }
+
+    /// `other`: the content of `other.yaml`.
+    fn with_other(text: &str, other: &str) -> Result<Stack> {
         let read = |path: &Path| match path.to_str() {
             Some("/p/compose.yaml") => Ok(text.as_bytes().to_vec()),
+            Some("/p/other.yaml") => Ok(other.as_bytes().to_vec()),
+            Some("/p/empty.yaml") => Ok(Vec::new()),
             Some("/p/secret") => Ok(b"s3cret".to_vec()),
             Some("/p/web.env") => Ok(b"A=file\nB=file\n".to_vec()),
             _ => Err(std::io::ErrorKind::NotFound.into()),
@@ -276,6 +285,86 @@ services:
         ] {
             let error = stack(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_value_of_any_type_in_any_place_causes_no_panic() {
+        let valid = json!({
+            "include": [{ "path": ["other.yaml"], "env_file": "web.env", "project_directory": "." }],
+            "services": {
+                "a": {
+                    "extends": { "file": "other.yaml", "service": "b" }, "build": { "context": ".", "args": ["A=1"] },
+                    "env_file": [{ "path": "web.env" }], "ports": ["80:80"], "secrets": ["s"], "depends_on": ["b"],
+                    "volumes": [{ "type": "bind", "source": ".", "target": "/a" }, "v:/v"], "networks": ["n"],
+                    "deploy": { "labels": ["a=b"] }, "extra_hosts": ["a:::1"], "ulimits": { "nofile": 1 },
+                    "healthcheck": { "test": "true" }, "profiles": [],
+                },
+                "b": { "image": "b" },
+            },
+            "secrets": { "s": { "file": "secret" } }, "volumes": { "v": { "labels": ["a"] } }, "networks": { "n": {} },
+        });
+        fn pointers(value: &Value, own: &str) -> Vec<String> {
+            let members = value.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), value));
+            let items = value.as_array().into_iter().flatten().enumerate().map(|(at, value)| (at.to_string(), value));
+            let below = members.chain(items).flat_map(|(key, value)| pointers(value, &format!("{own}/{key}")));
+            below.chain([own.to_owned()]).collect()
+        }
+        let other = json!({ "services": { "b": { "image": "b" } } });
+        with_other(&valid.to_string(), &other.to_string()).unwrap();
+        for wrong in [json!(3), json!(true), json!("x"), json!(null), json!([3]), json!([[]]), json!({ "x": 3 })] {
+            for (changed, pointer) in [&valid, &other]
+                .into_iter()
+                .enumerate()
+                .flat_map(|(at, file)| pointers(file, "").into_iter().map(move |p| (at, p)))
+            {
+                let mut files = [valid.clone(), other.clone()];
+                *files[changed].pointer_mut(&pointer).unwrap() = wrong.clone();
+                drop(with_other(&files[0].to_string(), &files[1].to_string()));
+            }
+        }
+        let error = with_other("services: { a: { extends: { file: other.yaml, service: b } } }", "services: 3");
+        assert_eq!(error.unwrap_err().to_string(), "/p/other.yaml: services: write a mapping: key: value");
+    }
+
+    #[test]
+    fn small_files_that_expand_to_gigabytes_are_refused() {
+        let lines = |count: usize, line: &dyn Fn(usize) -> String| (1..count).map(line).collect::<String>();
+        let services = |each: &str| format!("services:\n{}", lines(2000, &|n| format!("  s{n}: {each}\n")));
+        let (large, expands) = ("x".repeat(500_000), "expands to more than 64 MiB");
+        let aliases = lines(10, &|n| format!("x-{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(10)));
+        let doubling = format!("V0=xx\n{}", lines(64, &|n| format!("V{n}=$V{0}$V{0}\n", n - 1)));
+        for (text, other, expected) in [
+            (format!("x-0: &a0 x\n{aliases}"), String::new(), "/p/compose.yaml: "),
+            (format!("x-0: &a {large}\nx-1: [{}]", "*a,".repeat(5000)), String::new(), "/p/compose.yaml: "),
+            ("services: { a: { image: a, env_file: other.yaml } }".to_owned(), doubling, expands),
+            (services("{ image: a, env_file: other.yaml }"), format!("A={large}"), expands),
+            (format!("{}  a: {{ image: {large} }}", services("{ extends: a }")), String::new(), expands),
+            (services("{ image: a, ports: [1-999] }"), String::new(), expands),
+            (
+                format!("{}volumes: {{ v: {{ driver: {large} }} }}", services("{ image: a, volumes: ['v:/v'] }")),
+                String::new(),
+                expands,
+            ),
+            (
+                format!("include: [{}]", "other.yaml,".repeat(200)),
+                format!("include: [{}]", "empty.yaml,".repeat(200)),
+                expands,
+            ),
+            (
+                format!("secrets:\n{}services: {{}}", lines(2000, &|n| format!("  s{n}: {{ file: other.yaml }}\n"))),
+                large.clone(),
+                expands,
+            ),
+            (format!("x-0: '{}{}'", "${A:-".repeat(50_000), "}".repeat(50_000)), String::new(), "nested more than 32"),
+            (
+                "services: { a: { extends: { file: other.yaml, service: a } } }".to_owned(),
+                "include: [compose.yaml]".to_owned(),
+                "circle",
+            ),
+        ] {
+            let error = with_other(&text, &other).map(drop).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text:.80}: {error:.200}");
         }
     }
 }

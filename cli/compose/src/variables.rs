@@ -2,12 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::budget::Budget;
+
+/// How deep the default of a variable may contain other variables.
+const MAX_DEPTH: usize = 32;
+
 /// The variables of one project.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Variables {
     pub(crate) values: BTreeMap<String, String>,
     /// Variables without a value and without a default. They are replaced with an empty text.
     pub(crate) missing: BTreeSet<String>,
+    /// Counts the values that are inserted.
+    pub(crate) budget: Budget,
 }
 
 impl Variables {
@@ -16,16 +23,24 @@ impl Variables {
     /// # Errors
     /// A message, if the syntax is wrong or a required variable has no value.
     pub(crate) fn expand(&mut self, text: &str) -> Result<String, String> {
+        self.expand_nested(text, 0)
+    }
+
+    fn expand_nested(&mut self, text: &str, depth: usize) -> Result<String, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("variables are nested more than {MAX_DEPTH} levels deep"));
+        }
         let (mut out, mut rest) = (String::new(), text);
         while let Some(at) = rest.find('$') {
             out.push_str(&rest[..at]);
             rest = &rest[at + 1..];
+            let before = out.len();
             if let Some(after) = rest.strip_prefix('$') {
                 out.push('$');
                 rest = after;
             } else if let Some(after) = rest.strip_prefix('{') {
                 let end = closing_brace(after).ok_or_else(|| format!("{text:?} has a variable without \"}}\""))?;
-                out.push_str(&self.substitute(&after[..end])?);
+                out.push_str(&self.substitute(&after[..end], depth + 1)?);
                 rest = &after[end + 1..];
             } else {
                 let name = &rest[..name_length(rest)];
@@ -35,6 +50,7 @@ impl Variables {
                 out.push_str(&self.get(name));
                 rest = &rest[name.len()..];
             }
+            self.budget.spend("", out.len() - before).map_err(|error| error.reason)?;
         }
         out.push_str(rest);
         Ok(out)
@@ -49,7 +65,7 @@ impl Variables {
 
     /// The value of `NAME`, optionally with an operator: `NAME:-default`. The argument of the operator may have
     /// variables, too.
-    fn substitute(&mut self, expression: &str) -> Result<String, String> {
+    fn substitute(&mut self, expression: &str, depth: usize) -> Result<String, String> {
         let (name, operation) = expression.split_at(name_length(expression));
         // With a colon, an empty value counts as none.
         let (strict, operation) = operation.strip_prefix(':').map_or((false, operation), |operation| (true, operation));
@@ -58,12 +74,17 @@ impl Variables {
         match (name, operators.next()) {
             ("", _) => Err(format!("\"${{{expression}}}\" has no name of a variable")),
             (_, None) if !strict => Ok(self.get(name)),
-            (_, Some('-')) => value.map_or_else(|| self.expand(operators.as_str()), Ok),
-            (_, Some('+')) => value.map_or_else(|| Ok(String::new()), |_| self.expand(operators.as_str())),
+            (_, Some('-')) => value.map_or_else(|| self.expand_nested(operators.as_str(), depth), Ok),
+            (_, Some('+')) => {
+                value.map_or_else(|| Ok(String::new()), |_| self.expand_nested(operators.as_str(), depth))
+            }
             (_, Some('?')) => match value {
                 Some(value) => Ok(value),
                 None if operators.as_str().is_empty() => Err(format!("the variable {name} needs a value")),
-                None => Err(format!("the variable {name} needs a value: {}", self.expand(operators.as_str())?)),
+                None => Err(format!(
+                    "the variable {name} needs a value: {}",
+                    self.expand_nested(operators.as_str(), depth)?
+                )),
             },
             _ => Err(format!("\"${{{expression}}}\" has an unknown operator: use :- - :? ? :+ or +")),
         }
