@@ -13,7 +13,7 @@ use skep_build::Excluded;
 
 use crate::client::Client;
 use crate::image::layout::{CHUNK_BYTES, stream};
-use crate::output;
+use crate::{input, output};
 use session::SessionServices;
 
 /// Maximum depth of directories in a build context.
@@ -179,9 +179,7 @@ fn dockerfile(args: &Args) -> Result<Dockerfile> {
     let Some(file) = &args.file else { return Ok(inside(Path::new("Dockerfile"))) };
     if file.as_os_str() == "-" {
         ensure!(args.path != "-", "the Dockerfile and the build context can't both come from STDIN");
-        let mut text = Vec::new();
-        io::stdin().lock().read_to_end(&mut text)?;
-        return Ok(outside(text));
+        return input::read_all(io::stdin().lock()).map(outside).context("the Dockerfile can't be read");
     }
     if args.path == "-" {
         return Ok(inside(file));
@@ -190,7 +188,7 @@ fn dockerfile(args: &Args) -> Result<Dockerfile> {
     let (file, context) = (real(file)?, real(Path::new(&args.path))?);
     match file.strip_prefix(&context) {
         Ok(inner) => Ok(inside(inner)),
-        Err(_) => std::fs::read(&file).map(outside).with_context(|| format!("{} can't be read", file.display())),
+        Err(_) => input::read(&file).map(outside).with_context(|| format!("{} can't be read", file.display())),
     }
 }
 
@@ -200,8 +198,12 @@ fn context(path: &str, dockerfile: &str, text: Option<&[u8]>, mut out: impl Writ
         return pack_stdin(dockerfile, out);
     }
     let root = Path::new(path);
-    let ignored = std::fs::read_to_string(root.join(".dockerignore")).unwrap_or_default();
-    let excluded = Excluded::parse(&ignored).map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
+    let ignored = match input::read_referenced(&root.join(".dockerignore")) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
+        read => read.map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?,
+    };
+    let excluded = Excluded::parse(&String::from_utf8_lossy(&ignored))
+        .map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
     let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, &mut out));
     archive.follow_symlinks(false);
     let keep = [dockerfile, ".dockerignore"];
@@ -264,8 +266,7 @@ fn pack_stdin(dockerfile: &str, mut out: impl Write) -> io::Result<()> {
     if packed || head.get(257..262) == Some(b"ustar") {
         return io::copy(&mut whole, &mut out).map(drop);
     }
-    let mut text = Vec::new();
-    whole.read_to_end(&mut text)?;
+    let text = input::read_all(whole).map_err(|error| io::Error::other(format!("the Dockerfile: {error}")))?;
     let mut archive = tar::Builder::new(out);
     add_text(&mut archive, dockerfile, &text)?;
     archive.into_inner()?.flush()

@@ -155,8 +155,11 @@ impl Client {
     }
 
     /// Sends a PUT request with a tar archive.
-    pub(crate) async fn put(&self, path: &str, query: Query<'_>, archive: Vec<u8>) -> Result<()> {
-        let body = Full::new(Bytes::from(archive)).map_err(|never| match never {}).boxed();
+    pub(crate) async fn put<S>(&self, path: &str, query: Query<'_>, archive: S) -> Result<()>
+    where
+        S: futures::Stream<Item = std::io::Result<Bytes>> + Send + Sync + 'static,
+    {
+        let body = BodyExt::boxed(StreamBody::new(archive.map_ok(Frame::data)));
         self.send(Method::PUT, path, query, Some("application/x-tar"), body).await.map(drop)
     }
 

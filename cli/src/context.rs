@@ -188,7 +188,7 @@ fn create(name: &str, description: &str, docker: &str) -> Result<()> {
     let files = match files {
         [None, None, None] => None,
         [Some(ca), Some(cert), Some(key)] => {
-            let read = |path: &str| std::fs::read(path).with_context(|| format!("{path} can't be read"));
+            let read = |path: &str| crate::input::read(path).with_context(|| format!("{path} can't be read"));
             Some([("ca.pem", read(ca)?), ("cert.pem", read(cert)?), ("key.pem", read(key)?)])
         }
         _ => bail!("TLS needs all three options: ca=, cert= and key="),

@@ -1,13 +1,22 @@
-//! `skep cp`: copies files between this machine and a container.
+//! `skep cp`: copies files between this machine and a container. Archives are streamed in both directions.
 
-use std::io::Read;
-use std::path::Path;
+use std::cell::Cell;
+use std::io::{self, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use futures::StreamExt;
+use anyhow::{Context, Result, bail, ensure};
+use bytes::{Buf, Bytes};
+use futures::{Stream, StreamExt};
+use tokio::runtime::Handle;
 
 use crate::client::{Client, container_path};
+use crate::image::layout::{CHUNK_BYTES, stream};
 use crate::output;
+
+/// Maximum size of the headers of one entry, with its long names. `tar` reads them into memory.
+const MAX_HEADERS: u64 = 1 << 20;
+/// Maximum size of the headers of all directories, which are kept until the end: half a million directories.
+const MAX_DIRECTORY_HEADERS: u64 = 256 << 20;
 
 /// Parses `CONTAINER:PATH` or `NODE/CONTAINER:PATH`. `None`: the argument is a local path. As in Docker, one with a colon needs `./` or
 /// `/` at its start.
@@ -19,22 +28,25 @@ fn parse_container_path(text: &str) -> Option<(&str, &str)> {
 pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: bool) -> Result<()> {
     match (parse_container_path(source), parse_container_path(target)) {
         (Some((container, inside)), None) => {
-            let mut stream = client.stream(&container_path(container, "archive"), &[("path", inside)]).await?;
-            let mut tar = Vec::new();
-            while let Some(piece) = stream.next().await {
-                let piece = piece?;
-                if target == "-" { output::raw(&piece)? } else { tar.extend_from_slice(&piece) }
+            let mut pieces = client.stream(&container_path(container, "archive"), &[("path", inside)]).await?;
+            if target != "-" {
+                let download = Download { pieces, current: Bytes::new(), runtime: Handle::current() };
+                let (inside, target) = (inside.to_owned(), PathBuf::from(target));
+                return tokio::task::spawn_blocking(move || unpack(download, &inside, &target)).await?;
             }
-            if target == "-" { Ok(()) } else { unpack(&tar, inside, Path::new(target)) }
+            while let Some(piece) = pieces.next().await {
+                output::raw(&piece?)?;
+            }
+            Ok(())
         }
         (None, Some((container, inside))) => {
             let (directory, tar) = if source == "-" {
-                let mut tar = Vec::new();
-                std::io::stdin().read_to_end(&mut tar)?;
-                (inside.to_owned(), tar)
+                let tar = stream(|mut out| io::copy(&mut io::stdin().lock(), &mut out).map(drop));
+                (inside.to_owned(), tar.left_stream())
             } else {
-                let into = is_directory(client, container, inside).await?;
-                pack(Path::new(source), inside, into)?
+                let (source, into) = (PathBuf::from(source), is_directory(client, container, inside).await?);
+                let (directory, name) = destination(&source, inside, into)?;
+                (directory, stream(move |out| pack(&source, &name, out)).right_stream())
             };
             let query = [("path", directory.as_str()), ("copyUIDGID", if archive { "1" } else { "" })];
             client.put(&container_path(container, "archive"), &query, tar).await
@@ -56,9 +68,27 @@ async fn is_directory(client: &Client, container: &str, inside: &str) -> Result<
     }
 }
 
-/// Packs a file or directory. Returns the target directory in the container, and the archive, which contains the new
-/// name.
-fn pack(source: &Path, target: &str, into: bool) -> Result<(String, Vec<u8>)> {
+/// A blocking reader of a response.
+struct Download<S> {
+    pieces: S,
+    current: Bytes,
+    runtime: Handle,
+}
+
+impl<S: Stream<Item = Result<Bytes>> + Unpin> Read for Download<S> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() {
+            let Some(piece) = self.runtime.block_on(self.pieces.next()) else { return Ok(0) };
+            self.current = piece.map_err(io::Error::other)?;
+        }
+        let length = out.len().min(self.current.len());
+        self.current.copy_to_slice(&mut out[..length]);
+        Ok(length)
+    }
+}
+
+/// The directory in the container that gets a file or directory, and its name there.
+fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathBuf)> {
     let target = Path::new(target);
     let own = source.canonicalize().with_context(|| source.display().to_string())?;
     let own = own.file_name().context("the root directory can't be copied")?;
@@ -66,18 +96,21 @@ fn pack(source: &Path, target: &str, into: bool) -> Result<(String, Vec<u8>)> {
         (false, Some(parent), Some(name)) => (parent, name),
         _ => (target, own),
     };
-    let mut tar = tar::Builder::new(Vec::new());
+    Ok((directory.to_string_lossy().into_owned(), name.into()))
+}
+
+/// Writes an archive that contains a file or directory under a new name.
+fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
+    let mut tar = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     tar.follow_symlinks(false);
-    if source.is_dir() {
-        tar.append_dir_all(name, source)?;
-    } else {
-        tar.append_path_with_name(source, name)?;
-    }
-    Ok((directory.to_string_lossy().into_owned(), tar.into_inner()?))
+    let packed =
+        if source.is_dir() { tar.append_dir_all(name, source) } else { tar.append_path_with_name(source, name) };
+    packed.map_err(|error| io::Error::new(error.kind(), format!("{} can't be sent: {error}", source.display())))?;
+    tar.into_inner()?.flush()
 }
 
 /// Unpacks an archive of a container: into an existing directory, or under a new name.
-fn unpack(tar: &[u8], inside: &str, target: &Path) -> Result<()> {
+fn unpack(tar: impl Read, inside: &str, target: &Path) -> Result<()> {
     // An earlier copy may have created the link. With a slash at its end, the path names the directory instead.
     if target.is_symlink() && target.is_dir() {
         let (link, directory) = (target.display(), target.canonicalize()?);
@@ -89,14 +122,59 @@ fn unpack(tar: &[u8], inside: &str, target: &Path) -> Result<()> {
     let name = inside.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let temporary =
         tempfile::tempdir_in(target.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
-    let mut archive = tar::Archive::new(tar);
-    archive.set_preserve_permissions(true);
-    archive.unpack(temporary.path())?;
+    extract(tar, temporary.path())?;
     let from = if [".", ""].contains(&name) { temporary.path().to_owned() } else { temporary.path().join(name) };
     // The user may have named a symbolic link to a directory. Links below it are never followed.
     let target = if target.is_dir() { target.canonicalize()? } else { target.to_owned() };
     let to = if target.is_dir() && ![".", ""].contains(&name) { target.join(name) } else { target };
     merge(&from, &to).with_context(|| format!("{} can't be written", to.display()))
+}
+
+/// A reader that fails when it has used its allowance of bytes.
+struct Limited<'a, R> {
+    inner: R,
+    allowance: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.inner.read(out)?;
+        let left = self.allowance.get().checked_sub(length as u64);
+        self.allowance.set(left.ok_or_else(|| io::Error::other("the archive has a header that is too long"))?);
+        Ok(length)
+    }
+}
+
+/// Extracts an archive into an empty directory. Its headers can't fill the memory, because any node may have sent it.
+fn extract(tar: impl Read, to: &Path) -> Result<()> {
+    let allowance = Cell::new(MAX_HEADERS);
+    let mut archive = tar::Archive::new(Limited { inner: tar, allowance: &allowance });
+    archive.set_preserve_permissions(true);
+    let (mut directories, mut directory_headers) = (Vec::new(), 0);
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        let headers = MAX_HEADERS - allowance.get();
+        if entry.header().entry_type().is_dir() {
+            directory_headers += headers;
+            ensure!(
+                directory_headers <= MAX_DIRECTORY_HEADERS,
+                "the archive has too many directories; copy it in parts"
+            );
+            directories.push(entry);
+        } else {
+            allowance.set(u64::MAX);
+            entry.unpack_in(to)?;
+        }
+        allowance.set(MAX_HEADERS);
+    }
+    // Inner directories first, because the permissions of a directory may forbid changes in it.
+    directories.sort_by(|a, b| b.path_bytes().cmp(&a.path_bytes()));
+    for mut directory in directories {
+        directory.unpack_in(to)?;
+    }
+    // The node reports a failure by breaking the connection, also after the end of the archive.
+    io::copy(&mut archive.into_inner().inner, &mut io::sink())?;
+    Ok(())
 }
 
 /// Moves a file or directory. Merges it into an existing directory. Never follows symbolic links, neither from the
@@ -132,7 +210,7 @@ mod tests {
     }
 
     /// An archive with a symbolic link, or with a directory that contains the file `key`.
-    fn sent(name: &str, link: Option<&Path>) -> Result<Vec<u8>> {
+    fn sent(name: &str, link: Option<&Path>) -> Result<io::Cursor<Vec<u8>>> {
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o644);
@@ -144,7 +222,7 @@ mod tests {
             }
             None => tar.append_data(&mut header, format!("{name}/key"), &[][..])?,
         }
-        Ok(tar.into_inner()?)
+        Ok(io::Cursor::new(tar.into_inner()?))
     }
 
     #[test]
@@ -152,10 +230,10 @@ mod tests {
         let own = tempfile::tempdir()?;
         let (secret, target) = (own.path().join("secret"), own.path().join("target"));
         std::fs::create_dir(&secret)?;
-        unpack(&sent("data", Some(&secret))?, "/data", &target)?;
-        assert!(unpack(&sent("data", None)?, "/data", &target).is_err());
+        unpack(sent("data", Some(&secret))?, "/data", &target)?;
+        assert!(unpack(sent("data", None)?, "/data", &target).is_err());
         assert_eq!(std::fs::read_dir(&secret)?.count(), 0);
-        unpack(&sent("data", None)?, "/data", &own.path().join("target/"))?;
+        unpack(sent("data", None)?, "/data", &own.path().join("target/"))?;
         assert!(secret.join("data/key").is_file());
         Ok(())
     }
@@ -168,15 +246,27 @@ mod tests {
             let (secret, target) = (own.path().join("secret"), own.path().join("target"));
             std::fs::create_dir(&secret)?;
             std::fs::create_dir(&target)?;
-            unpack(&sent(name, Some(&secret))?, inside, &target)?;
+            unpack(sent(name, Some(&secret))?, inside, &target)?;
             assert!(target.join(name).is_symlink(), "{inside} {name}");
-            unpack(&sent(name, None)?, inside, &target)?;
+            unpack(sent(name, None)?, inside, &target)?;
             assert!(target.join(name).join("key").is_file() && !target.join(name).is_symlink(), "{inside} {name}");
             assert_eq!(std::fs::read_dir(&secret)?.count(), 0, "{inside} {name}");
             // A symbolic link doesn't replace a directory.
-            assert!(unpack(&sent(name, Some(&secret))?, inside, &target).is_err(), "{inside} {name}");
+            assert!(unpack(sent(name, Some(&secret))?, inside, &target).is_err(), "{inside} {name}");
             assert!(target.join(name).join("key").is_file(), "{inside} {name}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn a_name_without_an_end_is_refused() -> Result<()> {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNULongName);
+        header.set_size(1 << 32);
+        header.set_cksum();
+        let error =
+            extract(Read::chain(header.as_bytes().as_slice(), io::repeat(b'a')), tempfile::tempdir()?.path()).err();
+        assert_eq!(error.context("it was extracted")?.to_string(), "the archive has a header that is too long");
         Ok(())
     }
 }

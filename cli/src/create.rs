@@ -340,7 +340,7 @@ impl Flags {
     fn env(&self) -> Result<Vec<String>> {
         let mut all = Vec::new();
         for file in &self.process.env_file {
-            let text = std::fs::read_to_string(file).with_context(|| format!("{}", file.display()))?;
+            let text = crate::input::read_text(file).with_context(|| format!("{}", file.display()))?;
             all.extend(
                 text.lines().map(str::trim_start).filter(|l| !l.is_empty() && !l.starts_with('#')).map(str::to_owned),
             );
@@ -506,7 +506,7 @@ fn security(option: &str) -> Result<String> {
     let Some(file) = option.strip_prefix("seccomp=").filter(|file| !["unconfined", "builtin"].contains(file)) else {
         return Ok(option.to_owned());
     };
-    let profile = std::fs::read_to_string(file).with_context(|| format!("opening seccomp profile ({file}) failed"))?;
+    let profile = crate::input::read_text(file).with_context(|| format!("opening seccomp profile ({file}) failed"))?;
     let profile: Value =
         serde_json::from_str(&profile).with_context(|| format!("seccomp profile {file} is not JSON"))?;
     Ok(format!("seccomp={profile}"))

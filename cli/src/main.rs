@@ -18,6 +18,7 @@ mod failure;
 mod health;
 mod human;
 mod image;
+mod input;
 mod lab;
 mod lifecycle;
 mod logs;

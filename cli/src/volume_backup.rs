@@ -115,7 +115,7 @@ impl Repository {
 
     fn password(&self, is_new: bool) -> Result<String> {
         if let Some(file) = &self.password_file {
-            let text = std::fs::read_to_string(file).with_context(|| format!("{} can't be read", file.display()))?;
+            let text = crate::input::read_text(file).with_context(|| format!("{} can't be read", file.display()))?;
             return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
         }
         if let Ok(password) = std::env::var(PASSWORD) {

@@ -115,9 +115,10 @@ fn secret(text: &str) -> Result<(String, Vec<u8>)> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    let length = std::fs::metadata(path).with_context(|| path.display().to_string())?.len();
+    let content = crate::input::read(path).with_context(|| path.display().to_string())?;
+    let length = content.len() as u64;
     ensure!(length <= MAX_SECRET, "{} has {length} bytes; the maximum is {MAX_SECRET}", path.display());
-    std::fs::read(path).with_context(|| path.display().to_string())
+    Ok(content)
 }
 
 /// Parses `ID[=SOCKET]`. The default is the socket of the user's agent.

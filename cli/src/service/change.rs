@@ -251,7 +251,7 @@ impl Lists {
 pub(super) fn read_env_files(files: &[String]) -> Result<Vec<String>> {
     let mut env = Vec::new();
     for file in files {
-        let text = std::fs::read_to_string(file).with_context(|| format!("env file {file} can't be read"))?;
+        let text = crate::input::read_text(file).with_context(|| format!("env file {file} can't be read"))?;
         env.extend(text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).map(str::to_owned));
     }
     Ok(env)

@@ -5,7 +5,6 @@ mod existing;
 mod plan;
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -19,7 +18,7 @@ use crate::client::{Client, escape, filters, is_not_found};
 use crate::output::{self, List, ListArgs, error_text, line, note};
 use crate::progress::{self, Operation};
 use crate::value::At;
-use crate::{logs, service, task};
+use crate::{input, logs, service, task};
 
 /// The names that Compose files have if the user names none, in the order of precedence.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -97,13 +96,9 @@ pub(crate) struct ComposeFlags {
     strict: bool,
 }
 
-fn read(path: &Path) -> std::io::Result<Vec<u8>> {
-    if path.as_os_str() == "-" {
-        let mut content = Vec::new();
-        std::io::stdin().lock().read_to_end(&mut content)?;
-        return Ok(content);
-    }
-    std::fs::read(path)
+/// The environment of this program, without variables that are not UTF-8.
+fn variables() -> BTreeMap<String, String> {
+    std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect()
 }
 
 impl ComposeFlags {
@@ -118,8 +113,12 @@ impl ComposeFlags {
         let active = std::env::var("COMPOSE_PROFILES").unwrap_or_default();
         profiles.extend(active.split(',').filter(|profile| !profile.is_empty()).map(str::to_owned));
         let env_files = self.env_files.clone();
-        let sources =
-            Sources { files, directory: None, env_files, variables: std::env::vars().collect(), profiles, read: &read };
+        let read = |path: &Path| match path {
+            path if path.as_os_str() == "-" => input::read_all(std::io::stdin().lock()),
+            path if self.files.iter().chain(&self.env_files).any(|named| named == path) => input::read(path),
+            path => input::read_referenced(path),
+        };
+        let sources = Sources { files, directory: None, env_files, variables: variables(), profiles, read: &read };
         let (document, missing) = skep_compose::load(&sources)?;
         for name in missing {
             note(format!("WARNING: the variable {name} is not set; it is replaced with an empty text"));
@@ -129,7 +128,7 @@ impl ComposeFlags {
 
     /// The stack that the files describe.
     fn stack(&self, name: &str) -> Result<Stack> {
-        let stack = Stack::new(name, self.document()?, &std::env::vars().collect(), &read)?;
+        let stack = Stack::new(name, self.document()?, &variables(), &input::read_referenced)?;
         if self.strict && !stack.ignored.is_empty() {
             bail!("these keys have no effect in a swarm: {}", stack.ignored.join(", "));
         }

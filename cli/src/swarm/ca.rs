@@ -80,7 +80,7 @@ pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("{} can't be read", path.display()))
+    crate::input::read_text(path).with_context(|| format!("{} can't be read", path.display()))
 }
 
 /// Waits until the rotation has ended, and prints the new root certificate.
