@@ -141,12 +141,12 @@ impl Database {
     /// Visits the elements below a page. `None`: the tree is damaged. `pages`: how many pages may still be read, so that a loop
     /// ends.
     fn tree(&self, page: u64, depth: usize, pages: &mut usize, visit: &mut Visit<'_>) -> Option<()> {
-        *pages = pages.checked_sub(1)?;
         if depth > MAX_DEPTH {
             return None;
         }
         let start = usize::try_from(page).ok()?.checked_mul(self.page_size)?;
         let following = offset(self.content.get(start..)?, 12, 4)?;
+        *pages = pages.checked_sub(following)?.checked_sub(1)?;
         let end = following.checked_add(1)?.checked_mul(self.page_size)?.checked_add(start)?;
         let content = self.content.get(start..end)?;
         match number(content, 8, 2)? {
@@ -165,11 +165,14 @@ impl Database {
 
 /// Visits the elements of a leaf page.
 fn leaf(page: &[u8], visit: &mut Visit<'_>) -> Option<()> {
+    // Elements that overlap could make a small file fill the memory.
+    let mut unused = page.len();
     for element in 0..offset(page, 10, 2)? {
         let at = PAGE_HEADER + element * ELEMENT;
         let key = at.checked_add(offset(page, at + 4, 4)?)?;
         let value = key.checked_add(offset(page, at + 8, 4)?)?;
         let end = value.checked_add(offset(page, at + 12, 4)?)?;
+        unused = unused.checked_sub(ELEMENT + end - key)?;
         visit(number(page, at, 4)?, page.get(key..value)?, page.get(value..end)?);
     }
     Some(())
@@ -206,6 +209,18 @@ mod tests {
             let mut damaged = whole.clone();
             damaged[at] ^= 0x55;
             let _ = read(&damaged);
+        }
+    }
+
+    #[test]
+    fn elements_that_overlap_are_refused() {
+        let mut page = vec![0; 4096];
+        for element in 0..2 {
+            page[PAGE_HEADER + element * ELEMENT + 12..][..2].copy_from_slice(&4000_u16.to_le_bytes());
+        }
+        for (elements, is_valid) in [(1, true), (2, false)] {
+            page[10] = elements;
+            assert_eq!(leaf(&page, &mut |_, _, _| {}).is_some(), is_valid);
         }
     }
 }

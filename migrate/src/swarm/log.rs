@@ -51,10 +51,10 @@ pub(super) fn read(directory: &Path) -> Result<Log> {
         let content = file::read(&path, MAX_FILE)?;
         reader.file(&content, at + 1 == names.len()).map_err(|why| Error::damaged(&path, why))?;
     }
-    let first = log.snapshot.as_ref().map_or(1, |(index, _)| index + 1);
+    let first = log.snapshot.as_ref().map_or(1, |(index, _)| index.saturating_add(1));
     let mut entries = reader.entries.split_off(&first);
     entries.retain(|index, _| *index <= reader.commit);
-    if entries.keys().zip(first..).any(|(index, expected)| *index != expected) {
+    if entries.keys().zip(first..=u64::MAX).any(|(index, expected)| *index != expected) {
         return Err(Error::damaged(&logs, format!("entries after number {} are missing", first - 1)));
     }
     log.entries = entries;
