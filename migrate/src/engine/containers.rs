@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use skep_image::ImageConfig;
 
 use super::Engine;
 use crate::{Result, file};
 
-/// Label of the containers of a swarm's tasks.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// Fields of `HostConfig` that are derived from other fields, or are Docker's defaults.
 const DERIVED: [&str; 9] = [
     "ContainerIDFile",
@@ -49,6 +48,9 @@ struct Description {
     #[serde(default)]
     image: String,
     config: Map<String, Value>,
+    /// Whether it belongs to a task. Labels do not tell, because Docker copies those of the image.
+    #[serde(default)]
+    managed: bool,
     #[serde(default)]
     state: DockerState,
     #[serde(default)]
@@ -160,8 +162,16 @@ fn keep_volumes(config: &mut Map<String, Value>, host: &mut Map<String, Value>, 
 }
 
 fn container(id: String, description: Description, mut host: Map<String, Value>) -> Container {
-    let Description { name, image, mut config, state, has_been_manually_stopped, network_settings, mount_points } =
-        description;
+    let Description {
+        name,
+        image,
+        mut config,
+        managed,
+        state,
+        has_been_manually_stopped,
+        network_settings,
+        mount_points,
+    } = description;
     keep_volumes(&mut config, &mut host, mount_points.unwrap_or_default().into_values().collect());
     for member in DERIVED {
         host.remove(member);
@@ -170,7 +180,10 @@ fn container(id: String, description: Description, mut host: Map<String, Value>)
     if config.get("Hostname").and_then(Value::as_str).is_some_and(|hostname| id.starts_with(hostname)) {
         config.remove("Hostname");
     }
-    let is_task = config.get("Labels").is_some_and(|labels| labels.get(TASK_LABEL).is_some());
+    if let Some(labels) = config.get_mut("Labels").and_then(Value::as_object_mut) {
+        // They may come from the image. Those of Compose are needed to find the container.
+        labels.retain(|name, _| !ImageConfig::is_reserved_label(name) || name.starts_with("com.docker.compose."));
+    }
     let policy = host.get("RestartPolicy").and_then(|policy| policy["Name"].as_str()).unwrap_or_default();
     let restarts = policy == "always" || policy == "unless-stopped" && !has_been_manually_stopped;
     let mode = host.get("NetworkMode").and_then(Value::as_str).unwrap_or("default").to_owned();
@@ -195,7 +208,7 @@ fn container(id: String, description: Description, mut host: Map<String, Value>)
     Container {
         name: name.trim_start_matches('/').to_owned(),
         image,
-        is_task,
+        is_task: managed,
         is_started: state.running || restarts,
         request: Value::Object(config),
         networks,
@@ -252,5 +265,14 @@ mod tests {
         );
         let host = &containers[1].request["HostConfig"];
         assert_eq!((&host["NetworkMode"], &host["VolumesFrom"]), (&json!("container:b"), &json!(["b"])));
+    }
+
+    #[test]
+    fn labels_of_an_image_have_no_effect() {
+        let labels =
+            json!({ "skep.groups": "front", "com.docker.swarm.task.id": "t", "com.docker.compose.service": "db" });
+        let description = json!({ "Name": "/a", "Managed": false, "Config": { "Labels": labels } });
+        let found = container("1".to_owned(), serde_json::from_value(description).unwrap(), Map::new());
+        assert_eq!((found.is_task, &found.request["Labels"]), (false, &json!({ "com.docker.compose.service": "db" })));
     }
 }

@@ -15,6 +15,7 @@ mod daemon;
 mod deployments;
 mod docker;
 mod dockerfiles;
+mod foreign_input;
 mod install;
 mod lab;
 mod logs_and_events;

@@ -52,6 +52,20 @@ pub struct ImageConfig {
     pub args_escaped: bool,
 }
 
+impl ImageConfig {
+    /// The labels that containers get from this image.
+    pub fn inherited_labels(&self) -> impl Iterator<Item = (String, String)> {
+        let labels = self.labels.iter().filter(|(name, _)| !Self::is_reserved_label(name));
+        labels.map(|(name, value)| (name.clone(), value.clone()))
+    }
+
+    /// Whether Skep acts on a label of a container. Only users and managers may set such a label, never an image.
+    pub fn is_reserved_label(name: &str) -> bool {
+        let prefixes = ["skep.", "io.skep.", "com.docker.swarm.", "com.docker.stack."];
+        prefixes.iter().any(|prefix| name.starts_with(prefix)) || name == "com.docker.compose.service"
+    }
+}
+
 /// A health check of an image. Durations are nanoseconds; 0 means "the default".
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

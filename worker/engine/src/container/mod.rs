@@ -146,8 +146,8 @@ impl Engine {
         let process = spec::process(wanted, &image.config)?;
         record.id = new_id();
         wanted.mounts = volumes::all_mounts(&record.id, wanted, &image.config.volumes);
-        for (name, value) in &image.config.labels {
-            wanted.labels.entry(name.clone()).or_insert_with(|| value.clone());
+        for (name, value) in image.config.inherited_labels() {
+            wanted.labels.entry(name).or_insert(value);
         }
         for mount in wanted.mounts.iter_mut().filter(|mount| mount.r#type() == MountType::Image) {
             // Not as `NotFound`: clients would pull the container's own image.

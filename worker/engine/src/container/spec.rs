@@ -381,7 +381,7 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
     let names = domain.map(|domain| format!("{hostname}.{domain}")).into_iter().chain([hostname.clone()]);
     let names: Vec<_> = names.chain(short).collect();
     let own: Vec<_> = own.into_iter().map(|address| (address, names.clone())).collect();
-    let labels = given.image.config.labels.clone().into_iter().chain(wanted.labels.clone());
+    let labels = given.image.config.inherited_labels().chain(wanted.labels.clone());
     let of_image = given.image.config.healthcheck.as_ref().map(health_config).unwrap_or_default();
     let check = Check::of(&wanted.healthcheck.clone().unwrap_or_default(), &of_image);
     let check = check.and_then(|check| Some((HEALTH_LABEL.to_owned(), serde_json::to_string(&check).ok()?)));
