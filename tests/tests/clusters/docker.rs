@@ -99,9 +99,7 @@ impl Events {
     fn wait_for_service(&self, service: &str) -> Result<()> {
         eventually("the service's events", || {
             let told = std::fs::read_to_string(self.file.path())?;
-            // Managers add the events of all nodes' containers.
-            let is_of_swarm = |line: &str| line.starts_with("swarm ") || line.starts_with("local container ");
-            ensure!(told.lines().all(is_of_swarm), "an event of another scope: {told}");
+            ensure!(told.lines().all(|line| line.starts_with("swarm ")), "an event of another scope: {told}");
             let of_service = told.lines().filter_map(|line| line.strip_prefix("swarm service "));
             let mut actions: Vec<&str> =
                 of_service.filter_map(|line| line.strip_suffix(service)).map(str::trim_end).collect();

@@ -86,7 +86,7 @@ fn all_commands_fail(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> R
     });
     use_sdk(cluster, "db.1", "away")?;
     ensure!(!run(cluster, "ps --filter scope=swarm")?.contains("n3/"));
-    for line in ["ps --filter scope=swarm", "events --filter scope=swarm --since 1s --until 0s"] {
+    for line in ["ps --filter scope=swarm", "events --filter scope=cluster --since 1s --until 0s"] {
         let output = lab.skep("n1", &line.split(' ').collect::<Vec<_>>())?;
         ensure!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("node n3 "), "{output:?}");
     }
@@ -269,7 +269,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
 
     // The containers run on while the daemon of their node starts again, and a client of the manager still gets their events.
     let events = tempfile::NamedTempFile::new()?;
-    let line = "events --filter scope=swarm --filter event=exec_create";
+    let line = "events --filter scope=cluster --filter event=exec_create";
     let follower = Background::start(&cluster, Path::new("docker"), line, events.reopen()?)?;
     let received = || Ok::<_, anyhow::Error>(std::fs::read_to_string(events.path())?.lines().count());
     let one_more = || {

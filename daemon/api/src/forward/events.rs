@@ -31,13 +31,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between two searches for nodes that have joined.
 const NODES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Answers a request with the filter `scope=swarm`. `uri` is that of the request.
+/// Answers a request with the filter `scope=cluster`. `uri` is that of the request.
 pub(super) async fn events(
     forwarder: &Forwarder,
     version: ApiVersion,
     uri: &Uri,
-    request: Request,
+    mut request: Request,
 ) -> Result<Response, ApiError> {
+    if let Some(of_swarm) = change_filters(uri, |filters| drop(filters.insert("scope".to_owned(), json!(["swarm"])))) {
+        *request.uri_mut() = of_swarm;
+    }
     let swarm = forwarder.here(request).await;
     if !swarm.status().is_success() {
         return Ok(swarm);

@@ -44,6 +44,9 @@ const NODE_PATHS: [&str; 8] = [
     "/system/df",
     "/volumes/prune",
 ];
+/// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events Docker has given
+/// that value another meaning.
+const CLUSTER_SCOPE: &str = "cluster";
 /// The most processes of other nodes' containers whose node is remembered.
 const MAX_EXECS: usize = 1000;
 
@@ -117,14 +120,15 @@ async fn answer(
     let is_list = request.method() == Method::GET && ["/containers/json", "/volumes"].contains(&uri.path());
     let scope = take_filter(&uri, "scope");
     let all_nodes = match &scope {
-        Some((scopes, _)) => scopes.iter().any(|scope| scope == "swarm"),
+        Some((scopes, _)) => scopes.iter().any(|scope| scope == CLUSTER_SCOPE || is_list && scope == "swarm"),
         None => uri.path() == "/containers/json" && !nodes.is_empty() && forwarder.list_all_containers,
     };
     if is_list && let Some((_, without_scope)) = scope {
         *request.uri_mut() = without_scope;
     }
     if nodes.is_empty() {
-        if is_list && all_nodes || uri.path() == "/system/df" && take_filter(&uri, "node").is_some() {
+        let asks_all_nodes = all_nodes && (is_list || uri.path() == "/events");
+        if asks_all_nodes || uri.path() == "/system/df" && take_filter(&uri, "node").is_some() {
             return Err(ApiError::unavailable(
                 "This node is not a swarm manager. Only managers answer for the containers and volumes of other nodes.",
             ));
@@ -204,6 +208,10 @@ async fn place(
         return exec_place(forwarder, version, id, uri).await;
     }
     let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Destination::Here(None)) };
+    if path.action == "/json" && path.node.is_none() && is_task_id(forwarder, &path.container) {
+        // `docker inspect` tries a name as a container first, and goes on to tasks only after "not found".
+        return Ok(Destination::Here(None));
+    }
     let (node, container) = locate(forwarder, version, path.node.as_deref(), &path.container).await?;
     let uri = with_path(uri, &path.with_container(&container));
     let uri = uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))?;
@@ -211,6 +219,12 @@ async fn place(
         Some(node) => Destination::Node(node, uri),
         None => Destination::Here(Some(uri)),
     })
+}
+
+/// Whether a text is the id of a task or its beginning, and neither the task's name, which has dots, nor its container's id.
+fn is_task_id(forwarder: &Forwarder, text: &str) -> bool {
+    !text.contains('.')
+        && forwarder.others.task_container(text).is_some_and(|task| !task.container_id.starts_with(text))
 }
 
 /// Finds the node of a container, and the id or name by which that node knows it. The node is `None` if it is this one, or if no

@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// Only events of the swarm's objects: `{"scope":["swarm"],"type":["config","network","node","secret","service"]}`. Those of containers
-/// come from all nodes, in any order.
-const FILTER: &str = "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%2C%22type%22%3A%5B%22config%22%2C%22network%22%2C%22node%22%2C\
-                      %22secret%22%2C%22service%22%5D%7D";
+/// Only events of the swarm's objects: `{"scope":["swarm"]}`.
+const FILTER: &str = "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D";
 /// The number of recent events to request. A daemon stores more than this.
 const RECENT_EVENTS: usize = 100;
 /// The number of events that are stored. More than are requested: on a busy machine, many events arrive while the request
