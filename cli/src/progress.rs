@@ -121,8 +121,10 @@ pub(crate) enum Operation {
     Rebalance,
     /// Another service waits until a container of this one has started.
     Start,
-    /// Another service waits until the tasks of this one are healthy or completed. They are not monitored after that.
-    Readiness,
+    /// Another service waits until the tasks of this one are healthy. They are not monitored after that.
+    Health,
+    /// Another service waits until the tasks of this one have completed.
+    Completion,
 }
 
 /// What is printed during the wait.
@@ -307,6 +309,11 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
                     |verify: &str| print(|screen, width| display.show(screen, width, (desired, desired), &[], verify));
                 let monitor = Duration::from_nanos(u64::try_from(progress.number("Monitor")).unwrap_or(0));
                 let stable = converged_since.get_or_insert_with(Instant::now).elapsed();
+                if operation == Operation::Health && completed > 0 && completed == desired {
+                    bail!(
+                        "service {name} is not healthy: its tasks have ended, and its restart policy starts no others"
+                    );
+                }
                 // Completed tasks need no monitoring.
                 if completed > 0 && completed == desired && !update_finished {
                     return show(&completion(completed));
@@ -314,7 +321,7 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
                 // The managers have already monitored the tasks of an update.
                 if (update_finished && is_monitored)
                     || stable >= monitor
-                    || matches!(operation, Operation::Start | Operation::Readiness)
+                    || matches!(operation, Operation::Start | Operation::Health | Operation::Completion)
                 {
                     return show("Service converged");
                 }

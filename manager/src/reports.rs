@@ -1,11 +1,12 @@
 //! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task statuses
 //! and registrations are proposed to the Raft log if they change something.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskStatusReport, action};
+use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport, action};
 use skep_state::State;
 use tonic::Status;
 
@@ -70,9 +71,17 @@ fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
 
 /// Actions for the reports that change something.
 fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<NodeChange>) -> Vec<Action> {
-    let statuses = reports.into_iter().filter_map(|report| {
+    let mut became_ready = BTreeSet::new();
+    let statuses = reports.into_iter().filter_map(|mut report| {
         let task = state.task(&report.task_id)?;
-        let (old, new) = (task.status.as_ref()?, report.status.as_ref()?);
+        let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
+        // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
+        // a restart of its daemon.
+        new.unhealthy &=
+            skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(&task.id);
+        if new.state() == TaskState::Running && !new.unready {
+            became_ready.insert(task.id.clone());
+        }
         let same = old.state == new.state
             && old.message == new.message
             && old.error == new.error

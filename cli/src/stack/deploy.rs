@@ -249,7 +249,8 @@ async fn wait_for_needs(client: &Client, args: &Args, service: &Service, deploye
         let operation = match condition {
             Condition::Started if args.detach => continue,
             Condition::Started => Operation::Start,
-            Condition::Healthy | Condition::Completed => Operation::Readiness,
+            Condition::Healthy => Operation::Health,
+            Condition::Completed => Operation::Completion,
         };
         line(format!("{} waits for {other}", service.name))?;
         let result = progress::wait(client, changed, ProgressOutput::Named(other.clone()), operation).await;

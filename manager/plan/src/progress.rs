@@ -14,6 +14,19 @@ use crate::{restart, runs, update};
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
 
+/// The state of a task as clients see it. As in Docker, a task is `Running` only once it has been ready.
+pub fn shown_state(task: &Task) -> TaskState {
+    match task.observed() {
+        TaskState::Running if task.status().unready && !task.status().unhealthy => TaskState::Starting,
+        state => state,
+    }
+}
+
+/// Whether a task counts as running in the progress and in the list of services: its process runs, and is ready.
+pub fn counts_as_running(task: &Task) -> bool {
+    task.observed() == TaskState::Running && !task.status().unready
+}
+
 /// The progress of a service. Tasks that an update has to replace do not count.
 pub fn of(state: &State, service: &Service) -> ServiceProgress {
     let mut progress = current(state, service);
@@ -82,7 +95,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&str) -> bool, has
         _ => String::new(),
     };
     let present = (live.len() + finished.len()) as u64;
-    let running = live.iter().filter(|task| task.observed() == TaskState::Running).count() + finished.len();
+    let running = live.iter().filter(|task| counts_as_running(task)).count() + finished.len();
     let running = running as u64;
     let (wanted, created) = match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => (replicated.replicas, true),
@@ -146,10 +159,10 @@ fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
     }
     let progress = |(at, task): (usize, &&Task)| {
         let latest = errors.get(&slot_of(task)).map_or("", |(_, error)| *error);
-        let inherited = if task.observed() == TaskState::Running { "" } else { latest };
+        let inherited = if counts_as_running(task) { "" } else { latest };
         TaskProgress {
             slot: if task.slot == 0 { at as u64 + 1 } else { task.slot },
-            state: task.observed().into(),
+            state: shown_state(task).into(),
             error: if error_of(task).is_empty() { inherited } else { error_of(task) }.to_owned(),
         }
     };
@@ -213,7 +226,13 @@ mod tests {
         let global = |state| service(service_spec::Mode::Global(Global {}), state);
         let away = Task { node_id: "down".into(), ..task(2, Running) };
         let two = || vec![task(1, Running), task(2, Running)];
+        let unready = |unhealthy| {
+            let status = TaskStatus { state: Running.into(), unready: true, unhealthy, ..TaskStatus::default() };
+            vec![Task { status: Some(status), ..task(1, Running) }]
+        };
         let table = [
+            ("it is not healthy yet", replicated(1, Unknown), unready(false), (1, 0, false)),
+            ("it is not healthy any more", replicated(1, Unknown), unready(true), (1, 0, false)),
             ("no task yet", replicated(2, Unknown), vec![], (2, 0, false)),
             ("one starts", replicated(2, Unknown), vec![task(1, Running), task(2, Starting)], (2, 1, false)),
             ("both run", replicated(2, Unknown), two(), (2, 2, true)),

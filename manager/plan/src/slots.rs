@@ -131,7 +131,7 @@ pub(crate) fn to_remove<'a>(slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>>
     let mut removed: Vec<SlotKey<'a>> = Vec::new();
     let mut on_node: BTreeMap<&str, Vec<SlotKey<'a>>> = BTreeMap::new();
     for (key, slot) in slots.iter().filter(|(_, s)| s.is_filled()) {
-        match slot.live.last().filter(|_| slot.live.iter().any(|t| t.observed() == TaskState::Running)) {
+        match slot.live.last().filter(|_| slot.live.iter().any(|t| crate::progress::counts_as_running(t))) {
             // The keys of each node are in ascending order, as in the map.
             Some(task) => on_node.entry(task.node_id.as_str()).or_default().push(*key),
             None => removed.push(*key),

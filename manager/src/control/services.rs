@@ -159,7 +159,7 @@ fn count(state: &State, service: &Service) -> ServiceView {
     for task in state.tasks_of_service(&service.id).filter(|task| !task.job || service.is_in_run(task)) {
         let in_service = task.in_service();
         // A task that can't move, such as one of a global service, stays in service while its node is down.
-        shown.running += u64::from(in_service && task.observed() == TaskState::Running && !is_lost(state, task));
+        shown.running += u64::from(in_service && skep_plan::progress::counts_as_running(task) && !is_lost(state, task));
         shown.completed += u64::from(task.observed() == TaskState::Complete);
         shown.desired += u64::from(in_service);
     }

@@ -16,6 +16,7 @@ mod deployments;
 mod docker;
 mod dockerfiles;
 mod foreign_input;
+mod health;
 mod install;
 mod lab;
 mod logs_and_events;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::Probe;
+
 /// How a container's main process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Exit {
@@ -116,6 +118,8 @@ pub struct Facts {
     pub process: Process,
     /// Whether the process of a task accepts connections.
     pub readiness: Readiness,
+    /// The last failed probe of a task that is unhealthy.
+    pub failed_probe: Option<Probe>,
     /// The owner or a failed health check has caused the stop of the process. A user's stop of a task does not count, so that
     /// the managers replace the task.
     pub stop_ordered: bool,

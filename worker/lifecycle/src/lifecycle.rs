@@ -199,6 +199,7 @@ impl Lifecycle {
             Command::RenewContainer => {
                 (facts.container, facts.readiness, facts.stop_ordered) =
                     (Container::Created, Readiness::Pending, false);
+                facts.failed_probe = None;
                 facts.restarts = Restarts { count: facts.restarts.count + 1, ..Restarts::default() };
             }
             Command::RemoveContainer => facts.container = Container::Absent,

@@ -72,11 +72,7 @@ fn status_out(task: &v1::Task) -> models::TaskStatus {
     let container = status.container.clone().unwrap_or_default();
     models::TaskStatus {
         timestamp: Some(rfc3339(status.at_ns)),
-        // In Docker, a task is `running` only once it is healthy.
-        state: Some(match status.state() {
-            v1::TaskState::Running if status.unready && !status.unhealthy => models::TaskState::STARTING,
-            state => state_out(state),
-        }),
+        state: Some(state_out(skep_plan::progress::shown_state(task))),
         message: some_text(&status.message),
         err: some_text(&status.error),
         container_status: (!container.container_id.is_empty() || container.exit_code != 0).then(|| {

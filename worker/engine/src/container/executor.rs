@@ -89,6 +89,13 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
         }
         lifecycle.completed(command);
+        // The results of the check are discarded when the process exits.
+        if lifecycle.facts.is_unhealthy()
+            && lifecycle.facts.failed_probe.is_none()
+            && let Some(health) = self.steps.health(&self.entry)
+        {
+            lifecycle.facts.failed_probe = health.borrow().log.iter().rfind(|probe| probe.exit_code != 0).cloned();
+        }
         Ok(())
     }
 
@@ -234,7 +241,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             if readiness != Readiness::Pending {
                 return readiness;
             }
-            if self.health() != Some(HealthStatus::Starting) && Instant::now() >= until {
+            if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
                 tracing::warn!(
                     task.id = task.task_id,
                     "receives traffic, but not every published port accepts connections"

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use skep_lifecycle::{Container, Facts, Readiness};
+use skep_lifecycle::{Container, Facts, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
 
@@ -14,7 +14,9 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
     let (code, oom_killed) = exit.map_or((0, false), |exit| (exit.code, exit.oom_killed));
     let error = match (&facts.failure, state, exit.and_then(|exit| exit.error.as_deref())) {
         (Some(failure), _, _) => failure.message.clone(),
-        (None, TaskState::Failed, _) if facts.is_unhealthy() => "task: unhealthy container".to_owned(),
+        (None, TaskState::Running | TaskState::Failed, _) if facts.is_unhealthy() => {
+            unhealthy_error(facts.failed_probe.as_ref())
+        }
         (None, TaskState::Failed, Some(why)) => format!("task: non-zero exit ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; non-zero exit ({code})"),
         (None, TaskState::Failed, None) => format!("task: non-zero exit ({code})"),
@@ -28,7 +30,7 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
     };
     let made = !matches!(facts.container, Container::Absent);
     let running = facts.container == Container::Running;
-    let unhealthy = running && facts.is_unhealthy();
+    let unhealthy = state == TaskState::Running && facts.is_unhealthy();
     // A task whose process has ended is reported as running until its networks are closed. It is not ready then.
     let serves = running && !unhealthy && facts.readiness != Readiness::Pending;
     let unready = state == TaskState::Running && !serves;
@@ -62,6 +64,20 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
         unhealthy,
         // Its exit status is unknown.
         lost: exit.is_some_and(|exit| exit.code == 255 && exit.error.is_some() && !exit.oom_killed),
+    }
+}
+
+/// The error of an unhealthy task. The probe's output becomes one line without control characters, because terminals show it.
+fn unhealthy_error(probe: Option<&Probe>) -> String {
+    const ERROR: &str = "task: unhealthy container";
+    let Some(Probe { exit_code, output, .. }) = probe else { return ERROR.to_owned() };
+    let words = output.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let output = words.collect::<Vec<_>>().join(" ");
+    match exit_code {
+        // The probe could not be started, or has timed out.
+        -1 => format!("{ERROR}: {output}"),
+        code if output.is_empty() => format!("{ERROR}: the health check exited with {code}"),
+        code => format!("{ERROR}: the health check exited with {code}: {output}"),
     }
 }
 

@@ -562,13 +562,14 @@ async fn an_unhealthy_task_leaves_the_balancers_before_it_is_stopped() {
     health.send_modify(|health| health.status = HealthStatus::Healthy);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!status(&world).unready);
-    health.send_modify(|health| health.status = HealthStatus::Unhealthy);
+    let probe = skep_lifecycle::Probe { exit_code: 7, output: "no\r\n\x07answer\n".to_owned(), ..Default::default() };
+    health.send_modify(|health| (health.status, health.log) = (HealthStatus::Unhealthy, [probe].into()));
     tokio::time::sleep(Duration::from_millis(100)).await;
     let told = status(&world);
     assert!(told.unready && told.unhealthy && told.state() == TaskState::Running, "{told:?}");
     assert!(!world.steps.done.lock().unwrap().contains(&"stop"));
     world.reach(TaskState::Failed).await;
-    assert_eq!(status(&world).error, "task: unhealthy container");
+    assert_eq!(status(&world).error, "task: unhealthy container: the health check exited with 7: no answer");
 }
 
 #[tokio::test(start_paused = true)]
