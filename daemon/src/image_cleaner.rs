@@ -56,7 +56,11 @@ async fn clean(policy: Policy, node: &Node, images: &Images) -> anyhow::Result<(
     let mut wanted: HashSet<String> = images.in_use().await?.into_keys().collect();
     let (store, references) = (Arc::clone(node.images()), referenced(node));
     let read = move |store: &Store| -> skep_image::Result<_> {
-        let ids: Vec<_> = references.iter().filter_map(|name| store.resolve(name).ok()).map(|image| image.id).collect();
+        let ids: Vec<_> = references
+            .iter()
+            .filter_map(|name| store.resolve(skep_image::reference::by_content(name)).ok())
+            .map(|image| image.id)
+            .collect();
         Ok((ids, store.last_used()?))
     };
     let (referenced, last_used) = tokio::task::spawn_blocking(move || read(&store)).await??;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use skep_image::reference::by_content;
 use skep_image::{Digest, Fetched, Reference};
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_client::ImagesClient;
@@ -203,7 +204,7 @@ impl Images {
         self.ensure(&wanted).await?;
         let (store, name, pinned) =
             (Arc::clone(self.registries.store()), name.to_owned(), skep_proto::image::pinned(&wanted));
-        let tagged = tokio::task::spawn_blocking(move || store.tag(&pinned, &name)).await;
+        let tagged = tokio::task::spawn_blocking(move || store.tag(by_content(&pinned), &name)).await;
         tagged.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 
@@ -218,7 +219,7 @@ impl Images {
 
     async fn has(&self, name: &str) -> bool {
         let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
-        tokio::task::spawn_blocking(move || store.resolve(&name).is_ok()).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || store.resolve(by_content(&name)).is_ok()).await.unwrap_or_default()
     }
 
     fn manager(&self) -> Option<DispatcherClient<Channel>> {

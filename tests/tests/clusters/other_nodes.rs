@@ -134,6 +134,44 @@ fn use_sdk(cluster: &Cluster, container: &str, state: &str) -> Result<()> {
 }
 
 #[test]
+fn ids_of_tasks_and_names_of_their_images_mean_what_they_mean_in_docker() -> Result<()> {
+    let cluster = Cluster::up("task-names", 2, 1)?;
+    cluster.load_shell("n1")?;
+    let create = "service create --detach --constraint node.hostname==n2 --name";
+    let skep = |node: &str, line: &str| cluster.skep(node, &line.split(' ').collect::<Vec<_>>());
+    skep("n1", &format!("{create} far busybox sleep 1000"))?;
+    let (task, _) = cluster.wait_for_tasks("n1", "far", 1)?.pop_first().context("no task")?;
+    let container = run(&cluster, "inspect --format {{.Id}} far.1")?;
+    for id in [task.as_str(), &task[..12]] {
+        let line = format!("inspect --format {{{{.Status.ContainerStatus.ContainerID}}}} {id}");
+        ensure!(run(&cluster, &line)? == container && skep("n1", &line)?.trim() == container);
+    }
+    let events = run(&cluster, "events --since 1h --until 0s --filter scope=swarm --format {{.Type}}")?;
+    ensure!(events.contains("service") && !events.contains("container"), "{events}");
+
+    // n2 has the image only because of the task.
+    let on_n2 = |line: &str| docker(&cluster.lab, "n2", None, &line.split(' ').collect::<Vec<_>>());
+    let pinned = on_n2("image inspect --format {{.RepoDigests}} busybox")?;
+    let digest = pinned.trim_end_matches(']').rsplit('@').next().context("no digest")?;
+    // A task uses the same content under another name.
+    skep("n1", &format!("{create} second second@{digest} sleep 1000"))?;
+    cluster.wait_for_tasks("n1", "second", 1)?;
+    for name in ["busybox".to_owned(), format!("busybox@{digest}"), format!("second@{digest}")] {
+        on_n2(&format!("run --rm --pull never --network none {name} true"))?;
+    }
+    for line in ["rmi --force @", "image inspect @", "tag @ other", "save @", "run --pull never @ true", "history @"] {
+        let result = run(&cluster, &line.replace('@', &format!("nosuch@{digest}")));
+        // With `--force`, the command hides this error.
+        ensure!(
+            result.as_ref().map_or_else(|error| error.to_string().contains("No such image"), String::is_empty),
+            "{line}: {result:?}"
+        );
+    }
+    run(&cluster, "image inspect busybox")?;
+    cluster.down()
+}
+
+#[test]
 fn network_connect_and_commit_find_tasks_and_the_containers_of_other_nodes() -> Result<()> {
     let cluster = Cluster::up("other-names", 2, 1)?;
     cluster.load_shell("n1")?;

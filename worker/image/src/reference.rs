@@ -152,6 +152,12 @@ impl Reference {
         format!("{}/{}", self.domain, self.path)
     }
 
+    /// Whether `other` is a name in the same repository.
+    #[must_use]
+    pub fn has_repository_of(&self, other: &str) -> bool {
+        Self::parse(other).is_ok_and(|other| other.domain == self.domain && other.path == self.path)
+    }
+
     /// The short form of the repository, for example `alpine`.
     #[must_use]
     pub fn familiar_repository(&self) -> String {
@@ -194,6 +200,12 @@ impl std::str::FromStr for Reference {
     fn from_str(text: &str) -> Result<Self, ParseError> {
         Self::parse(text)
     }
+}
+
+/// The digest of a name, or the name if it has none. Services use an image with this digest whatever its name on a node is.
+#[must_use]
+pub fn by_content(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(_, digest)| digest)
 }
 
 /// Splits text into registry and repository. The first component is a registry if it can't be part of a repository

@@ -55,6 +55,8 @@ impl Store {
                 }
                 (gone, last && user.is_none())
             }
+            // A name with a digest that the image does not have must not remove its other names.
+            None if name.contains('@') => return Err(Error::NotFound(name.to_owned())),
             None => {
                 let all: Vec<String> =
                     references.iter().filter(|(_, target)| **target == id).map(|(name, _)| name.clone()).collect();

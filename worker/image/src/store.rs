@@ -178,7 +178,8 @@ impl Store {
 
     /// Finds an image by name, digest, or prefix of its id.
     ///
-    /// A name without a tag means `:latest`. If there is a tag and a digest, the digest is used.
+    /// A name without a tag means `:latest`. If there is a tag and a digest, the digest is used. An image is found by a name
+    /// with a digest only if it has a name in that repository; see [`crate::reference::by_content`].
     pub fn resolve(&self, name_or_id: &str) -> Result<Image> {
         let references = self.references()?;
         let (id, _) = self.find(name_or_id, &references)?;
@@ -337,9 +338,11 @@ impl Store {
             if let Some(id) = references.get(&name.to_string()) {
                 return Ok((id.clone(), Some(name.to_string())));
             }
-            // The same image may have another name.
+            // An image that was built or tagged here has no stored name with a digest.
             if let Some(digest) = reference.digest() {
-                return self.find_digest(digest, references).map(|id| (id, None)).map_err(|_| not_found(text));
+                let id = self.find_digest(digest, references).map_err(|_| not_found(text))?;
+                let in_repository = names_of(&id, references).iter().any(|name| reference.has_repository_of(name));
+                return if in_repository { Ok((id, None)) } else { Err(not_found(text)) };
             }
         }
         self.find_prefix(text).map(|id| (id, None))

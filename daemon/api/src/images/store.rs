@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use skep_engine::Engine;
 use skep_engine::spec::{IMAGE_LABEL, MOUNTED_LABEL};
-use skep_engine::{Engine, Owner};
 use skep_image::{Image, Layer, Limits, Reference, Removed, Store};
 use skep_proto::time::unix_ns;
 use skep_registry::Registries;
@@ -48,7 +48,7 @@ impl Images {
     /// another image here.
     pub(crate) async fn list(&self) -> Result<Vec<Image>, ApiError> {
         let mut images = self.blocking(Store::list).await?;
-        for (name, id) in self.names_of_tasks() {
+        for (name, id) in self.engine.image_names_of_tasks() {
             if !images.iter().any(|image| image.references.contains(&name))
                 && let Some(image) = images.iter_mut().find(|image| image.id == id)
             {
@@ -56,20 +56,6 @@ impl Images {
             }
         }
         Ok(images)
-    }
-
-    /// The image names that the services of this node's tasks use, with the ids of their images; the newest task first. A node gets
-    /// such an image by its digest, so that the store has no name for it: a stored name would hide newer images of the swarm.
-    fn names_of_tasks(&self) -> Vec<(String, String)> {
-        let tasks = self.engine.list().into_iter();
-        let mut records: Vec<_> =
-            tasks.filter(|container| matches!(container.owner, Owner::Task(_))).map(|task| task.record).collect();
-        records.sort_by_key(|record| std::cmp::Reverse(record.created_ns));
-        let named = records.iter().filter_map(|record| {
-            let name = Reference::parse(&record.spec.as_ref()?.image).ok()?;
-            Some((name.without_digest().or_latest().familiar(), record.image_id.clone()))
-        });
-        named.collect()
     }
 
     /// The layers of each image by image id, base layer first. Images may share layers.
@@ -82,15 +68,14 @@ impl Images {
         let wanted = name.to_owned();
         match self.blocking(move |store| store.resolve(&wanted)).await {
             Err(error) if error.status == http::StatusCode::NOT_FOUND => {
-                let name = Reference::parse(name).map(|name| name.or_latest().familiar()).unwrap_or_default();
-                let images = self.list().await?;
-                images.into_iter().find(|image| image.references.contains(&name)).ok_or(error)
+                let Some(found) = self.engine.image_of_task(name).await else { return Err(error) };
+                self.list().await?.into_iter().find(|image| image.id == found.id).ok_or(error)
             }
             found => found,
         }
     }
 
-    /// The name, or the id of the image if the store does not have the name: see [`Self::names_of_tasks`].
+    /// The name, or the id of the image if the store does not have the name: see [`Engine::image_names_of_tasks`].
     async fn stored(&self, name: &str) -> Result<String, ApiError> {
         let (image, wanted) = (self.inspect(name).await?, name.to_owned());
         let is_stored = self.blocking(move |store| Ok(store.resolve(&wanted).is_ok())).await?;

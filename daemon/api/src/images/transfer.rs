@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
+use skep_image::reference::by_content;
 use skep_image::{Digest, Platform, Reference, Store};
 use skep_registry::{Credentials, Distribution, Error, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
@@ -72,6 +73,12 @@ impl Images {
     /// Pushes an image. A name without a tag pushes all tags of the repository.
     pub(crate) async fn push(&self, name: String, credentials: Credentials) -> Result<Updates, ApiError> {
         let name = parse(&name)?;
+        if name.digest().is_some() {
+            return Err(ApiError::bad_request(format!(
+                "cannot push a digest reference: give {} a tag",
+                name.familiar()
+            )));
+        }
         let names = if name.tag().is_some() { vec![name.clone()] } else { self.tagged(&name).await? };
         if names.is_empty() {
             let text = format!("An image does not exist locally with the tag: {}", name.familiar_repository());
@@ -91,7 +98,7 @@ impl Images {
 
     /// The digest of an image that this node has.
     pub(crate) async fn digest_here(&self, name: &str) -> Option<String> {
-        self.local(name.to_owned()).await.map(|(found, _)| found.descriptor.digest.to_string())
+        self.local(by_content(name).to_owned()).await.map(|(found, _)| found.descriptor.digest.to_string())
     }
 
     /// Returns the manifest descriptor of an image name.
@@ -169,6 +176,12 @@ impl ImageResolver for Images {
         Box::pin(async move {
             let credentials =
                 Credentials::from_header(auth).map_err(|error| ApiError::bad_request(error.to_string()))?;
+            // An earlier build of the image has lost its name, but a service can go back to it.
+            if name.contains('@')
+                && let Some(digest) = self.digest_here(name).await
+            {
+                return Ok(digest);
+            }
             Ok(self.distribution(name, &credentials).await?.descriptor.digest.to_string())
         })
     }

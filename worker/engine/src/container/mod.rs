@@ -10,6 +10,7 @@ pub(crate) mod exec;
 pub(crate) mod executor;
 pub(crate) mod files;
 pub(crate) mod health;
+mod image_names;
 mod log_driver;
 pub(crate) mod logs;
 mod mounted;
@@ -142,7 +143,7 @@ impl Engine {
     /// The image, a network or the name is invalid. Nothing is created then.
     pub async fn create(&self, mut record: LocalContainer) -> Result<String> {
         let wanted = record.spec.get_or_insert_default();
-        let image = self.image(&wanted.image).await?;
+        let image = self.listed_image(&wanted.image).await?;
         let process = spec::process(wanted, &image.config)?;
         record.id = new_id();
         wanted.mounts = volumes::all_mounts(&record.id, wanted, &image.config.volumes);
@@ -155,7 +156,7 @@ impl Engine {
                 Error::NotFound { name, .. } => Error::Invalid(format!("No such image: {name}")),
                 other => other,
             };
-            mount.image_id = self.image(&mount.source).await.map_err(missing)?.id;
+            mount.image_id = self.listed_image(&mount.source).await.map_err(missing)?.id;
         }
         check::container(&record, &image)?;
         self.check_references(&record)?;

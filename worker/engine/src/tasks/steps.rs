@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::{Hinted, error_chain};
+use skep_image::reference::by_content;
 use skep_image::{Image, ImageConfig};
 use skep_lifecycle::{Container, Exclusive, Facts, Sandbox};
 use skep_netdrv::{Namespace, NamespaceError};
@@ -173,16 +174,16 @@ impl Engine {
     /// Returns an image, and fetches it if this node lacks it. Each error rejects the task.
     async fn fetch_image(&self, task: &AssignedTask, spec: &ContainerSpec) -> Result<Image> {
         let name = skep_proto::image::pinned(spec);
-        let mut found = self.image(&name).await;
+        let mut found = self.image(by_content(&name)).await;
         if let Err(Error::NotFound { .. }) = found {
             let hint = "push it to a registry, or load it: skep image load --input ARCHIVE";
             let fetched = task.agent().image(spec).await;
             fetched.map_err(|why| Error::Invalid(format!("No such image: {}: {why}; {hint}", spec.image)))?;
-            found = self.image(&name).await;
+            found = self.image(by_content(&name)).await;
         }
         found.map_err(|error| match error {
             Error::NotFound { .. } => {
-                Error::Invalid(format!("{error}; load it on this node: skep image load --input ARCHIVE"))
+                Error::Invalid(format!("No such image: {name}; load it on this node: skep image load --input ARCHIVE"))
             }
             error => Error::Invalid(error.to_string()),
         })

@@ -56,6 +56,28 @@ fn images_are_found_by_tag_digest_and_beginning_of_the_id() {
 }
 
 #[test]
+fn a_digest_finds_no_image_of_another_repository() {
+    let place = TestStore::new();
+    let id = load(&place, "a", &["a:1"]);
+    place.store.tag("a:1", "b:1").unwrap();
+    let before = place.store.resolve(&id).unwrap();
+    let digest = skep_image::reference::by_content(&before.digests[0]);
+    for name in [format!("nosuch@{digest}"), format!("other.example/a:1@{digest}"), format!("nosuch@{id}")] {
+        let results = [
+            place.store.resolve(&name).map(drop),
+            place.store.tag(&name, "c"),
+            place.store.save(&[&name], Vec::new()),
+            place.store.portable(&name).map(drop),
+            place.store.remove(&name, true, &HashMap::new()).map(drop),
+        ];
+        assert!(results.iter().all(|result| matches!(result, Err(Error::NotFound(_)))), "{name}: {results:?}");
+    }
+    let tagged = format!("b@{digest}");
+    assert!(matches!(place.store.remove(&tagged, true, &HashMap::new()), Err(Error::NotFound(_))));
+    assert_eq!(place.store.resolve(&tagged).unwrap(), before);
+}
+
+#[test]
 fn removing_the_last_name_removes_the_image_and_its_own_layers() {
     let place = TestStore::new();
     let none = HashMap::new();
