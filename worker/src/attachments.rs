@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use skep_common::callers;
-use skep_engine::{Engine, SwarmAddresses, SwarmNetworks};
+use skep_engine::{Engine, Error, SwarmAddresses, SwarmNetworks};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
@@ -15,6 +15,7 @@ use skep_proto::v1::{
     TaskStatus,
 };
 use tokio::sync::watch;
+use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::Connector;
@@ -48,11 +49,16 @@ impl Managers {
 }
 
 impl SwarmNetworks for Managers {
+    fn session(&self) -> BoxFuture<'static, ()> {
+        let mut connected = self.connected.clone();
+        Box::pin(async move { drop(connected.wait_for(Option::is_some).await) })
+    }
+
     fn join<'a>(
         &'a self,
         container: &LocalContainer,
         attachment: &SwarmAttachment,
-    ) -> BoxFuture<'a, Result<String, String>> {
+    ) -> BoxFuture<'a, Result<String, Error>> {
         let labels = container.spec.iter().flat_map(|spec| &spec.labels);
         let labels = labels.filter(|(label, _)| callers::is_label(label));
         let request = AttachContainerRequest {
@@ -67,14 +73,23 @@ impl SwarmNetworks for Managers {
         let wants_ipv6 = !request.ipv6_address.is_empty();
         Box::pin(async move {
             // Shortly after its start, a node has no session yet.
-            let mut connected = self.connected.clone();
-            drop(tokio::time::timeout(SESSION_TIMEOUT, connected.wait_for(Option::is_some)).await);
-            let mut client = self.client()?;
+            let _ = tokio::time::timeout(SESSION_TIMEOUT, self.session()).await;
+            let network = request.network.clone();
+            let text = |why: &str| format!("could not attach to network {network}: {why}");
+            let mut client = self.client().map_err(|why| Error::Unavailable(text(&why)))?;
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.attach_container(request)).await;
-            let answer = answer.map_err(|_| "the manager does not answer".to_owned())?;
-            let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
+            let answer = answer.map_err(|_| Error::Unavailable(text("the manager does not answer")))?;
+            let answer = answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+                Code::NotFound | Code::InvalidArgument | Code::PermissionDenied => {
+                    Error::Conflict(text(status.message()))
+                }
+                // Also an address that the container's last run has not released yet.
+                _ => Error::Unavailable(text(status.message())),
+            })?;
             if wants_ipv6 && answer.ipv6_address.is_empty() {
-                return Err("a chosen IPv6 address needs a newer version of Skep than a manager runs".to_owned());
+                return Err(Error::Conflict(text(
+                    "a chosen IPv6 address needs a newer version of Skep than a manager runs",
+                )));
             }
             Ok(answer.network_id)
         })

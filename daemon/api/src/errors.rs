@@ -107,7 +107,7 @@ impl From<skep_engine::Error> for ApiError {
         let status = match error {
             E::NotFound { .. } | E::NoVolume(_) | E::NoFile { .. } => StatusCode::NOT_FOUND,
             E::Invalid(_) => StatusCode::BAD_REQUEST,
-            E::Conflict(_) => StatusCode::CONFLICT,
+            E::Conflict(_) | E::Unavailable(_) => StatusCode::CONFLICT,
             E::Unchanged(_) => StatusCode::NOT_MODIFIED,
             E::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };

@@ -34,6 +34,7 @@ mod ports;
 mod postgres;
 mod programs;
 mod read_back;
+mod reboots;
 mod registry;
 mod root_ca;
 mod samples;

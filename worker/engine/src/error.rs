@@ -31,6 +31,9 @@ pub enum Error {
     /// The object exists already, is in use, or is in the wrong state.
     #[error("{0}")]
     Conflict(String),
+    /// The managers or another container are not available now, and will be later.
+    #[error("{0}")]
+    Unavailable(String),
     /// The container is in the wanted state already.
     #[error("container {0} is in that state already")]
     Unchanged(String),

@@ -23,6 +23,8 @@ use crate::records::Records;
 pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 /// Label under which the record of a task's container keeps the names of its volumes.
 pub const VOLUMES_LABEL: &str = "io.skep.volumes";
+/// Marks the anonymous volumes of tasks. Its value is the container's id and the path of the mount, from which the name follows.
+const TASK_MOUNT_LABEL: &str = "io.skep.task-mount";
 /// The only driver.
 pub const DRIVER: &str = "local";
 /// Maximum number of volumes on a node.
@@ -264,11 +266,29 @@ pub(crate) fn all_mounts<'a>(
         }
     }
     for mount in mounts.iter_mut().filter(|mount| mount.r#type() == MountType::Volume && mount.source.is_empty()) {
-        mount.source = hex::encode(Sha256::digest(format!("skep volume {container} {}", mount.target)));
+        mount.source = anonymous_name(container, &mount.target);
         let options = mount.volume.get_or_insert_with(VolumeOptions::default);
         options.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
     }
     mounts
+}
+
+fn anonymous_name(container: &str, target: &str) -> String {
+    hex::encode(Sha256::digest(format!("skep volume {container} {target}")))
+}
+
+/// Marks the anonymous volumes among the mounts of a task's container, so that a later daemon can remove them without the container.
+pub(crate) fn mark_for_task(container: &str, mounts: &mut [v1::Mount]) {
+    for mount in mounts.iter_mut().filter(|mount| mount.source == anonymous_name(container, &mount.target)) {
+        let value = format!("{container} {}", mount.target);
+        mount.volume.get_or_insert_default().labels.insert(TASK_MOUNT_LABEL.to_owned(), value);
+    }
+}
+
+/// The container of the task for which a volume was created. A copy of the label on another volume does not count.
+fn task_container_of(volume: &LocalVolume) -> Option<&str> {
+    let (container, target) = volume.labels.get(TASK_MOUNT_LABEL)?.split_once(' ')?;
+    (volume.name == anonymous_name(container, target)).then_some(container)
 }
 
 fn same_path(one: &str, other: &str) -> bool {
@@ -349,7 +369,7 @@ impl Engine {
     }
 
     /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
-    /// manager is locked or its identity is damaged.
+    /// manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no container.
     pub(crate) async fn recover_task_volumes(&self) {
         let runtime = &self.0.runtime;
         for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {
@@ -361,17 +381,39 @@ impl Engine {
             }
             self.0.volumes.register_use(&id, names);
         }
+        // The earlier daemon was killed before it had created the container, or after it had removed it.
+        for volume in self.0.volumes.list() {
+            if let Some(id) = task_container_of(&volume)
+                && matches!(runtime.inspect(id).await, Err(skep_runtime::Error::NotFound(_)))
+            {
+                self.remove_anonymous_volume(&volume).await;
+            }
+        }
+    }
+
+    /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user from now on.
+    async fn remove_anonymous_volume(&self, volume: &LocalVolume) {
+        let Err(error) = self.remove_volume(&volume.name).await else { return };
+        tracing::warn!(volume = volume.name, %error, "the volume stays");
+        if matches!(error, Error::Conflict(_))
+            && task_container_of(volume).is_some()
+            && let Err(error) =
+                self.0.volumes.change(&volume.name, |volume| drop(volume.labels.remove(TASK_MOUNT_LABEL)))
+        {
+            tracing::warn!(volume = volume.name, %error, "the volume's record can't be changed");
+        }
     }
 
     /// Notes that a container was removed. `anonymous`: its anonymous volumes are removed too.
     pub async fn forget_volumes(&self, container: &str, anonymous: bool) {
         for name in self.0.volumes.forget(container) {
-            let volume = self.0.volumes.find(&name).ok();
             if anonymous
-                && volume.is_some_and(|volume| volume.labels.contains_key(ANONYMOUS_LABEL))
-                && let Err(error) = self.remove_volume(&name).await
+                && let Ok(volume) = self.0.volumes.find(&name)
+                && volume.labels.contains_key(ANONYMOUS_LABEL)
+                // `rm --volumes` of a container with `--volumes-from` does not take the volume from its task.
+                && task_container_of(&volume).is_none_or(|id| id == container || self.find(id).is_err())
             {
-                tracing::warn!(volume = name, %error, "the volume stays");
+                self.remove_anonymous_volume(&volume).await;
             }
         }
     }

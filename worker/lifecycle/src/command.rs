@@ -33,7 +33,7 @@ pub enum Command {
     CloseSandboxAndRemoveFiles,
     /// Tell clients that the run has ended.
     ReportEnd(AfterRun),
-    /// Wait for this delay before a restart.
+    /// Wait for this delay before a restart. A user's container also waits for the managers and the other containers that it needs.
     AwaitRestart(Duration),
     /// Recreate the container of a task in the same sandbox, and keep its log.
     RenewContainer,

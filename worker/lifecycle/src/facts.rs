@@ -84,12 +84,14 @@ pub enum Readiness {
 }
 
 /// Why a container could not be started.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Failure {
     /// What failed, on which object, what to do next.
     pub message: String,
     /// The container can never run on this node, for example because its image is missing or an option is invalid.
     pub rejected: bool,
+    /// The cause ends by itself: no manager answers, or another container that this one needs is restarting.
+    pub temporary: bool,
 }
 
 /// The restarts that the restart policy has caused.

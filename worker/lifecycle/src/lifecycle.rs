@@ -11,6 +11,10 @@ use crate::{
 /// How long a node waits for a session with another manager before it restarts the containers of tasks itself.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
+/// The first and the longest delay before a restart is tried again after a temporary failure.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(10);
+
 /// The life cycle of one container.
 ///
 /// ```
@@ -49,6 +53,8 @@ impl Lifecycle {
             _ if goal.desired == Desired::Gone => self.remove(),
             _ if goal.start_requested => Command::BeginRun,
             Container::Exited(exit) => self.after_exit(exit),
+            _ if self.retries_restart() && facts.restarts.is_due => Command::BeginRun,
+            _ if self.retries_restart() => Command::AwaitRestart(facts.restarts.delay.unwrap_or(RETRY_MIN)),
             _ if goal.desired == Desired::Stopped || facts.failure.is_some() => self.give_up(),
             Container::Created if goal.desired == Desired::Ready => Command::Rest,
             Container::Created => Command::StartContainer,
@@ -58,6 +64,13 @@ impl Lifecycle {
 
     fn is_task(&self) -> bool {
         self.goal.owner.is_task()
+    }
+
+    /// Whether a restart by the restart policy has failed for a temporary reason. If a user's request fails, the user gets the error.
+    fn retries_restart(&self) -> bool {
+        let Self { goal, facts } = self;
+        let is_temporary = facts.failure.as_ref().is_some_and(|failure| failure.temporary);
+        is_temporary && !self.is_task() && goal.desired == Desired::Running && facts.restarts.count > 0
     }
 
     /// A user's container has its image since its creation, and allocates its ports and addresses with its sandbox.
@@ -89,7 +102,11 @@ impl Lifecycle {
         if self.is_task() {
             return Command::ReportEnd(AfterRun::Nothing);
         }
-        let restart = self.facts.exit().and_then(|exit| self.policy_delay(exit));
+        let restart = if self.retries_restart() {
+            Some((self.facts.restarts.delay.unwrap_or_default() * 2).clamp(RETRY_MIN, RETRY_MAX))
+        } else {
+            self.facts.exit().and_then(|exit| self.policy_delay(exit))
+        };
         let after = match restart {
             _ if self.goal.start_requested => AfterRun::Start,
             Some(delay) => AfterRun::Restart(delay),
@@ -215,7 +232,7 @@ impl Lifecycle {
 
     /// The value of [`Restarts::count`] for the run that begins. A user's request resets it.
     pub fn restarts_of_next_run(&self) -> u64 {
-        if self.goal.start_requested { 0 } else { self.facts.restarts.count + 1 }
+        if self.goal.start_requested { 0 } else { self.facts.restarts.count + u64::from(!self.retries_restart()) }
     }
 
     fn begin_run(&mut self) {

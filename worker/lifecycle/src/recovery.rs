@@ -56,9 +56,8 @@ pub fn found(owner: &Owner, seen: ShimState, was_started: bool) -> RecoveredStat
 
 impl Lifecycle {
     /// A user's container as a daemon finds it at its start. `was_stopped`: a user has stopped it, or its last run was final.
-    pub fn of_recovered_user_container(mut facts: Facts, policy: Policy, was_stopped: bool) -> Self {
+    pub fn of_recovered_user_container(facts: Facts, policy: Policy, was_stopped: bool) -> Self {
         let starts = facts.exit().is_some_and(|exit| policy.starts_with_daemon(exit.code, was_stopped));
-        facts.restarts.is_due = starts;
         let desired = if starts || facts.container == Container::Running { Desired::Running } else { Desired::Stopped };
         Self { goal: Goal { policy, ..Goal::new(Owner::User, desired) }, facts }
     }

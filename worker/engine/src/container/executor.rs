@@ -197,7 +197,12 @@ impl<S: Steps + TaskSteps> Executor<S> {
     /// Waits until an idle container changes by itself.
     async fn wait(&self, command: Command, lifecycle: &mut Lifecycle, task: Option<&TaskContainer>) -> Result<()> {
         match command {
-            Command::AwaitRestart(delay) => sleep(delay).await,
+            Command::AwaitRestart(delay) => {
+                sleep(delay).await;
+                if task.is_none() {
+                    Box::pin(self.steps.await_dependencies(&self.entry)).await;
+                }
+            }
             Command::Rest => std::future::pending().await,
             _ => tokio::select! {
                 exit = self.steps.wait(&self.entry) => lifecycle.exited(exit?),

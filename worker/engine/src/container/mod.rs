@@ -6,6 +6,7 @@
 pub(crate) mod build;
 mod check;
 mod damaged;
+mod dependencies;
 pub(crate) mod exec;
 pub(crate) mod executor;
 pub(crate) mod files;
@@ -217,8 +218,9 @@ impl Engine {
         let LocalContainer { id, name, .. } = &*entry.record();
         let removed = self.0.runtime.remove(id).await;
         removed.map_err(|error| Error::failed(&format!("container {name} can't be removed"), &error))?;
-        self.0.records.remove(id)?;
+        // The record goes last: if the daemon is killed in between, the next one repeats an automatic removal.
         self.forget_volumes(id, volumes).await;
+        self.0.records.remove(id)?;
         self.0.execs.forget(id);
         self.0.checks.forget(id);
         self.containers().remove(id);

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_lifecycle::{Container, Exit, Facts, Failure, Lifecycle, Phase, Process, RecoveredState, ShimState, found};
+use skep_lifecycle::{
+    Command, Container, Exit, Facts, Failure, Lifecycle, Phase, Process, RecoveredState, ShimState, found,
+};
 use skep_proto::time::timestamp_ns;
 use skep_runtime::{Mount, State};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -54,28 +56,42 @@ impl Engine {
         // A single update, so that running containers never lose their networks.
         self.0.network.set_local(|current, _| *current = local);
         self.remove_lost_steps().await;
+        // All containers that are going to start are marked before the first one starts, because others may have to wait for them.
+        let mut lifecycles = Vec::new();
         for (entry, facts) in recovered {
-            self.resume(entry, facts).await;
+            lifecycles.push((self.recovered_lifecycle(&entry, facts).await, entry));
+        }
+        for (lifecycle, entry) in lifecycles {
+            self.resume(entry, lifecycle).await;
         }
     }
 
-    /// Starts the supervisor of a user's container that an earlier daemon has left.
-    async fn resume(&self, entry: Arc<ContainerEntry>, mut facts: Facts) {
+    /// The life cycle of a user's container that an earlier daemon has left. Releases the networks of one that has exited.
+    async fn recovered_lifecycle(&self, entry: &ContainerEntry, mut facts: Facts) -> Lifecycle {
         match facts.exit() {
             Some(exit) => {
                 if exit.started_ns == 0
-                    && let Err(error) = self.change(&entry, |record| record.lost_ns = exit.at_ns)
+                    && let Err(error) = self.change(entry, |record| record.lost_ns = exit.at_ns)
                 {
                     tracing::warn!(container.id = entry.record().id, %error, "the container's exit time can't be saved");
                 }
-                self.detach(&entry).await;
+                self.detach(entry).await;
             }
             None if facts.container == Container::Running => facts.sandbox = skep_lifecycle::Sandbox::Attached,
             None => facts.container = Container::Registered,
         }
-        let (record, runs) = (entry.record(), entry.phase().is_running());
+        let record = entry.record();
         let policy = record.restart.unwrap_or_default().into();
-        self.supervise(entry, Lifecycle::of_recovered_user_container(facts, policy, !record.wanted));
+        let lifecycle = Lifecycle::of_recovered_user_container(facts, policy, !record.wanted);
+        let starts = matches!(lifecycle.next(), Command::AwaitRestart(_));
+        entry.run_state.send_modify(|run_state| run_state.start_pending = starts);
+        lifecycle
+    }
+
+    /// Starts the supervisor of a recovered container.
+    async fn resume(&self, entry: Arc<ContainerEntry>, lifecycle: Lifecycle) {
+        let (record, runs) = (entry.record(), entry.phase().is_running());
+        self.supervise(entry, lifecycle);
         // Completed before the API is served, because a client may create a container with the same name at once.
         if record.auto_remove
             && !runs
@@ -117,7 +133,7 @@ impl Engine {
                 let message =
                     "the container was lost: the node was restarted, or another program removed the container"
                         .to_owned();
-                facts.failure = Some(Failure { message, rejected: false });
+                facts.failure = Some(Failure { message, ..Failure::default() });
                 Container::Absent
             }
             (RecoveredState::Ended | RecoveredState::Lost, _) => {

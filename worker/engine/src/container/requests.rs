@@ -139,16 +139,20 @@ impl Engine {
         request: Request,
         options: RequestOptions,
     ) -> Result<()> {
-        if self.answer(entry, request)? == RequestAction::Unchanged {
+        let cancels_restart = request != Request::Start && entry.run_state.borrow().awaits_restart();
+        if self.answer(entry, request)? == RequestAction::Unchanged && !cancels_restart {
             return Err(Error::Unchanged(entry.record().id.clone()));
         }
-        if request != Request::Start && entry.phase().is_active() {
+        if cancels_restart || request != Request::Start && entry.phase().is_active() {
             // Stored first, so that the next daemon does not restart the container either.
             self.change(entry, |record| record.wanted = false)?;
         }
-        if request != Request::Start && entry.phase() == Phase::Restarting {
+        if cancels_restart {
             // There is no process whose end the supervisor could report.
-            entry.run_state.send_modify(|run_state| run_state.phase = Phase::Exited);
+            entry.run_state.send_modify(|run_state| {
+                (run_state.phase, run_state.start_pending) = (Phase::Exited, false);
+                run_state.error.clear();
+            });
             if matches!(request, Request::Stop | Request::Restart) {
                 self.emit(&entry.record(), Action::Stop);
             }

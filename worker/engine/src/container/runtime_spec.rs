@@ -177,6 +177,6 @@ impl Engine {
             return Ok(pid);
         }
         id?;
-        Err(Error::Conflict(format!("cannot join the namespace of a non running container: {reference}")))
+        Err(self.not_running(reference, format!("cannot join the namespace of a non running container: {reference}")))
     }
 }

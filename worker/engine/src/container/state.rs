@@ -23,6 +23,15 @@ pub struct RunState {
     pub error: String,
     /// How many runs have ended.
     pub(crate) ends: u64,
+    /// The container has exited and is going to start: with the daemon, or in the second half of `restart`.
+    pub(crate) start_pending: bool,
+}
+
+impl RunState {
+    /// Whether the container does not run, and is going to start without another request.
+    pub(crate) fn awaits_restart(&self) -> bool {
+        self.start_pending || self.phase == Phase::Restarting
+    }
 }
 
 /// A snapshot of a container's specification and state.
@@ -164,6 +173,7 @@ impl ContainerEntry {
         self.run_state.send_modify(|run_state| {
             run_state.phase = Phase::Running { pid, started_ns };
             run_state.error.clear();
+            run_state.start_pending = false;
         });
     }
 }

@@ -28,6 +28,8 @@ const NOT_CREATED: i32 = 128;
 pub(crate) trait Steps: Send + Sync + 'static {
     /// Stores that a user's container is about to run, and how often its restart policy has started it.
     fn begin_run(&self, entry: &ContainerEntry, restarts: u64) -> Result<()>;
+    /// Waits until the managers and the other containers that the restart of a user's container needs are there.
+    fn await_dependencies(&self, entry: &ContainerEntry) -> impl Future<Output = ()> + Send;
     /// Allocates the addresses and ports that the container still lacks, and creates the network namespace. Fails if a port of
     /// the node is in use.
     fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> impl StepFuture<()>;
@@ -115,6 +117,10 @@ impl NodeSteps {
 impl Steps for NodeSteps {
     fn begin_run(&self, entry: &ContainerEntry, restarts: u64) -> Result<()> {
         self.0.change(entry, |record| (record.wanted, record.restarts, record.lost_ns) = (true, restarts, 0))
+    }
+
+    async fn await_dependencies(&self, entry: &ContainerEntry) {
+        self.0.await_dependencies(entry).await;
     }
 
     async fn open_sandbox(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> Result<()> {
@@ -233,6 +239,7 @@ impl Steps for NodeSteps {
             run_state.error = facts.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default();
             run_state.exit = Some(exit);
             run_state.ends += 1;
+            run_state.start_pending = after == AfterRun::Start;
         });
     }
 

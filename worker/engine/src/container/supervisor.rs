@@ -189,7 +189,8 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     }
 
     fn failed(&mut self, command: Command, error: Error) {
-        let failure = Failure { message: error.to_string(), rejected: matches!(error, Error::Invalid(_)) };
+        let (rejected, temporary) = (matches!(error, Error::Invalid(_)), matches!(error, Error::Unavailable(_)));
+        let failure = Failure { message: error.to_string(), rejected, temporary };
         self.lifecycle.failed(command, failure);
         if let Some(link) = self.link.as_mut().filter(|_| self.lifecycle.next() == command) {
             link.report_retry(&error);

@@ -352,6 +352,26 @@ impl NodeNetwork {
         self.managers()
     }
 
+    /// Waits until the node has a session with a manager, or is in no swarm.
+    pub(crate) async fn await_session(&self) {
+        let mut changes = self.0.managers.subscribe();
+        loop {
+            let managers = changes.borrow_and_update().clone();
+            let opened = async {
+                match managers {
+                    Some(managers) => managers.session().await,
+                    // The node has not rejoined its swarm yet, for example because its manager is locked.
+                    None if self.0.resumes.load(Ordering::Acquire) => std::future::pending().await,
+                    None => {}
+                }
+            };
+            tokio::select! {
+                () = opened => return,
+                Ok(()) = changes.changed() => {}
+            }
+        }
+    }
+
     /// The node's address on the gateway bridge, in a swarm.
     pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
         match &self.parts().swarm {
@@ -373,7 +393,7 @@ impl NodeNetwork {
         let done = tokio::time::timeout(ATTACH_TIMEOUT, all).await.is_ok();
         match missing().filter(|_| !done) {
             None => Ok(()),
-            Some(attachment) => Err(Error::Failed(format!(
+            Some(attachment) => Err(Error::Unavailable(format!(
                 "the managers gave the container no address on network {} within {ATTACH_TIMEOUT:?}: it may be full, or \
                  this node may not take tasks (see \"docker node ls\")",
                 attachment.network

@@ -13,12 +13,15 @@ use crate::network::attach;
 
 /// The managers, which attach users' containers to networks of the swarm.
 pub trait SwarmNetworks: Send + Sync + std::fmt::Debug {
-    /// Attaches a container to a network. Returns the network's id.
+    /// Waits until this node has a session with a manager.
+    fn session(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+
+    /// Attaches a container to a network. Returns the network's id. [`Error::Unavailable`]: no manager has answered.
     fn join<'a>(
         &'a self,
         container: &LocalContainer,
         attachment: &SwarmAttachment,
-    ) -> Pin<Box<dyn Future<Output = Result<String, String>> + Send + 'a>>;
+    ) -> Pin<Box<dyn Future<Output = Result<String>> + Send + 'a>>;
 
     /// Detaches a container. A failure is not reported: the call is repeated when a manager next assigns the attachment to this
     /// node.
@@ -96,10 +99,7 @@ impl Engine {
             let noted = attachment.clone();
             self.change(entry, |record| replace_attachment(record, noted))?;
             let asked = SwarmAttachment { aliases: aliases(&record, &attachment), ..attachment.clone() };
-            attachment.network_id = managers
-                .join(&record, &asked)
-                .await
-                .map_err(|why| Error::Conflict(format!("could not attach to network {}: {why}", attachment.network)))?;
+            attachment.network_id = managers.join(&record, &asked).await?;
             // A task may be on this network through its service. Only the managers resolve the network's name.
             if record.networks.iter().any(|at| at.network_id == attachment.network_id) {
                 let text =

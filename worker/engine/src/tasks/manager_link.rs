@@ -121,7 +121,7 @@ impl ManagerLink {
             let id = &task.container.task_id;
             if self.wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
                 tracing::warn!(task.id = id, %error, "the task's state is unreadable; removing its container");
-                let failure = Some(Failure { message: error.to_string(), rejected: false });
+                let failure = Some(Failure { message: error.to_string(), ..Failure::default() });
                 return Some(Facts {
                     container: Container::Created,
                     sandbox: Sandbox::Open,

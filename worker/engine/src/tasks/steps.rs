@@ -254,7 +254,8 @@ impl Engine {
                 at.address = given.address;
             }
         }
-        let mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
+        let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
+        volumes::mark_for_task(&container.id, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
         self.create_volumes(&container.id, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;

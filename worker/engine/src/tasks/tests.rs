@@ -77,6 +77,7 @@ impl Steps for Fake {
     fn begin_run(&self, _: &ContainerEntry, _: u64) -> Result<()> {
         self.note("begin")
     }
+    async fn await_dependencies(&self, _: &ContainerEntry) {}
     async fn open_sandbox(&self, _: &ContainerEntry, _: Option<&AssignedTask>) -> Result<()> {
         self.note("open")
     }

@@ -101,7 +101,7 @@ fn how_a_task_ends_says_why() {
         Facts { stop_ordered: true, readiness: Readiness::Drained, ..facts(true, Sandbox::Closed, container) };
     assert_eq!(next(Desired::Running, &unhealthy).state, TaskState::Failed, "its node stopped it, nobody else");
     let refused = |rejected| {
-        let failure = Some(Failure { message: "no such image".into(), rejected });
+        let failure = Some(Failure { message: "no such image".into(), rejected, temporary: false });
         next(Desired::Running, &Facts { failure, ..Facts::default() }).state
     };
     assert_eq!(refused(true), TaskState::Rejected);
@@ -203,7 +203,7 @@ fn carry_out(command: Command, container: &mut Lifecycle, fails: bool) {
         // Another task may never end.
         Command::Reserve if fails => {}
         _ if fails && !command.is_idle() => {
-            container.failed(command, Failure { message: "it failed".into(), rejected: false })
+            container.failed(command, Failure { message: "it failed".into(), ..Failure::default() })
         }
         Command::StartContainer => container.started(Process { pid: 1, started_ns: 0 }),
         Command::AwaitReady if fails => container.exited(exit(1)),

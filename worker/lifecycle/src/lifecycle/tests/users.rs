@@ -82,6 +82,29 @@ fn a_failed_start_keeps_the_files_and_is_not_repeated() {
 }
 
 #[test]
+fn a_restart_is_repeated_after_a_temporary_failure() {
+    let fail = |container: &mut Lifecycle| {
+        container.completed(BeginRun);
+        container.failed(OpenSandbox, Failure { temporary: true, ..Failure::default() });
+        settle(container, None);
+        container.next()
+    };
+    let mut container = exited(Condition::Always, false);
+    settle(&mut container, None);
+    for delay in [500, 1000, 2000, 4000, 8000, 10_000, 10_000] {
+        container.completed(container.next());
+        assert_eq!(container.next(), BeginRun);
+        assert_eq!(fail(&mut container), AwaitRestart(Duration::from_millis(delay)));
+    }
+    let (mut stopped, mut started) = (container.clone(), container.clone());
+    stopped.request(Request::Stop);
+    started.request(Request::Start);
+    assert_eq!((stopped.next(), fail(&mut started)), (Rest, Rest));
+    container.completed(container.next());
+    assert_eq!((settle(&mut container, None), container.facts.restarts.count), (START.to_vec(), 1));
+}
+
+#[test]
 fn a_failed_stop_or_removal_cancels_the_request() {
     for (request, failing, then) in [
         (Request::Restart, StopContainer, AwaitExit),
@@ -115,8 +138,8 @@ fn a_new_daemon_starts_containers_without_a_delay() {
     for (found, condition, was_stopped, command) in [
         (Container::Running, Condition::Never, true, AwaitExit),
         (Container::Registered, Condition::Always, true, Rest),
-        (ended.clone(), Condition::Always, true, BeginRun),
-        (ended.clone(), Condition::UnlessStopped, false, BeginRun),
+        (ended.clone(), Condition::Always, true, AwaitRestart(Duration::ZERO)),
+        (ended.clone(), Condition::UnlessStopped, false, AwaitRestart(Duration::ZERO)),
         (ended, Condition::UnlessStopped, true, Rest),
     ] {
         let (facts, policy) =
