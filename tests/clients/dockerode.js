@@ -4,6 +4,8 @@
 // is on the node; its program runs until it is stopped.
 
 const assert = require('node:assert/strict');
+const fs = require('node:fs');
+const os = require('node:os');
 const Docker = require('dockerode');
 
 const [socketPath, address, image] = process.argv.slice(2);
@@ -38,7 +40,23 @@ const running = (service, count) =>
 
 const base64 = (text) => Buffer.from(text).toString('base64');
 
+/** Builds with BuildKit: the client opens a session, and sends the files in the request. Returns the last message. */
+async function build(dockerfile) {
+  const context = fs.mkdtempSync(`${os.tmpdir()}/dockerode-`);
+  fs.writeFileSync(`${context}/Other`, `FROM ${image}\nCOPY Other /copied\n`);
+  const messages = await docker.buildImage({ context, src: ['Other'] }, { t: 'built', dockerfile, version: '2' });
+  let text = '';
+  for await (const piece of messages) text += piece;
+  fs.rmSync(context, { recursive: true });
+  return JSON.parse(text.trim().split('\n').pop());
+}
+
 async function main() {
+  const built = await build('Other');
+  assert.ok(built.aux?.ID, JSON.stringify(built));
+  assert.equal((await docker.getImage('built').inspect()).Id, built.aux.ID);
+  assert.match((await build('Missing')).error, /Missing/);
+
   await refused([503], 'This node is not a swarm manager', () => docker.listServices());
   const events = await docker.getEvents({ filters: { scope: ['swarm'] } });
   const heard = [];

@@ -40,6 +40,7 @@ mod pipe;
 mod port_forward;
 mod program;
 mod registries;
+mod request_line;
 pub mod routes;
 mod secrets_configs;
 mod serve;

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
+use http::{HeaderValue, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,12 +22,13 @@ use tower::ServiceExt;
 
 use super::facilities::OtherNodes;
 use super::json::UnknownFields;
+use super::request_line::Escaping;
 use super::{forward, negotiate, unsupported};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers, and of response data that is buffered for a slow client, in bytes.
-const MAX_BUFFERED: usize = 64 << 10;
+pub(super) const MAX_BUFFERED: usize = 64 << 10;
 
 /// The user at the other end of a connection. Empty: not known.
 #[derive(Clone, Debug)]
@@ -100,7 +102,7 @@ async fn connection(
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).max_buf_size(MAX_BUFFERED);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    let mut connection = pin!(http.serve_connection(TokioIo::new(Escaping::new(stream)), service).with_upgrades());
     let served = tokio::select! {
         served = connection.as_mut() => served,
         () = ending.cancelled() => {
@@ -116,6 +118,7 @@ async fn connection(
 async fn negotiated(State(routes): State<Router>, mut request: Request) -> Response {
     let started = std::time::Instant::now();
     let (method, uri) = (request.method().clone(), request.uri().clone());
+    let wants_upgrade = request.headers().contains_key(header::UPGRADE);
     let ignored = UnknownFields::default();
     let mut response = match negotiate::split(&uri) {
         Ok((version, stripped)) => {
@@ -126,6 +129,10 @@ async fn negotiated(State(routes): State<Router>, mut request: Request) -> Respo
         }
         Err(error) => error.into_response(),
     };
+    if wants_upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        // `Escaping` does not look at the bytes after such a request, so the next request needs a new connection.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     negotiate::announce(response.headers_mut());
     ignored.announce(response.headers_mut());
     tracing::debug!(

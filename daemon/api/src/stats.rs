@@ -113,10 +113,19 @@ async fn reading(
 ) -> Result<(Stats, Value), ApiError> {
     let now = Stats::read(engine, node, &engine.inspect(&container.id)?).await?.unwrap_or_default();
     let cpu = |stats: &Stats| {
+        let used = &stats.used;
+        let mut usage = json!({
+            "total_usage": used.cpu_ns, "usage_in_kernelmode": used.kernel_cpu_ns, "usage_in_usermode": used.user_cpu_ns,
+        });
+        if !used.per_cpu_ns.is_empty() {
+            usage["percpu_usage"] = json!(used.per_cpu_ns);
+        }
         json!({
-            "cpu_usage": { "total_usage": stats.used.cpu_ns, "usage_in_kernelmode": 0, "usage_in_usermode": 0 },
+            "cpu_usage": usage,
             "system_cpu_usage": stats.system_cpu_ns, "online_cpus": stats.cpus,
-            "throttling_data": { "periods": 0, "throttled_periods": 0, "throttled_time": 0 },
+            "throttling_data": {
+                "periods": used.periods, "throttled_periods": used.throttled_periods, "throttled_time": used.throttled_ns,
+            },
         })
     };
     let networks = now.networks.iter().map(|(link, used)| {

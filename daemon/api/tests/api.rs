@@ -29,6 +29,21 @@ async fn ping_returns_the_version_and_the_swarm_state() {
 }
 
 #[tokio::test]
+async fn quotes_need_no_escaping_in_any_request_of_a_connection() {
+    let server = Server::start(&[Mount::Swarm]);
+    server.init().await;
+    let body = service("web", 1).to_string();
+    let list = |name: &str| format!("GET /services?filters={{\"name\":[\"{name}\"]}} HTTP/1.1\r\nHost: skep\r\n");
+    let create = format!("POST /services/create HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    // The server closes the connection after an upgrade that it has not made.
+    let requests = format!("{}\r\n{create}{}Upgrade: h2c\r\n\r\n", list("<#>"), list("web"));
+    let answer = server.send(requests.into_bytes()).await;
+    let rest = String::from_utf8_lossy(&answer.body);
+    assert_eq!(answer.status, 200);
+    assert!(rest.starts_with("[]") && rest.contains("201 Created") && rest.contains(r#""Name":"web""#), "{rest}");
+}
+
+#[tokio::test]
 async fn versions_are_negotiated() {
     let server = Server::start(&[Mount::Node]);
     for path in ["/version", "/v1.24/version", "/v1.53/version"] {

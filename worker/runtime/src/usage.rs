@@ -14,6 +14,18 @@ pub struct Usage {
     pub memory_limit: Option<u64>,
     /// Processor time since the container was created, in nanoseconds.
     pub cpu_ns: u64,
+    /// The part of `cpu_ns` in user mode.
+    pub user_cpu_ns: u64,
+    /// The part of `cpu_ns` in the kernel.
+    pub kernel_cpu_ns: u64,
+    /// The part of `cpu_ns` on each processor. Empty with cgroups of version 2, which do not count it.
+    pub per_cpu_ns: Vec<u64>,
+    /// Periods of the processor limit in which the container ran.
+    pub periods: u64,
+    /// Periods in which it reached that limit.
+    pub throttled_periods: u64,
+    /// How long it has waited because of that limit, in nanoseconds.
+    pub throttled_ns: u64,
     /// Number of processes and threads.
     pub pids: u64,
     /// I/O of each block device.
@@ -54,10 +66,25 @@ impl Cgroups {
         }
         match self.controller("cpuacct") {
             Some(cpu) if cpu.unified => {
-                usage.cpu_ns = keyed(&read(cpu, "cpu.stat"), "usage_usec").unwrap_or(0).saturating_mul(1000);
+                let stat = read(cpu, "cpu.stat");
+                [usage.cpu_ns, usage.user_cpu_ns, usage.kernel_cpu_ns] = ["usage_usec", "user_usec", "system_usec"]
+                    .map(|key| keyed(&stat, key).unwrap_or(0).saturating_mul(1000));
             }
-            Some(cpu) => usage.cpu_ns = number(read(cpu, "cpuacct.usage")).unwrap_or(0),
+            Some(cpu) => {
+                [usage.cpu_ns, usage.user_cpu_ns, usage.kernel_cpu_ns] =
+                    ["cpuacct.usage", "cpuacct.usage_user", "cpuacct.usage_sys"]
+                        .map(|file| number(read(cpu, file)).unwrap_or(0));
+                let times = read(cpu, "cpuacct.usage_percpu");
+                usage.per_cpu_ns = times.split_whitespace().filter_map(|time| time.parse().ok()).collect();
+            }
             None => {}
+        }
+        if let Some(cpu) = self.controller("cpu") {
+            let stat = read(cpu, "cpu.stat");
+            let value = |key| keyed(&stat, key).unwrap_or(0);
+            (usage.periods, usage.throttled_periods) = (value("nr_periods"), value("nr_throttled"));
+            usage.throttled_ns =
+                if cpu.unified { value("throttled_usec").saturating_mul(1000) } else { value("throttled_time") };
         }
         if let Some(pids) = self.controller("pids") {
             usage.pids = number(read(pids, "pids.current")).unwrap_or(0);

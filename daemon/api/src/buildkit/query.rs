@@ -1,11 +1,11 @@
-//! `POST /build?version=2`: BuildKit builds of clients older than buildx. The query has the options, the session provides
-//! the files, and the response includes the progress.
+//! `POST /build?version=2`: BuildKit builds of clients older than buildx. The query has the options, the session or the
+//! request's body provides the files, and the response includes the progress.
 
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
@@ -41,8 +41,16 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
     let attributes = attributes(params)?;
     let exporters = exporters(params)?;
     export::check(&exporters).map_err(|status| ApiError::unsupported(status.message()))?;
-    body::discard(request.into_body()).await;
     let mut build = Build::new(id, params.text("session").to_owned(), exporters);
+    if params.text("remote").is_empty() && !request.body().is_end_stream() {
+        let dockerfile = attributes.get("filename").map_or("Dockerfile", String::as_str).to_owned();
+        let body = SharedBody::new(request);
+        let received = builder.receive(body.upload(), dockerfile).await;
+        // An error becomes the result of the build: dockerode closes its session only at the end of a response with status 200.
+        build.context = Some(body.drain_on_error(received).await.map_err(Status::from));
+    } else {
+        body::discard(request.into_body()).await;
+    }
     build.allow_host_network = allows_host_network(params.all("allow"))?;
     let build = Arc::new(build);
     let registration = BuildRegistration::new(&builder.active, id, &build)

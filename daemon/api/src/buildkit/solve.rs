@@ -22,6 +22,8 @@ use crate::build::{BuildContext, Builder, fetch_files};
 pub(super) struct Build {
     /// Id of the client's session.
     pub(super) session: String,
+    /// The build context, if it was in the body of the client's request.
+    pub(super) context: Option<Result<BuildContext, Status>>,
     /// Destinations of the result.
     pub(super) exporters: Vec<Exporter>,
     pub(super) progress: Arc<ProgressSender>,
@@ -39,6 +41,7 @@ impl Build {
     pub(super) fn new(id: &str, session: String, exporters: Vec<Exporter>) -> Self {
         Self {
             session,
+            context: None,
             exporters,
             progress: Arc::new(ProgressSender::new(id)),
             inline_cache: false,
@@ -102,6 +105,9 @@ impl Build {
         session: &Session,
         workspace: Arc<Workspace>,
     ) -> Result<(BuildRequest, BuildContext), Status> {
+        if let Some(received) = &self.context {
+            return Ok((build_request, received.clone()?));
+        }
         if !build_request.context_url.is_empty() {
             let task = self.progress.start_task("[internal] load remote build context");
             let upload = match build_request.context_url.split_once(':') {

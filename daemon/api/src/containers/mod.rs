@@ -60,8 +60,7 @@ async fn list(
     }
     filters.known("health", &["starting", "healthy", "unhealthy", "none"])?;
     let limit: usize = params.text("limit").parse().unwrap_or(0);
-    let all =
-        params.flag("all") || limit > 0 || ["status", "exited", "before", "since"].iter().any(|name| filters.has(name));
+    let all = params.flag("all") || limit > 0 || filters.has("status");
     let mut containers = containers.list().await;
     let created = created(&containers, &filters)?;
     let is_task = filters.flag("is-task")?;
@@ -75,7 +74,7 @@ async fn list(
         ancestors.extend(derived.map(|image| image.id));
     }
     containers.retain(|c| {
-        (all || c.status.state.runs())
+        (all || c.status.state.runs() || c.status.state == ContainerState::Restarting)
             && created.contains(&c.record.created_ns)
             && is_task.is_none_or(|wanted| wanted == c.labels.contains_key(TASK_LABEL))
             && (ancestors.contains(&c.record.image_id) || matches_ancestor(c, &filters))
@@ -121,9 +120,10 @@ pub(super) async fn size(images: &Images, container: &Container) -> Result<(u64,
 fn created(all: &[Container], filters: &Filters) -> Result<std::ops::Range<i64>, ApiError> {
     let time = |filter: &str| {
         let Some(name) = filters.get(filter).first() else { return Ok(None) };
-        let named =
-            |c: &&Container| c.record.name == name.trim_start_matches('/') || c.record.id.starts_with(name.as_str());
-        let found = all.iter().find(named).map(|container| Some(container.record.created_ns));
+        // A name such as `db` may also be the beginning of another container's id.
+        let named = all.iter().find(|c| c.record.name == name.trim_start_matches('/'));
+        let found = named.or_else(|| all.iter().find(|c| c.record.id.starts_with(name.as_str())));
+        let found = found.map(|container| Some(container.record.created_ns));
         found.ok_or_else(|| ApiError::not_found(format!("No such container: {name}")))
     };
     Ok(time("since")?.map_or(i64::MIN, |since| since + 1)..time("before")?.unwrap_or(i64::MAX))

@@ -20,7 +20,7 @@ use super::protocol::CreateRequest;
 use super::user_namespace::UserNamespace;
 use super::{Error, failed, nonblocking, terminal};
 use crate::cgroup::Cgroups;
-use crate::isolation::NODES;
+use crate::isolation::{NODES, has_own_dev};
 use crate::limits;
 use crate::output::LogOptions;
 use crate::spec::{ContainerSpec, Device, Namespace};
@@ -31,7 +31,7 @@ const MAX_DEVICES: usize = 4096;
 /// The longest error message from process 1, in bytes.
 const MAX_REASON: usize = 8 << 10;
 /// Entries of the host's /dev that a container has its own versions of.
-const OWN_DEVICES: [&str; 4] = ["pts", "shm", "mqueue", "fd"];
+const OWN_DEVICES: [&str; 3] = ["pts", "shm", "mqueue"];
 
 /// A created container that waits for its start.
 pub(super) struct CreatedContainer {
@@ -219,9 +219,12 @@ fn devices(spec: &ContainerSpec) -> Result<Vec<DeviceNode>, Error> {
             return Err(Error::Container(format!("{} is not a device of this node", device.source.display())));
         }
     }
-    if spec.security.privileged {
-        let entries = fs::read_dir("/dev").map_err(failed("list /dev"))?;
-        for entry in entries.flatten().filter(|entry| !OWN_DEVICES.iter().any(|own| entry.file_name() == *own)) {
+    // With a mount on /dev, a privileged container can use the devices that are there, and those that come later.
+    if spec.security.privileged && !has_own_dev(spec) {
+        let entries = fs::read_dir("/dev").map_err(failed("list /dev"))?.flatten();
+        // Links such as /dev/stdin refer to files of this process, and others to files that do not exist.
+        let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
+        for entry in entries.filter(|entry| !OWN_DEVICES.iter().any(|own| entry.file_name() == *own)) {
             let named = |device: &Device| device.source == entry.path();
             if !spec.security.devices.iter().any(named) && !NODES.iter().any(|node| entry.file_name() == node.name) {
                 add_devices(&entry.path(), &entry.path(), "rwm", &mut found)?;

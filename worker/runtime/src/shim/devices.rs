@@ -8,8 +8,8 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid, chmodat, chownat, ma
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
-use super::Error;
 use super::create::DeviceNode;
+use super::{Error, failed};
 use crate::isolation::{LINKS, NODES};
 use crate::rootfs::{Root, attach};
 use crate::spec::Namespaces;
@@ -57,14 +57,20 @@ pub(super) fn mount_on_files(
         access: String::new(),
     };
     let standard = NODES.iter().map(|node| character(node.name, node.major, node.minor));
-    let standard: Vec<_> = standard.chain([character("ptmx", 5, 2)]).collect();
+    let standard: Vec<_> = standard.collect();
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    // A node for ptmx works only next to the directory `pts`, so the one in that directory is mounted.
+    let (ptmx, of_terminals) = (Path::new("/dev/ptmx"), Path::new("/dev/pts/ptmx"));
+    if let (Ok(place), Ok(node)) = (root.resolve(ptmx, OFlags::PATH), root.resolve(of_terminals, OFlags::PATH)) {
+        let node = open_tree(&node, "", flags | OpenTreeFlags::AT_EMPTY_PATH).map_err(failed("open /dev/pts/ptmx"))?;
+        attach(&node, &place, ptmx)?;
+    }
     for (number, device) in standard.iter().chain(devices).enumerate() {
         let place = root.resolve(&device.target, OFlags::PATH).map_err(|errno| {
             let shown = device.target.display();
             Error::Container(format!("device {shown}: {errno}; with a mount on /dev, it must exist there"))
         })?;
         let name = number.to_string();
-        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let node = create_in(nodes.as_fd(), Path::new(&name), device, namespaces);
         let node = node.and_then(|()| open_tree(nodes, &name, flags)).map_err(|errno| error(device, errno))?;
         attach(&node, &place, &device.target)?;
