@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use skep_deploy::lab::{Impairment, Lab, NodeStatus, Plan, Stage, demo, guest, leftovers, machine};
+use skep_deploy::lab::{Impairment, Lab, NodeStatus, Plan, Stage, demo, guest, layout, leftovers, machine};
 
 use crate::{output, parse};
 
@@ -31,6 +31,9 @@ pub(crate) enum Args {
         /// Make the nodes virtual machines, each with its own kernel, memory and disk
         #[arg(long)]
         vm: bool,
+        /// Put these nodes behind 1:1 NAT, as on a cloud: n1,n3 or all
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        nat: Vec<String>,
     },
     /// Show the nodes of a lab
     Status {
@@ -155,7 +158,7 @@ pub(crate) struct Name {
 /// Runs the command.
 pub(crate) fn run(args: Args) -> Result<ExitCode> {
     match args {
-        Args::Up { lab, nodes, managers, no_swarm, disk, vm } => {
+        Args::Up { lab, nodes, managers, no_swarm, disk, vm, nat } => {
             let there = Lab::open(&lab.name).ok().map(|lab| lab.size());
             let nodes = nodes.or(there.map(|(nodes, _)| nodes)).unwrap_or(3);
             let of_there = there.filter(|(there, _)| *there == nodes).map(|(_, managers)| managers);
@@ -163,7 +166,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
             let managers = managers.or(of_there).unwrap_or(if vm { 1 } else { nodes.min(3) });
             let stage = if no_swarm { Stage::Daemons } else { Stage::Swarm };
             let disk = disk.map(|size| parse::bytes(&size)).transpose()?.map(i64::cast_unsigned);
-            up(&Plan { name: lab.name, nodes, managers, stage, disk, virtual_machines: vm })?;
+            let nat = if nat == ["all"] { layout::nodes(nodes).collect() } else { nat.into_iter().collect() };
+            up(&Plan { name: lab.name, nodes, managers, stage, disk, virtual_machines: vm }, &nat)?;
         }
         Args::Status { lab, format } => status(&lab.name, &format)?,
         Args::Exec { lab, node, command } => return exec(&lab.name, &node, &command),
@@ -231,8 +235,8 @@ fn partition_one_way(name: &str, groups: &[String]) -> Result<()> {
 }
 
 /// Creates or completes a lab, and prints how to use it.
-fn up(plan: &Plan) -> Result<()> {
-    let lab = Lab::up(plan, &std::env::current_exe()?, &mut |line| output::note(line))?;
+fn up(plan: &Plan, behind_nat: &BTreeSet<String>) -> Result<()> {
+    let lab = Lab::up_behind_nat(plan, behind_nat, &std::env::current_exe()?, &mut |line| output::note(line))?;
     show(&lab)?;
     let in_swarm = matches!(plan.stage, Stage::Swarm);
     // Nodes that have left the swarm on purpose are not joined again.

@@ -86,8 +86,20 @@ impl Cluster {
         Self::build(plan, ClusterPermit::wait())
     }
 
+    /// A swarm without images, with some nodes behind 1:1 NAT.
+    pub fn behind_nat(what: &str, nodes: usize, managers: usize, behind_nat: &[&str]) -> Result<Self> {
+        let plan =
+            Plan { name: lab_name(what), nodes, managers, stage: Stage::Swarm, disk: None, virtual_machines: false };
+        Self::build_behind_nat(plan, behind_nat, ClusterPermit::wait())
+    }
+
     fn build(plan: Plan, permit: Rc<ClusterPermit>) -> Result<Self> {
-        match Lab::up(&plan, &program("skep")?, &mut |_| {}) {
+        Self::build_behind_nat(plan, &[], permit)
+    }
+
+    fn build_behind_nat(plan: Plan, behind_nat: &[&str], permit: Rc<ClusterPermit>) -> Result<Self> {
+        let behind_nat = behind_nat.iter().map(ToString::to_string).collect();
+        match Lab::up_behind_nat(&plan, &behind_nat, &program("skep")?, &mut |_| {}) {
             Ok(lab) => Ok(Self { lab, name: plan.name, permit }),
             Err(error) => {
                 if let Ok(lab) = Lab::open(&plan.name) {

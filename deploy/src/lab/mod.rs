@@ -12,6 +12,7 @@ pub mod layout;
 mod link;
 mod lock;
 pub mod machine;
+mod nat;
 pub mod probe;
 mod progress;
 mod repair;
@@ -93,6 +94,9 @@ struct Record {
     /// Programs that replace `exe`, by node.
     #[serde(default)]
     programs: BTreeMap<String, PathBuf>,
+    /// The nodes that are behind 1:1 NAT.
+    #[serde(default)]
+    behind_nat: BTreeSet<String>,
 }
 
 /// A lab that exists.
@@ -122,7 +126,18 @@ impl Lab {
     /// and their logs stay. `say` receives a line for each repair, and for each step if the machine is slow. `exe`: the
     /// `skep` program that the nodes run.
     pub fn up(plan: &Plan, exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
+        Self::up_behind_nat(plan, &BTreeSet::new(), exe, say)
+    }
+
+    /// Like [`Lab::up`], with some nodes behind 1:1 NAT: a router has their address on the lab's network.
+    pub fn up_behind_nat(
+        plan: &Plan,
+        behind_nat: &BTreeSet<String>,
+        exe: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<Self> {
         layout::check_size(plan.nodes, plan.managers)?;
+        nat::check(plan, behind_nat)?;
         if let Some(size) = plan.disk.filter(|size| *size < disk::MIN_SIZE) {
             bail!("a data disk of {size} bytes is too small; give it at least {}m", disk::MIN_SIZE >> 20);
         }
@@ -130,6 +145,12 @@ impl Lab {
         let exe = exe.canonicalize().with_context(|| format!("{} does not exist", exe.display()))?;
         let _lock = LabLock::wait(&layout, say)?;
         match Self::open(&plan.name) {
+            Ok(lab) if !behind_nat.is_empty() && *behind_nat != lab.record.behind_nat => {
+                let name = &plan.name;
+                bail!(
+                    "lab {name} is there with other nodes behind NAT; take it down first: skep lab down --name {name}"
+                )
+            }
             Ok(lab) => return lab.finish(plan, exe, say),
             Err(_) if teardown::remains(&layout).is_empty() => {}
             Err(error) => {
@@ -148,6 +169,7 @@ impl Lab {
             disk: plan.disk,
             virtual_machines: plan.virtual_machines,
             programs: BTreeMap::new(),
+            behind_nat: behind_nat.clone(),
         };
         let mut lab = Self { layout, record };
         fs::create_dir_all(lab.layout.run_dir())?;

@@ -161,7 +161,11 @@ impl Lab {
     pub(super) fn plug_in(&self, name: &str) -> Result<()> {
         let address = super::layout::address(name, self.record.nodes)?;
         let cable = Cable { switch: self.init(SWITCH)?, machine: self.init(name)? };
-        switch::plug_in(&cable.switch, &cable.machine, name, address)?;
+        if self.record.behind_nat.contains(name) {
+            self.plug_in_behind_nat(name, address)?;
+        } else {
+            switch::plug_in(&cable.switch, &cable.machine, name, address)?;
+        }
         if self.record.virtual_machines && name != OUTSIDE {
             self.start_guest(name, address)?;
         }

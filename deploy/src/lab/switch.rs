@@ -124,7 +124,7 @@ pub(super) async fn set_up_with_address(handle: &Handle, link: &str, address: Ip
     added.with_context(|| format!("add address {address}/{prefix} to link {link}"))
 }
 
-fn network(machine: &Init) -> Result<Namespace> {
+pub(super) fn network(machine: &Init) -> Result<Namespace> {
     let path = PathBuf::from(format!("/proc/{}/ns/net", machine.pid));
     Namespace::open(&path).context("the machine's network can't be entered; did it end?")
 }
