@@ -1,6 +1,10 @@
 //! Chooses the addresses on which a node listens and which it advertises. Pure except [`interfaces`] and [`subnets`].
 
+mod origins;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+pub(crate) use origins::{Origins, Settings};
 
 /// The default port of managers.
 pub(crate) const PORT: u16 = 2377;
@@ -13,6 +17,18 @@ const MAX_LISTED: usize = 10;
 pub(crate) struct Interface {
     pub name: String,
     pub address: IpAddr,
+}
+
+impl Interface {
+    /// Whether other machines may reach this address.
+    fn is_usable(&self) -> bool {
+        let is_link_local = match self.address {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        let of_containers = self.name.starts_with("skep") || self.name.starts_with("docker");
+        !of_containers && !is_link_local && !self.address.is_loopback()
+    }
 }
 
 /// The addresses of a member of a swarm.
@@ -177,12 +193,7 @@ fn resolve(flag: &'static str, text: &str, port: u16, interfaces: &[Interface]) 
 
 /// The address of this machine, if it has exactly one that other machines can reach. IPv4 is preferred.
 fn only_address(interfaces: &[Interface]) -> Result<IpAddr, Error> {
-    let ours = |name: &str| name.starts_with("skep") || name.starts_with("docker");
-    let is_reachable = |address: IpAddr| match address {
-        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
-        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
-    };
-    let usable = interfaces.iter().filter(|i| !ours(&i.name) && is_reachable(i.address));
+    let usable = interfaces.iter().filter(|interface| interface.is_usable());
     let (v4, v6): (Vec<&Interface>, Vec<_>) = usable.partition(|i| i.address.is_ipv4());
     let usable = if v4.is_empty() { v6 } else { v4 };
     match usable.as_slice() {
@@ -237,7 +248,7 @@ fn subnet(link: &if_addrs::Interface) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn interfaces(list: &[(&str, &str)]) -> Vec<Interface> {
+    pub(super) fn interfaces(list: &[(&str, &str)]) -> Vec<Interface> {
         list.iter()
             .filter_map(|(name, ip)| Some(Interface { name: (*name).to_owned(), address: ip.parse().ok()? }))
             .collect()

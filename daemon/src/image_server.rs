@@ -11,6 +11,7 @@ use bytes::Bytes;
 use skep_image::{Digest, Store};
 use skep_manager::peer::require_node;
 use skep_proto::v1::images_server::{Images, ImagesServer};
+use skep_proto::v1::introductions_server::IntroductionsServer;
 use skep_proto::v1::manager_address_server::ManagerAddressServer;
 use skep_proto::v1::node_api_server::NodeApiServer;
 use skep_proto::v1::ports_server::PortsServer;
@@ -28,6 +29,7 @@ use tonic::{Request, Response, Status};
 
 use crate::engine_server::{EngineServer, EngineService};
 use crate::identity::{self, Holder, PeerCheck, Serving};
+use crate::introduction_server::IntroductionServer;
 use crate::manager_check::ManagerCheck;
 use crate::member::announcement::{Announced, AnnouncementServer};
 use crate::port_server::PortServer;
@@ -66,6 +68,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     };
     let managers = ManagerCheck::new(worker.clone());
     let ports = PortsServer::new(PortServer(worker.clone(), managers.clone()));
+    let introductions = IntroductionsServer::new(IntroductionServer(worker.clone()));
     let check_worker = worker.clone();
     let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(&peer.node_id) {
         true => Err(skep_manager::peer::removed(peer)),
@@ -78,6 +81,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let routes =
         Routes::new(images).add_service(ports).add_service(NodeApiServer::new(engine)).add_service(announcements);
     let routes = routes.add_service(crate::clock_server::service());
+    let routes = routes.add_service(introductions);
     if let Err(error) = identity::serve(Serving { listener, routes, holder, peer_check: Some(peer_check) }, stop).await
     {
         tracing::error!(%error, "the image server failed");

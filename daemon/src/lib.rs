@@ -22,6 +22,7 @@ pub mod identity;
 mod image_cleaner;
 mod image_server;
 mod import;
+mod introduction_server;
 mod lock;
 mod logging;
 mod manager_check;
@@ -159,6 +160,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let dns = host_dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
     servers.spawn(backups.clone().follow_schedules());
+    servers.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&node).follow_addresses()));
     let removals = Arc::clone(&node).handle_removals();
     servers.spawn(stop.clone().run_until_cancelled_owned(removals));
     let resumed = tokio::select! {

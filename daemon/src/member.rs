@@ -138,6 +138,8 @@ pub(crate) struct Member {
     /// Held while the manager is started or stopped.
     role_change: Mutex<()>,
     stop: CancellationToken,
+    /// Ends the server for other nodes without a grace period.
+    abort: CancellationToken,
     tasks: TaskTracker,
 }
 
@@ -146,6 +148,8 @@ pub(crate) struct Member {
 struct RunningManager {
     manager: Manager,
     stop: CancellationToken,
+    /// Ends the server without a grace period.
+    abort: CancellationToken,
     server: TaskTracker,
 }
 
@@ -188,7 +192,9 @@ impl Member {
             engine: dependencies.engine_server,
             announced: announced.clone(),
         };
-        tasks.spawn(image_server::run(membership.addresses.data_path, services, identity.clone(), stop.clone()));
+        let server = image_server::run(membership.addresses.data_path, services, identity.clone(), stop.clone());
+        let abort = CancellationToken::new();
+        tasks.spawn(abort.clone().run_until_cancelled_owned(Box::pin(server)));
         let member = Arc::new(Self {
             identity,
             membership: RwLock::new(membership),
@@ -200,6 +206,7 @@ impl Member {
             group_error: RwLock::new(group_error),
             role_change: Mutex::default(),
             stop,
+            abort,
             tasks,
         });
         member.spawn_loops();
@@ -396,6 +403,11 @@ impl Member {
         self.update_record(|membership| membership.forcing = false).map(|_| ())
     }
 
+    /// Records on disk where the machine had the addresses of this node.
+    pub(crate) fn record_origins(&self, origins: addresses::Origins) -> Result<()> {
+        self.update_record(|membership| membership.origins = origins).map(|_| ())
+    }
+
     /// Changes the swarm record in memory and on disk.
     fn update_record(&self, change: impl FnOnce(&mut SwarmRecord)) -> Result<SwarmRecord> {
         let mut current = self.membership.write().unwrap_or_else(PoisonError::into_inner);
@@ -457,6 +469,16 @@ impl Member {
         self.tasks.wait().await;
         self.worker.shutdown().await;
         self.stop_manager().await;
+    }
+
+    /// Like [`Member::shutdown`], for a machine that has lost its address: calls of other nodes can't complete, and the
+    /// managers replace the tasks of a node that is silent for some seconds.
+    pub(crate) async fn shutdown_without_grace(&self) {
+        self.abort.cancel();
+        if let Some(running) = &*self.manager.read().unwrap_or_else(PoisonError::into_inner) {
+            running.abort.cancel();
+        }
+        self.shutdown().await;
     }
 
     async fn stop_manager(&self) {
@@ -525,12 +547,14 @@ async fn start_manager(
     let (stop_server, server) = (CancellationToken::new(), TaskTracker::new());
     let serving = Serving { listener, routes: manager.routes(), holder: identity.clone(), peer_check: None };
     let serve = identity::serve(serving, stop_server.clone());
+    let abort = CancellationToken::new();
+    let serve = abort.clone().run_until_cancelled_owned(Box::pin(serve));
     server.spawn(async move {
-        if let Err(error) = serve.await {
+        if let Some(Err(error)) = serve.await {
             tracing::error!(error = %error, "the gRPC server of the manager failed");
         }
     });
-    let running = RunningManager { manager, stop: stop_server, server };
+    let running = RunningManager { manager, stop: stop_server, abort, server };
     let (joins, is_promoted) =
         (matches!(manager_start, ManagerStart::Join), matches!(manager_start, ManagerStart::Promote));
     let joined = stop.run_until_cancelled(join_group(&running.manager, membership, manager_start)).await;
@@ -538,7 +562,10 @@ async fn start_manager(
         // The other managers may have added it to the group already.
         let _ = tokio::time::timeout(WITHDRAW_TIMEOUT, running.manager.leave(&membership.managers)).await;
     }
-    let Err(mut error) = joined.context(STOPPED).flatten() else { return Ok(running) };
+    let Err(mut error) = joined.context(STOPPED).flatten() else {
+        identity.set_detour(addresses::detour(&membership.addresses));
+        return Ok(running);
+    };
     if (joins || is_promoted) && !stop.is_cancelled() && !running.manager.cancel_join() {
         // `admission_loop` completes the join. Without this manager, the others might have no quorum.
         tracing::warn!(

@@ -3,6 +3,7 @@
 //! Decides when a node may create, join or leave a swarm, and runs one such change at a time. The facilities of the Engine API
 //! call it.
 
+mod address_change;
 mod backup;
 mod create;
 mod disk;
@@ -165,13 +166,32 @@ impl Node {
 
     async fn resume_with(&self, key: Option<seal::Key>) {
         if let Err(error) = self.try_resume(key).await {
-            let message = format!(
-                "{}; fix this and restart the daemon, or use \"docker swarm leave --force\" and join again",
-                skep_common::error_chain(error.as_ref())
-            );
-            tracing::error!(error = message, "this node can't take part in its swarm");
-            *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = Some(message);
+            self.report_failed_start(&error);
         }
+        if self.member().is_none() {
+            self.restore_network();
+        }
+    }
+
+    fn report_failed_start(&self, error: &anyhow::Error) {
+        let message = format!(
+            "{}; fix this and restart the daemon, or use \"docker swarm leave --force\" and join again",
+            skep_common::error_chain(error.as_ref())
+        );
+        tracing::error!(error = message, "this node can't take part in its swarm");
+        *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = Some(message);
+    }
+
+    /// Keeps the swarm's networks as the last daemon had them, so that containers can start while the member can't.
+    fn restore_network(&self) -> Option<()> {
+        let address = swarm_record::load(&self.config.data_dir).ok()??.addresses.data_path;
+        let facts = skep_worker::network_config::Facts {
+            node_id: Identity::stored_node_id(&self.identity_dir())?,
+            underlay: skep_net_plan::Underlay { address, port: crate::member::VXLAN_PORT, mtu: 0 },
+            gateway: self.config.gateway_subnet.parse().ok()?,
+        };
+        skep_worker::restore_network(&self.config.run_dir, facts, &self.engine);
+        Some(())
     }
 
     async fn try_resume(&self, key: Option<seal::Key>) -> Result<()> {
@@ -213,6 +233,7 @@ impl Node {
         manager_start: ManagerStart,
     ) -> Result<()> {
         self.former_tasks.release().await;
+        let membership = self.store_current_addresses(membership);
         let dependencies = Dependencies {
             config: Arc::clone(&self.config),
             host_info: Arc::clone(&self.host_info),
@@ -241,7 +262,15 @@ impl Node {
     // ---- swarm --------------------------------------------------------------------------------------------------
 
     fn new_membership(&self, addresses: Addresses, raft_id: u64, managers: Vec<String>) -> SwarmRecord {
-        SwarmRecord { addresses, raft_id, former_raft_ids: Vec::new(), founding: false, forcing: false, managers }
+        SwarmRecord {
+            addresses,
+            origins: addresses::Origins::default(),
+            raft_id,
+            former_raft_ids: Vec::new(),
+            founding: false,
+            forcing: false,
+            managers,
+        }
     }
 
     /// Starts this node as a new member of a swarm. Removes all state of that swarm if this fails.

@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use skep_common::record;
 
-use crate::addresses::Addresses;
+use crate::addresses::{Addresses, Origins};
 use crate::seal::{self, Seal};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SwarmRecord {
     pub(crate) addresses: Addresses,
+    /// Where the machine had these addresses. Filled in when the member starts.
+    #[serde(default)]
+    pub(crate) origins: Origins,
     /// This node's Raft id. A worker has one too, for a later promotion.
     pub(crate) raft_id: u64,
     /// The Raft ids that this node had before `--force-new-cluster`, newest last; at most [`MAX_FORMER_IDS`].
@@ -45,7 +48,15 @@ impl SwarmRecord {
         former.push(self.raft_id);
         former.drain(..former.len().saturating_sub(MAX_FORMER_IDS));
         // The new cluster has no other managers.
-        Self { addresses, raft_id, former_raft_ids: former, founding: false, forcing: true, managers: Vec::new() }
+        Self {
+            addresses,
+            origins: Origins::default(),
+            raft_id,
+            former_raft_ids: former,
+            founding: false,
+            forcing: true,
+            managers: Vec::new(),
+        }
     }
 }
 
@@ -132,6 +143,7 @@ mod tests {
             data_path: "10.0.0.1".parse()?,
         };
         let mut membership = SwarmRecord {
+            origins: Origins::default(),
             addresses: addresses.clone(),
             raft_id: 100,
             former_raft_ids: Vec::new(),
@@ -152,6 +164,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         assert_eq!(load(dir.path())?, None);
         let membership = SwarmRecord {
+            origins: Origins::default(),
             addresses: Addresses {
                 listen: "0.0.0.0:2377".parse()?,
                 advertise: "10.0.0.1:2377".parse()?,

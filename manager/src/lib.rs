@@ -274,7 +274,24 @@ impl Manager {
     pub async fn join(&self, managers: &[String]) -> Result<(), Error> {
         // If the only address is this manager's own, ask there: the error explains the mistake.
         let others: Vec<String> = managers.iter().filter(|manager| **manager != self.address).cloned().collect();
-        let managers = if others.is_empty() { managers } else { &others };
+        self.request_membership(if others.is_empty() { managers } else { &others }).await
+    }
+
+    /// Whether the Raft group lists this manager with another address than it has now.
+    pub fn has_moved(&self) -> bool {
+        let is_old = |member: &raft::Member| member.id == self.raft_id && member.address != self.address;
+        self.raft.failure().is_none() && self.raft.members().iter().any(is_old)
+    }
+
+    /// Tells the leader the address of a manager that has moved. Needs a quorum. Can be repeated.
+    pub async fn announce_address(&self) -> Result<(), Error> {
+        // This manager may be the leader: its own calls reach the others.
+        let managers: Vec<String> = [self.address.clone()].into_iter().chain(self.other_managers()).collect();
+        self.request_membership(&managers).await
+    }
+
+    /// Asks the leader to make this manager a voter with its current address.
+    async fn request_membership(&self, managers: &[String]) -> Result<(), Error> {
         let request = JoinRaftRequest {
             node_id: self.node_id.clone(),
             address: self.address.clone(),

@@ -177,6 +177,10 @@ impl Lockout {
 /// Probes a node from this manager and, if it does not answer soon, also from other managers: only the network between the
 /// node and this manager may be broken.
 async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Option<TcpStream>) {
+    // The leader's own daemon runs. Behind NAT, a machine often can't reach its own address.
+    if node.manager.as_ref().is_some_and(|manager| manager.raft_id == control.raft.id()) {
+        return (PortAnswer::Accepted, None);
+    }
     let from_others = async {
         tokio::time::sleep(ASK_OTHERS_AFTER).await;
         let view = control.store.view();

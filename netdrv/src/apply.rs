@@ -4,6 +4,7 @@
 //! to the namespace of the step.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +47,13 @@ pub(crate) struct Failure {
     pub(crate) error: Error,
 }
 
+impl Failure {
+    /// Whether only the traffic to other nodes is affected. The node's own containers and balancers work.
+    pub(crate) fn is_between_nodes(&self) -> bool {
+        self.cause == NamespaceId::Tunnel || matches!(self.error, Error::Vxlan(_) | Error::VxlanPortInUse { .. })
+    }
+}
+
 /// Applies all steps.
 pub(crate) async fn apply(
     open_namespaces: &mut OpenNamespaces,
@@ -61,8 +69,7 @@ pub(crate) async fn apply(
         let results = apply_group(open_namespaces, &first.namespace, now).await;
         for (step, result) in now.iter().zip(results) {
             if let Err(error) = result {
-                let cause = cause(step, namespaces);
-                failures.push(Failure { namespace: step.namespace.clone(), cause, error });
+                failures.push(failure(step, namespaces, error));
             }
         }
     }
@@ -88,12 +95,28 @@ async fn wait_for_links(open_namespaces: &OpenNamespaces, steps: &[Step]) {
     }
 }
 
-/// The sandbox to whose link the step belongs, or the step's namespace.
-fn cause(step: &Step, namespaces: &BTreeMap<NamespaceId, PlannedNamespace>) -> NamespaceId {
-    let link = link_of(&step.op).and_then(|name| namespaces.get(&step.namespace)?.links.get(name));
-    match link.map(|l| &l.kind) {
-        Some(LinkKind::Veth { peer }) if matches!(peer.namespace, NamespaceId::Sandbox(_)) => peer.namespace.clone(),
-        _ => step.namespace.clone(),
+/// Attributes an error to the sandbox to whose link the step belongs, or to the step's namespace.
+fn failure(step: &Step, namespaces: &BTreeMap<NamespaceId, PlannedNamespace>, error: Error) -> Failure {
+    let namespace = step.namespace.clone();
+    let link = link_of(&step.op).and_then(|name| namespaces.get(&namespace)?.links.get(name));
+    let (cause, error) = match link.map(|link| &link.kind) {
+        Some(LinkKind::Veth { peer }) if matches!(peer.namespace, NamespaceId::Sandbox(_)) => {
+            (peer.namespace.clone(), error)
+        }
+        Some(LinkKind::Vxlan { port, .. }) => (namespace.clone(), vxlan_error(error, *port)),
+        _ => (namespace.clone(), error),
+    };
+    Failure { namespace, cause, error }
+}
+
+fn vxlan_error(error: Error, port: u16) -> Error {
+    match error {
+        Error::Link(link::Error::Refused { errno, .. })
+            if io::Error::from(errno).kind() == io::ErrorKind::AddrInUse =>
+        {
+            Error::VxlanPortInUse { port }
+        }
+        other => Error::Vxlan(Box::new(other)),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Errors of the driver.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -70,12 +69,15 @@ pub enum Error {
         /// The namespace.
         namespace: String,
     },
-    /// No link has the data-path address.
-    #[error("data-path address {address} is on no link of this node; set it to an address that the node has")]
-    NoUnderlay {
-        /// The address.
-        address: IpAddr,
+    /// Another program has the UDP port of VXLAN.
+    #[error("overlay networks don't reach other nodes: another program uses UDP port {port}; stop that program")]
+    VxlanPortInUse {
+        /// The port.
+        port: u16,
     },
+    /// Another step for a VXLAN device failed.
+    #[error("an overlay network doesn't reach other nodes: {0}")]
+    Vxlan(Box<Error>),
     /// The encrypted tunnel.
     #[error(transparent)]
     Tunnel(#[from] skep_tunnel::Error),

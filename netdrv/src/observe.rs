@@ -68,10 +68,7 @@ fn seen_link(link: &link::Link, names: &BTreeMap<u32, String>) -> Option<(String
         Kind::Bridge if bridges::is_ours(link) => ObservedLinkKind::NamedBridge,
         Kind::Bridge => ObservedLinkKind::Bridge,
         Kind::Veth => ObservedLinkKind::Veth,
-        Kind::Vxlan { vni, port, local, .. } => match local {
-            Some(local) => ObservedLinkKind::Vxlan { vni: *vni, port: *port, local: *local },
-            _ => ObservedLinkKind::Other,
-        },
+        Kind::Vxlan { vni, port, local, .. } => ObservedLinkKind::Vxlan { vni: *vni, port: *port, local: *local },
         Kind::Other(_) => ObservedLinkKind::Other,
     };
     let observed = ObservedLink {

@@ -23,6 +23,7 @@ use tokio::task::spawn_blocking;
 use flushes::Flushes;
 use leases::UnreadSandboxes;
 pub(crate) use resync::Resync;
+use resync::UnderlayLink;
 
 use crate::apply::{self, Failure, OpenNamespaces};
 use crate::error::{Error, Result};
@@ -68,8 +69,8 @@ struct Addresses {
 /// The node's properties, as the last round read them.
 #[derive(Default)]
 struct KernelFacts {
-    /// The data-path address and its link's MTU.
-    underlay: Option<(IpAddr, u32)>,
+    /// The link that carries the data path.
+    underlay: Option<UnderlayLink>,
     /// Whether bridged packets pass the node's IP hooks: see `Facts::bridged`.
     bridged: bool,
     /// Whether the kernel supports nftables for bridges; `None`: not tested yet.
@@ -210,7 +211,7 @@ impl Reconciler {
             .map(|(namespace, _)| namespace.clone())
             .collect();
         let mut observed = self.resync(resync, &mut failures).await;
-        let mtu = self.underlay_mtu(resync == Resync::Scheduled).await?;
+        let UnderlayLink { mtu, behind_nat, .. } = self.underlay_link(resync != Resync::None).await?;
         failures.extend(self.configure_tunnel(mtu).await);
         // Read this setting before the first plan too: isolating ports of a bridge for a short time would interrupt
         // connections.
@@ -221,6 +222,7 @@ impl Reconciler {
         let (sandboxes, complete) = self.lease(&observed, &mut failures);
         let facts = Facts {
             mtu,
+            behind_nat,
             sandboxes,
             slots: self.addresses.slots.clone(),
             bridged: self.kernel.bridged,
@@ -421,6 +423,7 @@ impl Reconciler {
     /// Stores the slots of the new plan. For a balancer with a failed step, keeps the previous ones, so that its
     /// connections are flushed later.
     fn keep_slots(&mut self, new: Slots, failures: &[Failure]) {
+        let failures: Vec<_> = failures.iter().filter(|failure| !failure.is_between_nodes()).collect();
         let doubtful = |key: &FrontendKey| {
             failures.iter().any(|f| matches!(&f.namespace, NamespaceId::Balancer(network) if *network == key.network))
         };
@@ -489,8 +492,8 @@ impl Reconciler {
         };
         self.status.sandboxes = ids.iter().map(|id| (id.clone(), state(id))).collect();
         self.status.last_error = failures.first().map(|f| f.error.to_string());
-        // Failures in sandboxes and in the tunnel don't affect how connections are balanced.
-        if !failures.iter().any(|f| !matches!(f.cause, NamespaceId::Sandbox(_) | NamespaceId::Tunnel)) {
+        // Failures in sandboxes and between nodes don't affect how connections are balanced.
+        if failures.iter().all(|f| matches!(f.cause, NamespaceId::Sandbox(_)) || f.is_between_nodes()) {
             self.status.applied = self.desired.generation;
             self.status.swarm.clone_from(&self.desired.swarm);
         }

@@ -2,14 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use skep_net_plan::{Desired, NamespaceId, Overlay, tunnel_mtu};
 use skep_tunnel::{Client, Key, Own, Peer, Settings};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::apply::Failure;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::pins;
 use crate::reconcile::Reconciler;
+
+/// How long a round waits for the tunnel's process. All containers of the node wait for the round, so a slower request
+/// continues in the background.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Settings for encrypted networks.
 #[derive(Debug, Clone)]
@@ -22,7 +31,9 @@ pub struct Encryption {
 
 #[derive(Debug)]
 pub(crate) struct Tunnel {
-    client: Client,
+    client: Arc<Mutex<Client>>,
+    /// The request that an earlier round stopped waiting for.
+    late: Option<AbortOnDropHandle<Result<()>>>,
     key: Key,
     /// The file at which the namespace is pinned.
     namespace: PathBuf,
@@ -31,7 +42,34 @@ pub(crate) struct Tunnel {
 impl Tunnel {
     pub(crate) fn new(encryption: &Encryption, directory: &Path) -> Self {
         let client = Client::new(encryption.exe.clone(), directory.to_owned());
-        Self { client, key: encryption.key, namespace: directory.join("ns") }
+        Self { client: Arc::new(Mutex::new(client)), late: None, key: encryption.key, namespace: directory.join("ns") }
+    }
+
+    /// Sends the settings to the process. Once the process was late, rounds don't wait for it until it answers again.
+    async fn set(&mut self, settings: Settings) -> Result<()> {
+        let silent = || Err(skep_tunnel::Error::Silent.into());
+        let mut wait = ROUND_TIMEOUT;
+        if let Some(late) = self.late.take_if(|late| late.is_finished()) {
+            if matches!(late.await?, Err(Error::Tunnel(skep_tunnel::Error::Silent))) {
+                wait = Duration::ZERO;
+            }
+        } else if self.late.is_some() {
+            return silent();
+        }
+        let client = Arc::clone(&self.client);
+        let request = async move { client.lock().await.set(&settings).await.map_err(Error::from) };
+        let mut request = AbortOnDropHandle::new(tokio::spawn(request));
+        let Ok(answer) = timeout(wait, &mut request).await else {
+            self.late = Some(request);
+            return silent();
+        };
+        answer?
+    }
+
+    /// Ends the process. If it does not answer, it ends later, when it finds that its namespace was removed.
+    async fn stop(&mut self) {
+        self.late = None;
+        let _ = timeout(ROUND_TIMEOUT, async { self.client.lock().await.stop().await }).await;
     }
 }
 
@@ -66,7 +104,7 @@ impl Reconciler {
             let opened = pins::open_or_create(tunnel.namespace.clone()).await?;
             self.open_namespaces.insert(NamespaceId::Tunnel, opened.netns);
         } else if !wanted && (open || tunnel.namespace.exists()) {
-            tunnel.client.stop().await;
+            tunnel.stop().await;
             pins::remove(tunnel.namespace.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
         }
         Ok(())
@@ -75,12 +113,8 @@ impl Reconciler {
     /// Sends the settings to the tunnel's process, and starts the process if it doesn't run.
     pub(crate) async fn configure_tunnel(&mut self, mtu: u32) -> Option<Failure> {
         let tunnel = self.tunnel.as_mut().filter(|_| self.open_namespaces.contains_key(&NamespaceId::Tunnel))?;
-        let set = tunnel.client.set(&settings(&self.desired, tunnel.key, mtu)).await;
-        set.err().map(|error| Failure {
-            cause: NamespaceId::Tunnel,
-            namespace: NamespaceId::Tunnel,
-            error: error.into(),
-        })
+        let error = tunnel.set(settings(&self.desired, tunnel.key, mtu)).await.err()?;
+        Some(Failure { cause: NamespaceId::Tunnel, namespace: NamespaceId::Tunnel, error })
     }
 }
 

@@ -9,6 +9,8 @@ use tonic::transport::Channel;
 pub trait Connector: Send + Sync + 'static {
     /// A channel to the manager at `host:port`, with mutual TLS. Connects on first use.
     fn channel(&self, address: &str) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>>;
+    /// Where this node connects for the manager at `address`. Differs for its own manager behind NAT.
+    fn route(&self, address: &str) -> String;
     /// A channel to the node `node_id`, which can be a worker or a manager.
     fn node(&self, address: &str, node_id: &str) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>>;
     /// Whether a call failed because the manager does not accept this node's certificate: it may have been removed.

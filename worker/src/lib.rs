@@ -10,6 +10,7 @@ mod attachments;
 mod connector;
 mod container;
 pub mod images;
+mod introductions;
 mod leftovers;
 pub mod logs;
 pub mod network_config;
@@ -49,6 +50,7 @@ use tonic::Status;
 
 use assignments::Assignments;
 use images::Images;
+use introductions::PeerSources;
 use network_loop::{RemoteNodes, acknowledge, configure_network};
 use removed_nodes::RemovedNodes;
 use skep_registry::Registries;
@@ -70,11 +72,24 @@ const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file in the run directory that stores the assignments.
 const ASSIGNMENTS: &str = "assignments";
 const REMOVED_NODES: &str = "removed-nodes";
+const PEER_SOURCES: &str = "peer-sources";
 
 /// Removes what the worker of another cluster has stored: a new cluster starts with lower generations.
 pub fn forget(run_dir: &Path) {
-    for file in [ASSIGNMENTS, REMOVED_NODES] {
+    for file in [ASSIGNMENTS, REMOVED_NODES, PEER_SOURCES] {
         let _ = std::fs::remove_file(run_dir.join(file));
+    }
+}
+
+/// Applies the network configuration that an earlier daemon has stored, on a node whose worker can't start. Until the
+/// swarm's part of the configuration is known, the network of no container can change.
+pub fn restore_network(run_dir: &Path, facts: network_config::Facts, engine: &Engine) {
+    let (stored, open) = (load_assignments(&run_dir.join(ASSIGNMENTS)), engine.network().task_sandboxes());
+    if stored.generation > 0 && stored.covers(&open) {
+        let (mut desired, _) = network_config::ConfigBuilder::new(facts).desired(&stored, &open);
+        let sources = PeerSources::load(run_dir.join(PEER_SOURCES)).subscribe();
+        desired.peer_sources = introductions::differing(&introductions::peers(&desired), &sources.borrow());
+        engine.network().set_swarm(Arc::new(desired), attachments::attachments(&stored));
     }
 }
 
@@ -106,6 +121,7 @@ struct Inner {
     assigned: watch::Sender<Arc<Assignments>>,
     link: ManagerSession,
     removed_nodes: RemovedNodes,
+    peer_sources: PeerSources,
     /// Whether the containers of an earlier daemon were adopted.
     adopted: AtomicBool,
     applied: watch::Receiver<u64>,
@@ -182,6 +198,7 @@ impl Worker {
             assigned: assigned.clone(),
             link: ManagerSession::new(config.managers, connected, stop.child_token()),
             removed_nodes: RemovedNodes::load(config.run_dir.join(REMOVED_NODES)),
+            peer_sources: PeerSources::load(config.run_dir.join(PEER_SOURCES)),
             adopted: AtomicBool::new(false),
             applied,
             images,
@@ -198,10 +215,17 @@ impl Worker {
         let acknowledge = acknowledge(network.driver().clone(), config.node_id.clone(), applied_sender);
         let (others, lost) = (watch::Sender::default(), watch::Sender::default());
         let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
+        let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
+        let introduce = introductions::introduce(
+            facts.underlay.address,
+            Arc::clone(&connector),
+            peers.subscribe(),
+            sources.clone(),
+        );
         let configure_network = configure_network(
             assigned.subscribe(),
             sandboxes,
-            RemoteNodes { others, lost: lost.subscribe() },
+            RemoteNodes { others, lost: lost.subscribe(), peers, sources },
             network,
             facts,
         );
@@ -212,8 +236,13 @@ impl Worker {
             session::run(inner.as_ref(), &node_id, connector.as_ref(), managers, connected, &inner.link.session).await;
         };
         let save_changes = save_changes(file, assigned.subscribe());
-        let background: [BoxFuture<'static, ()>; 4] =
-            [Box::pin(configure_network), Box::pin(nodes), Box::pin(acknowledge), Box::pin(save_changes)];
+        let background: [BoxFuture<'static, ()>; 5] = [
+            Box::pin(configure_network),
+            Box::pin(introduce),
+            Box::pin(nodes),
+            Box::pin(acknowledge),
+            Box::pin(save_changes),
+        ];
         for job in background {
             tasks.spawn(stop.clone().run_until_cancelled_owned(job));
         }
@@ -363,6 +392,11 @@ impl Worker {
             }
             is_new
         });
+    }
+
+    /// Accepts VXLAN packets from the address from which a node has called, while that node is on a network of this one.
+    pub fn set_peer_source(&self, node_id: &str, source: IpAddr) {
+        self.0.peer_sources.set(node_id, source);
     }
 
     /// Whether a node was removed from the cluster, as far as the managers have told this node.

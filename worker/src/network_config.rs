@@ -6,7 +6,7 @@
 
 mod groups;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -82,6 +82,7 @@ impl ConfigBuilder {
             generation: assignments.generation,
             swarm: Some(self.facts.node_id.clone()),
             underlay: self.facts.underlay.clone(),
+            peer_sources: BTreeSet::new(),
             gateway: self.facts.gateway,
             networks: networks.collect(),
             services: self.services.clone(),
@@ -154,7 +155,7 @@ impl ConfigBuilder {
         }
         for id in changed.services {
             match self.groups.service(&id).and_then(|group| service(&id, group)) {
-                Some(made) => drop(self.services.insert(id.clone(), Arc::new(made))),
+                Some(made) => drop(self.services.insert(id.clone(), Arc::new(self.with_own_address(made)))),
                 None => drop(self.services.remove(&id)),
             }
             match self.groups.service(&id).map(chosen_addresses).filter(|chosen| !chosen.is_empty()) {
@@ -166,6 +167,15 @@ impl ConfigBuilder {
                 None => drop(self.restricted.remove(&id)),
             }
         }
+    }
+
+    /// After this node has got another address, the assignments have the old one until a manager sends new ones. The
+    /// node's own tasks would count as those of another node.
+    fn with_own_address(&self, mut service: Service) -> Service {
+        for endpoint in service.endpoints.iter_mut().filter(|endpoint| endpoint.node_id == self.facts.node_id) {
+            endpoint.underlay = self.facts.underlay.address;
+        }
+        service
     }
 
     fn attach_sandboxes(&mut self, assignments: &Assignments, open: &[String]) {

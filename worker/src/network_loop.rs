@@ -10,12 +10,16 @@ use skep_netdrv::Driver;
 use tokio::sync::watch;
 
 use crate::assignments::Assignments;
+use crate::introductions::{self, NodeAddresses};
 use crate::{attachments, network_config, reachability};
 
 /// The other nodes that have tasks of services, and those that are not reachable.
 pub(crate) struct RemoteNodes {
     pub(crate) others: watch::Sender<BTreeSet<IpAddr>>,
     pub(crate) lost: watch::Receiver<BTreeSet<IpAddr>>,
+    /// The nodes on this node's networks, and the addresses from which their packets arrive.
+    pub(crate) peers: watch::Sender<NodeAddresses>,
+    pub(crate) sources: watch::Receiver<NodeAddresses>,
 }
 
 /// Updates the desired network configuration when assignments or open sandboxes change.
@@ -35,6 +39,9 @@ pub(crate) async fn configure_network(
         let others = reachability::others(&desired);
         nodes.others.send_if_modified(|before| std::mem::replace(before, others) != *before);
         reachability::leave_out(&mut desired, &nodes.lost.borrow_and_update());
+        let peers = introductions::peers(&desired);
+        desired.peer_sources = introductions::differing(&peers, &nodes.sources.borrow_and_update());
+        nodes.peers.send_if_modified(|before| std::mem::replace(before, peers) != *before);
         for problem in problems {
             tracing::error!(
                 problem,
@@ -62,6 +69,7 @@ pub(crate) async fn configure_network(
             changed = assigned.changed() => if changed.is_err() { return },
             changed = sandboxes.changed() => if changed.is_err() { return },
             changed = nodes.lost.changed() => if changed.is_err() { return },
+            changed = nodes.sources.changed() => if changed.is_err() { return },
         }
     }
 }

@@ -148,7 +148,8 @@ async fn run_session<O: SessionHandler>(
             _ => Err(Status::internal("the manager's first message is not a registration")),
         }
     };
-    let (registered, messages) = wait_for_answer(address, SESSION_TIMEOUT, opened).await?;
+    let route = connector.route(address);
+    let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, opened).await?;
     tracing::info!(manager.address = address, session.id = registered.session_id, "session open");
     let begun = Instant::now();
     connected.send_replace(Some(address.to_owned()));
@@ -157,7 +158,7 @@ async fn run_session<O: SessionHandler>(
     let heartbeat = skep_proto::time::duration(registered.heartbeat_ns).max(Duration::from_millis(100));
     let ended = tokio::select! {
         ended = receive_messages(owner, messages, &client) => ended,
-        ended = send_reports(owner, client.clone(), address, &registered.session_id, heartbeat) => ended,
+        ended = send_reports(owner, client.clone(), &route, &registered.session_id, heartbeat) => ended,
         () = owner.description_changed(&description) => Status::ok("the node's description has changed"),
         () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
     };

@@ -71,7 +71,8 @@ impl NodeInfo for InfoFacility {
     }
 
     fn address_warning(&self) -> Option<String> {
-        let addresses = self.0.member()?.membership().addresses;
-        addresses::foreign(&addresses, &addresses::interfaces().ok()?)
+        let (record, interfaces) = (self.0.member()?.membership(), addresses::interfaces().ok()?);
+        let lost = record.origins.warning(&record.addresses, &interfaces);
+        lost.or_else(|| addresses::foreign(&record.addresses, &interfaces))
     }
 }

@@ -7,6 +7,8 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 use super::{Clock, Error, Identity};
 use crate::seal::Seal;
@@ -38,6 +40,13 @@ impl Identity {
         let (root, chain) = (read(&dir.join(ROOT_CERTIFICATE), &plain)?, read(&dir.join(NODE_CERTIFICATE), &plain)?);
         let key = read(&dir.join(PRIVATE_KEY), seal)?;
         Self::new(&root, &chain, &key, clock).map(Some)
+    }
+
+    /// The node id in the stored certificate. Needs neither the private key nor a valid certificate.
+    pub(crate) fn stored_node_id(dir: &Path) -> Option<String> {
+        let chain = read(&dir.join(NODE_CERTIFICATE), &Seal::default()).ok()?;
+        let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
+        Some(skep_manager::ca::certificate::read(&leaf).ok()?.subject.node_id)
     }
 
     /// Writes the identity to `dir` and replaces the previous one.

@@ -89,7 +89,7 @@ impl Holder {
     }
 
     /// Where to connect for the manager with this address.
-    pub(super) fn detour(&self, address: &str) -> String {
+    pub(crate) fn detour(&self, address: &str) -> String {
         let detour = self.0.detour.lock().unwrap_or_else(PoisonError::into_inner);
         detour.as_ref().filter(|(own, _)| own == address).map_or(address, |(_, listen)| listen).to_owned()
     }

@@ -1,12 +1,12 @@
 //! Keeps a manager in the Raft group: repeats an interrupted join, and joins again if the log was lost or is older than it was
-//! before the restart.
+//! before the restart. Also announces a new address.
 
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use skep_manager::raft;
+use skep_manager::{Manager, raft};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +31,7 @@ impl Member {
     pub(super) async fn admission_loop(self: Arc<Self>) {
         let mut must_restart = false;
         loop {
+            self.announce_address().await;
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Some(reason) = self.manager().and_then(|manager| manager.outdated()) {
                 if self.group_error() != reason {
@@ -59,7 +60,7 @@ impl Member {
                 }
                 continue;
             }
-            let Some(manager) = self.manager() else { continue };
+            let Some(manager) = self.manager().filter(|manager| !manager.has_moved()) else { continue };
             let membership = self.membership();
             let own = membership.addresses.advertise.to_string();
             let others: Vec<String> = membership.managers.iter().filter(|m| **m != own).cloned().collect();
@@ -76,6 +77,24 @@ impl Member {
                     tracing::warn!(error = %error, has_leader, "this manager could not join the Raft group");
                     self.set_group_error(|previous| previous.map(|_| format!("{STATE_LOST}: {error}")));
                 }
+            }
+        }
+    }
+
+    /// Tells the other managers if this one has another address than they know.
+    async fn announce_address(&self) {
+        let Some(manager) = self.manager().filter(Manager::has_moved) else { return };
+        let address = self.membership().addresses.advertise;
+        let waiting = format!("this manager has the new address {address}; a quorum of the managers must accept it");
+        self.set_group_error(|previous| previous.or_else(|| Some(waiting.clone())));
+        match manager.announce_address().await {
+            Ok(()) => {
+                tracing::info!(%address, "the managers have accepted the new address of this manager");
+                self.set_group_error(|_| None);
+            }
+            Err(error) => {
+                tracing::warn!(%address, %error, "the managers have not accepted the new address of this manager");
+                self.set_group_error(|_| Some(format!("{waiting}: {error}")));
             }
         }
     }

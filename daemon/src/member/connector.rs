@@ -18,6 +18,10 @@ impl skep_worker::Connector for WorkerConnector {
         self.0.channel(address, CONNECT_TIMEOUT).map_err(Into::into)
     }
 
+    fn route(&self, address: &str) -> String {
+        self.0.holder().detour(address)
+    }
+
     fn node(
         &self,
         address: &str,

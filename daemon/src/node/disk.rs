@@ -53,7 +53,7 @@ pub(super) fn engine_id(data_dir: &Path) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::addresses::Addresses;
+    use crate::addresses::{Addresses, Origins};
     use crate::swarm_record::SwarmRecord;
 
     #[test]
@@ -67,6 +67,7 @@ mod tests {
         };
         let managers = vec!["10.0.0.2:2377".to_owned()];
         let membership = SwarmRecord {
+            origins: Origins::default(),
             addresses,
             raft_id: 7,
             former_raft_ids: Vec::new(),

@@ -19,6 +19,8 @@ pub struct Desired {
     pub generation: u64,
     /// The network between the nodes, which carries the overlay networks.
     pub underlay: Underlay,
+    /// Addresses from which other nodes' VXLAN packets arrive because of NAT, besides their data-path addresses.
+    pub peer_sources: BTreeSet<IpAddr>,
     /// Id of the node's swarm; `None` = the node is in no swarm. Generations only increase within one swarm.
     pub swarm: Option<String>,
     /// Node-local subnet of the gateway bridge (for instance 172.19.0.0/16), with the address of the bridge, or without
@@ -77,6 +79,7 @@ impl Default for Desired {
         Self {
             generation: 0,
             underlay: Underlay { address: Ipv4Addr::UNSPECIFIED.into(), port: 4789, mtu: 0 },
+            peer_sources: BTreeSet::new(),
             swarm: None,
             gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),
             resolvers: Vec::new(),
@@ -97,7 +100,7 @@ pub struct Underlay {
     pub address: IpAddr,
     /// UDP port of VXLAN (RFC 7348 gives 4789).
     pub port: u16,
-    /// MTU in bytes; 0 = that of the link which has the address.
+    /// MTU in bytes; 0 = that of the link which has the address, or behind NAT that of the default route.
     pub mtu: u32,
 }
 

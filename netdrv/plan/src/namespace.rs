@@ -119,7 +119,7 @@ pub enum LinkKind {
         vni: u32,
         /// UDP port.
         port: u16,
-        /// Address of this node's VTEP.
+        /// Address of this node's VTEP; unspecified = the source address of the route to each other node.
         local: IpAddr,
         /// Whether its outer packets are sent from the namespace of the encrypted tunnel instead of the node's
         /// namespace.
@@ -262,8 +262,8 @@ pub enum ObservedLinkKind {
         vni: u32,
         /// UDP port.
         port: u16,
-        /// Address of this node's VTEP.
-        local: IpAddr,
+        /// Address of this node's VTEP. The kernel does not report an unspecified one.
+        local: Option<IpAddr>,
     },
     /// One end of a veth pair.
     Veth,
@@ -278,7 +278,11 @@ impl LinkKind {
         match self {
             Self::Bridge | Self::Existing => ObservedLinkKind::Bridge,
             Self::NamedBridge => ObservedLinkKind::NamedBridge,
-            Self::Vxlan { vni, port, local, .. } => ObservedLinkKind::Vxlan { vni: *vni, port: *port, local: *local },
+            Self::Vxlan { vni, port, local, .. } => ObservedLinkKind::Vxlan {
+                vni: *vni,
+                port: *port,
+                local: Some(*local).filter(|local| !local.is_unspecified()),
+            },
             Self::Veth { .. } | Self::End => ObservedLinkKind::Veth,
             Self::Shared { .. } => ObservedLinkKind::Other,
         }

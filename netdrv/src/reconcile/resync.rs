@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use skep_net_kernel::link::TABLE_MAIN;
 use skep_net_kernel::nft::{Batch, Chain, ChainType, Hook, TableId};
 use skep_net_plan::{
     Family, FrontendKey, NamespaceId, ObservedState, PlannedNamespace, Slots, drops_between_other_links, slots_of,
@@ -26,9 +27,19 @@ const RESYNC_SHARE: (usize, usize) = (8, 4);
 const MAX_RESYNC_ENTRIES: usize = 2000;
 /// The largest MTU of a bridge. Only the loopback interface has a larger one.
 const MAX_MTU: u32 = 65_535;
-/// Used if the data-path address is on the loopback interface. Then there are no other nodes, and containers only need
-/// the MTU of the internet.
+/// The MTU of the internet. Used if the data-path address is on the loopback interface, because then there are no other
+/// nodes. Also the limit behind NAT: clouds allow larger packets between private addresses only.
 const ETHERNET_MTU: u32 = 1500;
+
+/// The link that carries the data path.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct UnderlayLink {
+    /// The data-path address for which the link was looked up.
+    address: IpAddr,
+    pub(super) mtu: u32,
+    /// See `Facts::behind_nat`.
+    pub(super) behind_nat: bool,
+}
 
 /// Which namespaces a round reads from the kernel. Namespaces without cached state are always read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,26 +139,39 @@ impl Reconciler {
         }
     }
 
-    /// The underlay's MTU: the configured one, or that of the link with the data-path address. If no link has the
-    /// address now, the last known MTU.
-    pub(super) async fn underlay_mtu(&mut self, verify: bool) -> Result<u32> {
-        let underlay = self.desired.underlay.clone();
-        if underlay.mtu != 0 {
-            return Ok(underlay.mtu);
-        }
-        let last = self.kernel.underlay.filter(|(address, _)| *address == underlay.address).map(|(_, mtu)| mtu);
-        if let Some(mtu) = last.filter(|_| !verify) {
-            return Ok(mtu);
-        }
+    /// The link of the data path, with the configured MTU if there is one. `verify`: reads the kernel even if the link
+    /// is known.
+    pub(super) async fn underlay_link(&mut self, verify: bool) -> Result<UnderlayLink> {
+        let (address, configured) = (self.desired.underlay.address, self.desired.underlay.mtu);
+        let last = self.kernel.underlay.filter(|last| last.address == address);
+        let link = match last {
+            // The node is in no swarm.
+            _ if address.is_unspecified() => UnderlayLink { address, mtu: ETHERNET_MTU, behind_nat: false },
+            Some(last) if !verify => last,
+            _ => self.read_underlay_link(address, last).await?,
+        };
+        self.kernel.underlay = Some(link);
+        Ok(if configured == 0 { link } else { UnderlayLink { mtu: configured, ..link } })
+    }
+
+    /// Finds the link that has the address, or else the link of the default route.
+    async fn read_underlay_link(&self, address: IpAddr, last: Option<UnderlayLink>) -> Result<UnderlayLink> {
         let Some(node) = self.open_namespaces.get(&NamespaceId::Host) else { return Err(Error::Stopped) };
-        let device =
-            node.link.addresses().await?.into_iter().find(|a| a.net.addr() == underlay.address).map(|a| a.device);
-        let links = node.link.links().await?;
-        let found = links.iter().find(|l| Some(l.index) == device).map(|l| l.mtu).or(last);
-        let mtu = found.ok_or(Error::NoUnderlay { address: underlay.address })?;
-        let mtu = if mtu > MAX_MTU { ETHERNET_MTU } else { mtu };
-        self.kernel.underlay = Some((underlay.address, mtu));
-        Ok(mtu)
+        let mut device = node.link.addresses().await?.into_iter().find(|a| a.net.addr() == address).map(|a| a.device);
+        let behind_nat = device.is_none() && !address.is_loopback();
+        if behind_nat {
+            let routes = node.link.routes(Some(TABLE_MAIN)).await?.into_iter().filter(|route| {
+                route.destination.prefix_len() == 0 && route.destination.addr().is_ipv4() == address.is_ipv4()
+            });
+            device = routes.min_by_key(|route| route.metric).and_then(|route| route.device);
+        }
+        let mtu = match node.link.links().await?.iter().find(|link| Some(link.index) == device) {
+            Some(link) if behind_nat || link.mtu > MAX_MTU => link.mtu.min(ETHERNET_MTU),
+            Some(link) => link.mtu,
+            // The link is being configured. A change of the MTU would restart the encrypted tunnel.
+            None => last.map_or(ETHERNET_MTU, |last| last.mtu),
+        };
+        Ok(UnderlayLink { address, mtu, behind_nat })
     }
 
     /// Whether the node forwarded packets before Skep enabled it. The table of an earlier daemon shows what that daemon

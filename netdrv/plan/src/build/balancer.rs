@@ -6,7 +6,7 @@
 //! virtual address without ready endpoints.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value, Verdict};
 
@@ -66,6 +66,16 @@ fn families(network: &Overlay) -> impl Iterator<Item = Family> {
     [Family::Ip].into_iter().chain(network.ipv6.as_ref().map(|_| Family::Ip6))
 }
 
+/// The source address of the outer packets. The kernel sends none from an address that the node does not have, so behind
+/// NAT the routes choose it. The link of the encrypted tunnel always has the data-path address.
+fn vxlan_source(topology: &Topology, network: &Overlay) -> IpAddr {
+    match topology.underlay.address {
+        address if network.encrypted || !topology.behind_nat => address,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
 fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState) {
     let (mtu, underlay) = (topology.overlay_mtu(network), &topology.underlay);
     let link = |kind, mac, master: Option<&str>, port| Link { kind, mac, mtu, master: master.map(Into::into), port };
@@ -74,7 +84,7 @@ fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState)
     let vxlan = LinkKind::Vxlan {
         vni: network.vni,
         port: underlay.port,
-        local: underlay.address,
+        local: vxlan_source(topology, network),
         encrypted: network.encrypted,
         fragments: network.ipv6.is_some(),
     };

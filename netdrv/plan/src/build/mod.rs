@@ -167,6 +167,8 @@ fn id_hash(id: &str) -> String {
 pub struct Facts {
     /// The underlay's MTU in bytes.
     pub mtu: u32,
+    /// No link has the data-path address: a router translates it to an address of the node.
+    pub behind_nat: bool,
     /// Open sandboxes, each with its address on the gateway bridge, if it has one.
     pub sandboxes: BTreeMap<String, Option<Ipv4Addr>>,
     /// The slots of the last plan.
@@ -238,6 +240,8 @@ struct Topology {
     gateway: Ipv4Net,
     /// The underlay's MTU in bytes.
     mtu: u32,
+    /// See [`Facts::behind_nat`].
+    behind_nat: bool,
     /// See [`Facts::bridged`].
     bridged: bool,
     /// See [`Facts::router`].
@@ -295,6 +299,7 @@ impl Topology {
             underlay: desired.underlay.clone(),
             gateway: desired.gateway,
             mtu: facts.mtu,
+            behind_nat: facts.behind_nat,
             bridged: facts.bridged,
             router: facts.router,
             limits: overlays().filter_map(limit).collect(),

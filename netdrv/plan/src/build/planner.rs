@@ -185,6 +185,13 @@ impl State {
         for (_, old, new) in changes(&last.networks, &desired.networks) {
             self.change_peers(old.and_then(|n| Network::overlay(n)), new.and_then(|n| Network::overlay(n)));
         }
+        let no_network = OwnerId::Peer(String::new());
+        for source in last.peer_sources.difference(&desired.peer_sources) {
+            self.peers.remove(source, &no_network);
+        }
+        for source in desired.peer_sources.difference(&last.peer_sources) {
+            self.peers.insert(*source, &no_network, ());
+        }
         for (_, old, new) in changes(&last.services, &desired.services) {
             self.change_service(old.map(Arc::as_ref), new.map(Arc::as_ref));
         }

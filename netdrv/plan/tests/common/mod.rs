@@ -134,6 +134,7 @@ pub fn facts(desired: &Desired, slots: &Slots) -> Facts {
         mtu: 1500,
         sandboxes: desired.attachments.keys().enumerate().map(|(i, id)| (id.clone(), Some(lease(i)))).collect(),
         slots: slots.clone(),
+        behind_nat: false,
         bridged: false,
         router: false,
         limits: BTreeMap::new(),

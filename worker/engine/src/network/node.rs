@@ -291,9 +291,9 @@ impl NodeNetwork {
     pub fn start(config: Config, in_swarm: bool) -> Result<Self> {
         let desired = watch::Sender::new(Arc::new(Desired::default()));
         let sandboxes = config.run_dir.join("netns");
-        // A reboot empties the run directory: nothing in the kernel could be cut off, and containers need not wait for
-        // the swarm.
-        let remains = config.run_dir.exists();
+        // After a reboot, the kernel has nothing of the swarm that could be cut off, so containers need not wait for it.
+        let has_balancers = !open_in(&config.run_dir.join("balancers")).is_empty();
+        let remains = has_balancers || open_in(&sandboxes).iter().any(|id| !is_local(id));
         let driver = Driver::start(config, desired.subscribe())
             .map_err(|e| Error::failed("the network of this node can't be managed", &e))?;
         let swarm = if in_swarm && remains { SwarmPart::Unknown } else { SwarmPart::Absent };
