@@ -127,7 +127,13 @@ fn unpack(tar: impl Read, inside: &str, target: &Path) -> Result<()> {
     // The user may have named a symbolic link to a directory. Links below it are never followed.
     let target = if target.is_dir() { target.canonicalize()? } else { target.to_owned() };
     let to = if target.is_dir() && ![".", ""].contains(&name) { target.join(name) } else { target };
-    merge(&from, &to).with_context(|| format!("{} can't be written", to.display()))
+    // The copy is on disk before it replaces files, and its names are before the command ends.
+    let disk = std::fs::File::open(temporary.path())?;
+    let sync = || rustix::fs::syncfs(&disk).map_err(std::io::Error::from);
+    sync()
+        .and_then(|()| merge(&from, &to))
+        .and_then(|()| sync())
+        .with_context(|| format!("{} can't be written", to.display()))
 }
 
 /// A reader that fails when it has used its allowance of bytes.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use clap::Subcommand;
 use futures::{Stream, StreamExt};
 use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::client::{Client, escape, filters, is_not_found};
 use crate::network::confirmed;
@@ -358,32 +358,7 @@ async fn save(client: &Client, output: Option<PathBuf>, images: &[String]) -> Re
         bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");
     }
     let query: Vec<(&str, &str)> = images.iter().map(|image| ("names", image.as_str())).collect();
-    let mut stream = client.stream("/images/get", &query).await?;
-    let Some(path) = output else {
-        while let Some(piece) = stream.next().await {
-            output::raw(&piece?)?;
-        }
-        return Ok(());
-    };
-    // Write to a temporary file first, so that an interrupted download leaves no incomplete archive.
-    let mut partial = path.clone().into_os_string();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
-    let written = async {
-        let mut file = tokio::fs::File::create(&partial).await?;
-        while let Some(piece) = stream.next().await {
-            file.write_all(&piece?).await?;
-        }
-        file.flush().await?;
-        tokio::fs::rename(&partial, &path).await?;
-        anyhow::Ok(())
-    };
-    let result = written.await.with_context(|| format!("{} can't be written", path.display()));
-    if result.is_err() {
-        // Ignored: the file may not exist.
-        let _ = tokio::fs::remove_file(&partial).await;
-    }
-    result
+    crate::download::write(client.stream("/images/get", &query).await?, output.as_deref()).await
 }
 
 #[cfg(test)]

@@ -63,6 +63,9 @@ pub(crate) enum Args {
         /// Kill their daemons only
         #[arg(long)]
         daemon: bool,
+        /// Their disks lose what was not synced; needs a lab with --disk
+        #[arg(long, conflicts_with = "daemon")]
+        lose_cache: bool,
     },
     /// Start stopped nodes; the daemon of a running node is killed and started again
     Restart {
@@ -171,7 +174,12 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         }
         Args::Status { lab, format } => status(&lab.name, &format)?,
         Args::Exec { lab, node, command } => return exec(&lab.name, &node, &command),
-        Args::Kill { lab, nodes, daemon } => {
+        Args::Kill { lab, nodes, lose_cache: true, .. } => {
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| lab.known_node(node))?;
+            nodes.iter().try_for_each(|node| lab.cut_power(node))?;
+        }
+        Args::Kill { lab, nodes, daemon, lose_cache: false } => {
             let lab = Lab::open(&lab.name)?;
             nodes.iter().try_for_each(|node| if daemon { lab.known_node(node) } else { lab.known(node) })?;
             nodes.iter().try_for_each(|node| if daemon { lab.kill_daemon(node) } else { lab.kill(node) })?;

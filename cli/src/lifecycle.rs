@@ -1,12 +1,10 @@
 //! `skep run`, `exec`, `stop` and similar commands: change containers and attach to them.
 
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use futures::StreamExt;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Query, container_path, escape, is_not_found};
@@ -340,15 +338,7 @@ async fn diff(client: &Client, container: &str) -> Result<()> {
 }
 
 async fn export(client: &Client, output: Option<PathBuf>, container: &str) -> Result<()> {
-    let mut out: Box<dyn Write> = match output {
-        Some(file) => Box::new(std::fs::File::create(&file).with_context(|| file.display().to_string())?),
-        None => Box::new(std::io::stdout()),
-    };
-    let mut archive = client.stream(&container_path(container, "export"), &[]).await?;
-    while let Some(piece) = archive.next().await {
-        out.write_all(&piece?).context("the archive can't be written")?;
-    }
-    Ok(())
+    crate::download::write(client.stream(&container_path(container, "export"), &[]).await?, output.as_deref()).await
 }
 
 /// Creates a container and returns its id. Pulls the image if it is missing.

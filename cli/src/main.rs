@@ -14,6 +14,7 @@ mod copy;
 mod create;
 mod daemon;
 mod doctor;
+mod download;
 mod failure;
 mod health;
 mod human;

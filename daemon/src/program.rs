@@ -237,7 +237,8 @@ fn swap(path: &Path, new: &Path, digest: &Digest) -> io::Result<()> {
     }
     let previous = with_suffix(path, PREVIOUS);
     let _ = std::fs::remove_file(&previous);
-    std::fs::hard_link(path, &previous).or_else(|_| std::fs::copy(path, &previous).map(drop))?;
+    std::fs::hard_link(path, &previous)
+        .or_else(|_| std::fs::copy(path, &previous).and_then(|_| File::open(&previous)?.sync_all()))?;
     std::fs::rename(new, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

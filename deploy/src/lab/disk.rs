@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -67,6 +68,14 @@ impl Lab {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
             _ => Ok(()),
         }
+    }
+
+    /// Kills a node as a power failure does: its data disk loses everything that was not synced.
+    pub fn cut_power(&self, node: &str) -> Result<()> {
+        // The disk stops first, because the end of the machine unmounts it, which would write its cache.
+        skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
+            .with_context(|| format!("the disk of {node} can't be stopped"))?;
+        self.kill(node)
     }
 
     /// The data disk of a node that is on, as the host reaches it.

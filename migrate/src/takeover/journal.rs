@@ -74,7 +74,8 @@ impl Journal {
         let path = data_dir.join(FILE);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", &path)(error)),
-            _ => Ok(()),
+            Err(_) => Ok(()),
+            Ok(()) => std::fs::File::open(data_dir).and_then(|dir| dir.sync_all()).map_err(Error::io("remove", &path)),
         }
     }
 }

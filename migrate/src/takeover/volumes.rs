@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::{Error, Result};
 
 /// Moves the directory `from` to `to`, which is missing or empty. `copy`: the directories may be on different file systems; then the
-/// content is copied, and `from` stays. `to` gets all of the content or nothing.
+/// content is copied, and `from` stays. `to` gets all of the content or nothing, and is on disk when this returns.
 ///
 /// # Errors
 /// `to` has content already, or the directories are on different file systems and `copy` is false.
@@ -20,7 +20,7 @@ pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
         )));
     }
     match fs::rename(from, to) {
-        Ok(()) => return Ok(()),
+        Ok(()) => return sync(to),
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
         Err(error) => return Err(Error::io("move", from)(error)),
     }
@@ -32,7 +32,8 @@ pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
             to.display()
         )));
     }
-    fs::rename(copy_beside(from, to)?, to).map_err(Error::io("replace", to))
+    fs::rename(copy_beside(from, to)?, to).map_err(Error::io("replace", to))?;
+    sync(to)
 }
 
 /// Gives the content of a volume back to Docker, with all later changes. If the volume was copied, Docker's old content
@@ -46,7 +47,7 @@ pub fn move_back(current: &Path, original: &Path) -> Result<Option<PathBuf>> {
         return fs::create_dir_all(original).map(|()| None).map_err(Error::io("create", original));
     }
     match fs::rename(current, original) {
-        Ok(()) => return Ok(None),
+        Ok(()) => return sync(original).map(|()| None),
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
         Err(error) => return Err(Error::io("replace", original)(error)),
     }

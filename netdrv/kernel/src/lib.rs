@@ -9,6 +9,7 @@
 
 pub mod clock;
 pub mod conntrack;
+pub mod disk;
 pub mod ipvs;
 pub mod link;
 mod netlink;

@@ -33,6 +33,7 @@ mod other_nodes;
 mod port_addresses;
 mod ports;
 mod postgres;
+mod power_failure;
 mod programs;
 mod read_back;
 mod reboots;

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::new_id;
 
 /// Name of the directory next to a volume's content in which its next content is prepared.
-const REPLACEMENT: &str = "_restored";
+pub(crate) const REPLACEMENT: &str = "_restored";
 
 /// Access of the daemon to the content of a volume. As long as it exists, the volume can't be removed, and its file system stays
 /// mounted.
@@ -65,7 +65,8 @@ impl VolumeContent {
         &self.path
     }
 
-    /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content. Blocks.
+    /// Replaces the content by what `fill` writes into an empty directory. `force`: also if the volume has content. Blocks
+    /// until the new content is on disk.
     ///
     /// # Errors
     /// A container with this volume runs, or the volume has content, or an error of `fill`. The content stays as it was then.
@@ -78,6 +79,13 @@ impl VolumeContent {
         if !is_empty && !force {
             return Err(Error::Conflict(format!("volume {name} is not empty\nHint: --force replaces its content")));
         }
+        let fill = |directory: &Path| -> Result<T> {
+            // `syncfs` reports the write errors since the directory was opened.
+            let opened = fs::File::open(directory).map_err(failed)?;
+            let result = fill(directory)?;
+            rustix::fs::syncfs(opened).map_err(|errno| failed(errno.into()))?;
+            Ok(result)
+        };
         if self.path != self.engine.0.volumes.mountpoint(name) || !self.engine.volume(name)?.options.is_empty() {
             // The directory is a bind mount or a mount point, so it can't be exchanged.
             if !is_empty {
@@ -97,6 +105,10 @@ impl VolumeContent {
             Ok(result)
         };
         let result = exchange();
+        if result.is_ok() {
+            // The old content is removed only when the exchange is on disk.
+            fs::File::open(self.path.with_file_name("")).and_then(|parent| parent.sync_all()).map_err(failed)?;
+        }
         // This is the old content, or an incomplete new one.
         if let Err(error) = skep_tree::remove(&replacement) {
             tracing::warn!(path = %replacement.display(), %error, "the directory can't be removed");

@@ -18,6 +18,7 @@ use crate::events::VolumeAction;
 use crate::names;
 use crate::new_id;
 use crate::records::Records;
+use crate::volume_content::REPLACEMENT;
 
 /// Marks anonymous volumes. They are removed with the container that they were created for.
 pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
@@ -71,6 +72,11 @@ impl Volumes {
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
         let all = Self { dir, records, table: Mutex::new(VolumeTable { volumes, ..VolumeTable::default() }) };
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
+        for volume in all.list() {
+            if let Err(error) = skep_tree::remove(&all.dir.join(&volume.name).join(REPLACEMENT)) {
+                tracing::warn!(volume = volume.name, %error, "the files of an interrupted restore can't be removed");
+            }
+        }
         Ok(all)
     }
 

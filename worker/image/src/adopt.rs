@@ -6,7 +6,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use crate::blob;
 use crate::codec::{Compression, Hashing};
@@ -101,7 +100,7 @@ impl Adoption {
         let size = self.files(layer, &staged.join("diff"))?;
         let file = LayerFile { chain_id: chain_id.clone(), diff_id: layer.diff_id.clone(), size };
         self.workspace.write(&staged.join(LAYER_FILE), &file)?;
-        self.workspace.unsynced.store(true, Ordering::Release);
+        store.sync()?;
         let _lock = store.lock()?;
         let path = store.layer_path(chain_id);
         if !path.exists() {
@@ -121,6 +120,7 @@ impl Adoption {
         } else {
             let (tar, ()) = blob::create(self.workspace.path(), |out| (layer.write_tar)(out))?;
             if tar.digest == layer.diff_id {
+                store.sync()?;
                 let _lock = store.lock()?;
                 store.blobs.adopt(&tar)?;
             }

@@ -103,7 +103,7 @@ impl Workspace {
         }
         let store = self.store();
         // Sync layers before writing entries, so that no entry refers to a layer that was lost in a crash.
-        self.sync()?;
+        store.sync()?;
         let dir = store.cache_dir();
         fs::create_dir_all(&dir).map_err(io_at("create", &dir))?;
         {

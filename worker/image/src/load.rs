@@ -143,8 +143,7 @@ impl Store {
             for image in &images {
                 installer.unpack_missing(image)?;
             }
-            let root = File::open(self.path()).map_err(io_at("open", self.path()))?;
-            rustix::fs::syncfs(&root).map_err(|e| io_at("sync", self.path())(e.into()))?;
+            self.sync()?;
             let _lock = self.lock()?;
             if installer.complete(&images)? {
                 return installer.commit(images);

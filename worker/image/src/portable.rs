@@ -140,6 +140,7 @@ impl Store {
         let manifest = stage_document(&mut staging, &Manifest::new(config, layers.clone()))?;
         let descriptor = Descriptor::new(OCI_MANIFEST, manifest.digest.clone(), manifest.size);
         packed.push(manifest);
+        self.sync()?;
         let _lock = self.lock()?;
         // Another call may have changed or removed the record in the meantime.
         record = self.record(&record.id)?;

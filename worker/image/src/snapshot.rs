@@ -58,8 +58,6 @@ impl Snapshot {
 pub struct Workspace {
     store: Store,
     staging: Mutex<Staging>,
-    /// Whether layers were added that are not synced to disk yet.
-    pub(crate) unsynced: AtomicBool,
     /// Whether the request of this workspace has ended.
     cancelled: AtomicBool,
 }
@@ -105,12 +103,14 @@ impl Write for Cancellable<'_> {
 impl Store {
     /// A new workspace.
     pub fn workspace(&self) -> Result<Workspace> {
-        Ok(Workspace {
-            store: self.clone(),
-            staging: Mutex::new(self.stage()?),
-            unsynced: AtomicBool::default(),
-            cancelled: AtomicBool::default(),
-        })
+        Ok(Workspace { store: self.clone(), staging: Mutex::new(self.stage()?), cancelled: AtomicBool::default() })
+    }
+
+    /// Writes all staged files to disk. Call it before they get their names in the store: a layer or blob that exists is never
+    /// written again, so one that a power failure has emptied would damage each later image with it.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let root = fs::File::open(self.path()).map_err(io_at("open", self.path()))?;
+        rustix::fs::syncfs(&root).map_err(|errno| io_at("sync", self.path())(errno.into()))
     }
 }
 
@@ -145,15 +145,6 @@ impl Workspace {
 
     pub(crate) fn store(&self) -> &Store {
         &self.store
-    }
-
-    /// Syncs all added layers to disk.
-    pub(crate) fn sync(&self) -> Result<()> {
-        if self.unsynced.swap(false, Ordering::AcqRel) {
-            let root = fs::File::open(self.store.path()).map_err(io_at("open", self.store.path()))?;
-            rustix::fs::syncfs(&root).map_err(|errno| io_at("sync", self.store.path())(errno.into()))?;
-        }
-        Ok(())
     }
 
     /// The file system of an image, and its config. The layers are kept also if the image is removed.
@@ -227,7 +218,7 @@ impl Workspace {
         fs::rename(upper, staged.join("diff")).map_err(io_at("move", upper))?;
         let file = LayerFile { chain_id: chain_id.clone(), diff_id, size: packed.bytes };
         self.write(&staged.join(LAYER_FILE), &file)?;
-        self.unsynced.store(true, Ordering::Release);
+        self.store.sync()?;
         let _lock = self.store.lock()?;
         let path = self.store.layer_path(&chain_id);
         if !path.exists() {
@@ -269,7 +260,7 @@ impl Workspace {
         let manifest = serde_json::to_vec(&manifest).map_err(|error| Error::Invalid(error.to_string()))?;
         let manifest = blob::stage(manifest.as_slice(), self.path())?;
         let id = config.digest.clone();
-        self.sync()?;
+        self.store.sync()?;
         let _lock = self.store.lock()?;
         if self.store.record(&id).is_err() {
             for blob in [&config, &manifest] {

@@ -212,11 +212,14 @@ impl Engine {
                     "{target} is mounted in container {name}, and can't be replaced: write to the file itself"
                 )));
             }
+            let unwritten = |error: io::Error| Error::failed("files can't be written", &error);
+            let disk = target.try_clone().map_err(unwritten)?;
             let extract = || skep_image::extract_files(archive, target, owners, keep_kind, &Limits::default());
             let extracted =
                 if (uid, gid) == (0, 0) { Ok(extract()) } else { skep_runtime::creating_as(uid, gid, extract) };
             let extracted = extracted.map_err(|error| Error::failed("files can't be written", &error))?;
-            extracted.map_err(|error| Error::Invalid(skep_common::error_chain(&error)))
+            extracted.map_err(|error| Error::Invalid(skep_common::error_chain(&error)))?;
+            rustix::fs::syncfs(disk).map_err(|errno| unwritten(errno.into()))
         })
         .await
     }

@@ -23,7 +23,10 @@ pub(super) fn populate(root: &Root, target: &Path, volume: &OwnedFd) -> Result<(
     if !names(&volume).map_err(failed("read a volume"))?.is_empty() {
         return Ok(());
     }
-    let copied = skep_tree::copy_directory(&from, volume);
+    let copied = volume.try_clone().and_then(|into| skep_tree::copy_directory(&from, into)).and_then(|()| {
+        // A volume is filled only once, so files that a power failure has emptied would stay empty.
+        if names(&volume)?.is_empty() { Ok(()) } else { Ok(rustix::fs::syncfs(&volume)?) }
+    });
     copied.map_err(|error| {
         Error::Container(format!("copy the image's files to the volume at {}: {error}", target.display()))
     })
