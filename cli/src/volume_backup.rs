@@ -215,9 +215,14 @@ async fn follow(client: &Client, repository: &Repository, action: &str, request:
     let filters = repository.filters();
     let mut messages = client.post_stream(&repository.path(action), &[("filters", &filters)], request).await?;
     let is_terminal = std::io::stderr().is_terminal();
+    let mut reported = String::new();
     while let Some(message) = messages.next().await {
         let message = message?;
         let progress = message.at("Progress");
+        if let Some(reason) = progress["Waiting"].as_str().filter(|reason| *reason != reported) {
+            output::note(format!("{}Waiting: {reason}", if is_terminal { "\r\x1b[2K" } else { "" }));
+            reason.clone_into(&mut reported);
+        }
         if is_terminal {
             let text = format!("{} files, {}", progress.number("Files"), size(progress.number("Size")));
             // The line is replaced by the next one, and is empty at the end.

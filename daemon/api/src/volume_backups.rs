@@ -15,7 +15,7 @@ use futures::stream;
 use http::{StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_backup::{BackupPlan, Backups, Choice, Run, Secrets, Snapshot, Summary, Work};
+use skep_backup::{BackupPlan, Backups, Choice, Progress, Run, Secrets, Snapshot, Summary, Work};
 use skep_engine::{Engine, Error};
 use skep_proto::v1::LocalVolume;
 
@@ -133,7 +133,7 @@ async fn list(
     check_node(&params)?;
     let plan = request.plan(&engine, &name)?;
     let found = backups.snapshots(&name, &plan, request.secrets.map(Secrets)).await?;
-    Ok(Json(found.iter().map(|(id, snapshot)| snapshot_out(&id.to_string(), snapshot)).collect()))
+    Ok(Json(found.iter().map(snapshot_out).collect()))
 }
 
 async fn restore(
@@ -148,7 +148,7 @@ async fn restore(
     let choice = Choice { id: snapshot, volume: if from.is_empty() { name.clone() } else { from } };
     let work = backups.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
     Ok(respond(work, |restored| {
-        let mut value = snapshot_out(&restored.id.to_string(), &restored.snapshot);
+        let mut value = snapshot_out(&restored.snapshot);
         value["Files"] = json!(restored.summary.files);
         value["Size"] = json!(restored.summary.size);
         value
@@ -166,8 +166,8 @@ fn respond<T: Send + 'static>(work: Work<T>, result: fn(T) -> Value) -> Response
                 Err(error) => json!({ "error": format!("a background task panicked or was cancelled: {error}") }),
             }, None),
             () = tokio::time::sleep(PROGRESS_PERIOD) => {
-                let Summary { files, size, added } = *work.progress.borrow();
-                (json!({ "Progress": { "Files": files, "Size": size, "Added": added } }), Some(work))
+                let Progress { summary: Summary { files, size, added }, waiting } = work.progress.borrow().clone();
+                (json!({ "Progress": { "Files": files, "Size": size, "Added": added, "Waiting": waiting } }), Some(work))
             }
         };
         Some((Ok::<_, std::io::Error>(Bytes::from(format!("{line}\n"))), next))
@@ -175,8 +175,8 @@ fn respond<T: Send + 'static>(work: Work<T>, result: fn(T) -> Value) -> Response
     ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
 }
 
-fn snapshot_out(id: &str, snapshot: &Snapshot) -> Value {
-    json!({ "Snapshot": id, "Time": snapshot.time.to_string(), "Host": snapshot.hostname })
+fn snapshot_out(snapshot: &Snapshot) -> Value {
+    json!({ "Snapshot": snapshot.id(), "Time": snapshot.time.to_string(), "Host": snapshot.hostname })
 }
 
 fn run_out(run: &Run) -> Value {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use skep_tests::{Cluster, eventually};
@@ -82,5 +83,43 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     let list = cluster.skep("n2", &["volume", "ls"])?;
     ensure!(list.contains("LAST BACKUP") && list.contains("ago"), "{list}");
     cluster.skep("n1", &["volume", "backup", "--no-schedule", "--node", "n2", "data"])?;
+    cluster.down()
+}
+
+#[test]
+fn a_killed_daemon_and_a_pipe_leave_nothing_behind() -> Result<()> {
+    let cluster = Cluster::up("backup-killed", 1, 1)?;
+    cluster.load_shell("n1")?;
+    let temp = tempfile::tempdir()?;
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let (target, env) = (path("repository"), path("backup.env"));
+    fs::write(&env, "RESTIC_PASSWORD=password\n")?;
+    let run = "run --detach --name db --restart always --volume data:/data busybox sleep 1000";
+    cluster.skep("n1", &run.split(' ').collect::<Vec<_>>())?;
+    let data = content(&cluster, "n1", "data")?;
+    let backup = ["volume", "backup", "data", &target, "--env-file", &env];
+
+    // The second time, the whole node stops, and the command has to wait for its container.
+    for is_reboot in [false, true] {
+        let commands = ["--before", "touch /data/frozen; sleep 1000", "--after", "rm /data/frozen"];
+        let mut client = cluster.lab.exec("n1", "skep")?.args(backup).args(commands).stderr(Stdio::null()).spawn()?;
+        eventually("the command before the backup", || Ok(fs::metadata(data.join("frozen"))?))?;
+        if is_reboot {
+            cluster.lab.kill("n1")?;
+        }
+        cluster.lab.restart("n1")?;
+        client.wait()?;
+        eventually("the command after the backup", || {
+            ensure!(!data.join("frozen").exists(), "it has not run");
+            Ok(())
+        })?;
+        eventually("the next backup", || cluster.skep("n1", &backup))?;
+    }
+
+    let pipe = format!("{target}/locks/{}", "0".repeat(64));
+    ensure!(Command::new("mkfifo").arg(&pipe).status()?.success(), "no pipe was created");
+    cluster.skep("n1", &[&backup[..], &["--keep", "1"]].concat())?;
+    let error = cluster.skep("n1", &["volume", "backup", "data", &target, "--env-file", &pipe]).unwrap_err();
+    ensure!(format!("{error:#}").contains("not a regular file"), "{error:#}");
     cluster.down()
 }

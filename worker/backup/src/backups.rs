@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
+use skep_common::Hinted;
 use skep_engine::{Engine, Error, NewVolume, Result};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -13,9 +15,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::command;
-use crate::history::{Histories, History, Run};
+use crate::history::{Histories, History, PendingCommand, Run};
 use crate::plan::{BackupPlan, DEFAULT_ENV_FILE, parse_env};
-use crate::repository::{Id, Location, Repository, Snapshot, Summary};
+use crate::repository::{Context, Location, Progress, Repository, Snapshot, Summary, read_file};
 
 /// Maximum time between two checks of the schedules. New volumes are found within this time.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -63,7 +65,7 @@ impl std::fmt::Debug for Secrets {
 #[derive(Debug)]
 pub struct Work<T> {
     /// The progress so far.
-    pub progress: watch::Receiver<Summary>,
+    pub progress: watch::Receiver<Progress>,
     /// The result.
     pub result: JoinHandle<Result<T>>,
     _cancel: DropGuard,
@@ -74,12 +76,6 @@ impl<T> Work<T> {
     async fn finish(mut self) {
         let _ = (&mut self.result).await;
     }
-}
-
-/// The context that is passed to the function of a [`Work`].
-struct Context {
-    stop: CancellationToken,
-    progress: watch::Sender<Summary>,
 }
 
 /// The snapshot that is restored.
@@ -94,8 +90,6 @@ pub struct Choice {
 /// A snapshot that was restored.
 #[derive(Debug)]
 pub struct Restored {
-    /// Its id.
-    pub id: Id,
     /// Where and when it was made.
     pub snapshot: Snapshot,
     /// Statistics of the written data.
@@ -186,16 +180,12 @@ impl Backups {
     ///
     /// # Errors
     /// The repository can't be read.
-    pub async fn snapshots(
-        &self,
-        volume: &str,
-        plan: &BackupPlan,
-        secrets: Option<Secrets>,
-    ) -> Result<Vec<(Id, Snapshot)>> {
+    pub async fn snapshots(&self, volume: &str, plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Vec<Snapshot>> {
         let (location, hostname, stop) = (location(plan, secrets)?, self.0.hostname.clone(), self.0.stop.child_token());
-        let list = move || Repository::open(&location, &hostname, false, stop)?.snapshots();
+        let _cancel = stop.clone().drop_guard();
+        let list = move || Repository::open(&location, &hostname, false, Context::new(stop))?.snapshots();
         let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
-        found.retain(|(_, snapshot)| snapshot.is_of(volume));
+        found.retain(|snapshot| snapshot.is_of(volume));
         Ok(found)
     }
 
@@ -228,7 +218,11 @@ impl Backups {
         let volumes = self.0.engine.volumes();
         self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
         let mut pause = INTERVAL;
+        let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
         for volume in volumes {
+            if self.finish_interrupted(&volume.name) && is_settling {
+                pause = Duration::ZERO;
+            }
             let plan = match BackupPlan::of(&volume.labels) {
                 Ok(Some(plan)) => plan,
                 Ok(None) => continue,
@@ -240,8 +234,9 @@ impl Backups {
                 }
             };
             let last = self.history(&volume.name).and_then(|history| history.runs.last().map(|run| run.started_ns));
-            let Some(due) = plan.due(last.unwrap_or(volume.created_ns), now_ns()) else { continue };
-            if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now_ns())) {
+            let now = now_ns();
+            let Some(due) = plan.due(last.unwrap_or(volume.created_ns), now) else { continue };
+            if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now)) {
                 pause = pause.min(Duration::from_nanos(left));
                 continue;
             }
@@ -250,7 +245,6 @@ impl Backups {
                 // The schedules are checked again after each backup.
                 continue;
             }
-            let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
             if is_settling && command::container(&self.0.engine, &volume.name, &plan).is_err() {
                 pause = Duration::ZERO;
                 continue;
@@ -264,15 +258,65 @@ impl Backups {
                     });
                 }
                 Err(Error::Conflict(_)) => {}
-                Err(error) => drop(self.note(&volume.name, &plan, now_ns(), Err(error))),
+                Err(error) => {
+                    if let Ok(_busy) = self.start(&volume.name) {
+                        drop(self.note(&volume.name, &plan.target, now, Err(error)).await);
+                    }
+                }
             }
         }
         pause.max(Duration::from_secs(1))
     }
 
-    fn busy(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        // The set is still valid after a panic.
-        self.0.busy.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Starts the command after a backup that an earlier daemon did not finish. Returns whether that command waits for its
+    /// container.
+    fn finish_interrupted(&self, volume: &str) -> bool {
+        let Some(pending) = self.history(volume).and_then(|history| history.pending) else { return false };
+        if command::container_of_pending(&self.0.engine, volume, &pending).is_none() {
+            return true;
+        }
+        if let Ok(busy) = self.start(volume) {
+            let this = self.clone();
+            self.0.tasks.spawn(async move {
+                this.run_pending(&busy.1).await;
+                drop(busy);
+                this.0.changed.notify_one();
+            });
+        }
+        false
+    }
+
+    /// Runs the command after an interrupted backup, if there is one and its container runs.
+    async fn run_pending(&self, volume: &str) {
+        let Some(pending) = self.history(volume).and_then(|history| history.pending) else { return };
+        let Some(container) = command::container_of_pending(&self.0.engine, volume, &pending) else { return };
+        tracing::info!(volume, "a backup was interrupted; the command after it runs now");
+        let started_ns = now_ns();
+        if let Err(error) = self.run_after(volume, &container, &pending.command).await {
+            let error = Error::Failed(format!("the backup was interrupted; {error}"));
+            drop(self.note(volume, &pending.target, started_ns, Err(error)).await);
+        }
+    }
+
+    /// Runs the command after a backup. It stays pending only if the daemon's stop may have interrupted it.
+    async fn run_after(&self, volume: &str, container: &str, command: &str) -> Result<()> {
+        let result = command::run(&self.0.engine, container, command).await;
+        let mut stored = Ok(());
+        if result.is_ok() || !self.0.stop.is_cancelled() {
+            stored = self.change_history(volume, |history| history.pending = None).await;
+        }
+        result.map_err(|error| Error::Failed(format!("the command after the backup failed: {error}"))).and(stored)
+    }
+
+    async fn change_history(&self, volume: &str, change: impl FnOnce(&mut History) + Send + 'static) -> Result<()> {
+        let (this, name) = (self.clone(), volume.to_owned());
+        spawn_blocking(move || this.0.histories.change(&name, change)).await?.map_err(|error| {
+            Error::Failed(format!("the state of the backups of volume {volume} can't be written: {error}"))
+        })
+    }
+
+    fn busy(&self) -> parking_lot::MutexGuard<'_, BTreeSet<String>> {
+        self.0.busy.lock()
     }
 
     fn start(&self, volume: &str) -> Result<Busy> {
@@ -286,8 +330,8 @@ impl Backups {
         &self,
         work: impl FnOnce(Context) -> F,
     ) -> Work<T> {
-        let (stop, (sender, progress)) = (self.0.stop.child_token(), watch::channel(Summary::default()));
-        let context = Context { stop: stop.clone(), progress: sender };
+        let context = Context::new(self.0.stop.child_token());
+        let (stop, progress) = (context.stop.clone(), context.progress.subscribe());
         Work { progress, result: self.0.tasks.spawn(work(context)), _cancel: stop.drop_guard() }
     }
 
@@ -295,13 +339,13 @@ impl Backups {
     async fn record(&self, volume: &str, plan: &BackupPlan, location: Location, context: Context) -> Result<Run> {
         let started_ns = now_ns();
         let result = self.run_with_commands(volume, plan, location, context).await;
-        self.note(volume, plan, started_ns, result)
+        self.note(volume, &plan.target, started_ns, result).await
     }
 
     /// Notes the result of a backup in the volume's history and in the log.
-    fn note(&self, volume: &str, plan: &BackupPlan, started_ns: i64, result: Result<Run>) -> Result<Run> {
+    async fn note(&self, volume: &str, target: &str, started_ns: i64, result: Result<Run>) -> Result<Run> {
         let run = result.unwrap_or_else(|error| Run { error: error.to_string(), ..Run::default() });
-        let run = Run { started_ns, ended_ns: now_ns(), target: plan.target.clone(), ..run };
+        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), ..run };
         let Run { snapshot, size, added, error, .. } = &run;
         match (snapshot.is_empty(), error.is_empty()) {
             (true, _) => tracing::error!(volume, error, "the backup of the volume failed"),
@@ -310,12 +354,16 @@ impl Backups {
         }
         // The next daemon repeats a backup that the shutdown has interrupted.
         if !run.snapshot.is_empty() || !self.0.stop.is_cancelled() {
-            self.0.histories.add(volume, run.clone());
+            let run = run.clone();
+            if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
+                tracing::warn!(volume, %error, "the result of the backup is not stored");
+            }
         }
         if run.snapshot.is_empty() { Err(Error::Failed(run.error)) } else { Ok(run) }
     }
 
-    /// Makes a backup between its two commands. The second one always runs.
+    /// Makes a backup between its two commands. The second one always runs, and does not wait for the removal of old
+    /// snapshots.
     async fn run_with_commands(
         &self,
         volume: &str,
@@ -324,45 +372,62 @@ impl Backups {
         context: Context,
     ) -> Result<Run> {
         let container = command::container(&self.0.engine, volume, plan)?;
-        let run = async |command: &str| match &container {
-            Some(container) if !command.is_empty() => command::run(&self.0.engine, container, command).await,
-            _ => Ok(()),
+        self.run_pending(volume).await;
+        let after = container.as_ref().filter(|_| !plan.after.is_empty());
+        if let Some(container_id) = after.cloned() {
+            let (command, container, target) = (plan.after.clone(), plan.container.clone(), plan.target.clone());
+            let pending = PendingCommand { command, container_id, container, target };
+            self.change_history(volume, |history| history.pending = Some(pending)).await?;
+        }
+        let before = async {
+            match container.as_ref().filter(|_| !plan.before.is_empty()) {
+                Some(container) => command::run(&self.0.engine, container, &plan.before).await,
+                None => Ok(()),
+            }
         };
         let interrupted = || Err("it was interrupted".to_owned());
-        let before = context.stop.run_until_cancelled(run(&plan.before)).await;
+        let before = context.stop.run_until_cancelled(before).await;
         let result = match before.unwrap_or_else(interrupted) {
-            Ok(()) => self.read_volume(volume, plan, location, context).await,
+            Ok(()) => self.read_volume(volume, location, context).await,
             Err(error) => Err(Error::Conflict(format!(
                 "volume {volume} was not backed up: the command before it failed: {error}"
             ))),
         };
-        let Err(after) = run(&plan.after).await else { return result };
-        let after = format!("the command after the backup failed: {after}");
-        match result {
-            Ok(run) => Ok(Run { error: after, ..run }),
-            Err(error) => Err(Error::Failed(format!("{error}; {after}"))),
+        let mut errors = Vec::new();
+        if let Some(container) = after {
+            errors.extend(self.run_after(volume, container, &plan.after).await.err().map(|error| error.to_string()));
         }
+        let (repository, snapshot, Summary { size, added, .. }) = match result {
+            Ok(made) => made,
+            Err(error) if errors.is_empty() => return Err(error),
+            Err(error) => return Err(Error::Failed(format!("{error}; {}", errors.join("; ")))),
+        };
+        let (id, name) = (snapshot.id(), volume.to_owned());
+        if let Some(keep) = plan.keep {
+            let removed = spawn_blocking(move || repository.keep_newest(&name, keep, &snapshot)).await;
+            let removed = removed.unwrap_or_else(|error| Err(error.into()));
+            errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
+        }
+        Ok(Run { snapshot: id, error: errors.join("; "), size, added, ..Run::default() })
     }
 
-    async fn read_volume(&self, volume: &str, plan: &BackupPlan, location: Location, context: Context) -> Result<Run> {
+    async fn read_volume(
+        &self,
+        volume: &str,
+        location: Location,
+        context: Context,
+    ) -> Result<(Repository, Snapshot, Summary)> {
         let content = self.0.engine.volume_content(volume).await?;
-        if is_within(Path::new(&location.target), content.path()) {
-            return Err(Error::Invalid(format!(
-                "the repository {} is in volume {volume} itself\nHint: use another directory",
-                location.target
-            )));
-        }
-        let (name, keep, hostname) = (volume.to_owned(), plan.keep, self.0.hostname.clone());
+        let (name, hostname) = (volume.to_owned(), self.0.hostname.clone());
         let work = move || {
-            let mut repository = Repository::open(&location, &hostname, true, context.stop)?;
-            let mut progress = |summary| {
-                context.progress.send_replace(summary);
-            };
-            let (id, summary) = repository.back_up(content.path(), &name, &mut progress)?;
-            let cleaned = keep.map_or(Ok(0), |keep| repository.keep_newest(&name, keep));
-            let error = cleaned.err().map(|error| format!("old snapshots can't be removed: {error}"));
-            let Summary { size, added, .. } = summary;
-            Ok(Run { snapshot: id.to_string(), error: error.unwrap_or_default(), size, added, ..Run::default() })
+            if is_within(Path::new(&location.target), content.path()) {
+                let message = format!("the repository {} is in volume {name} itself", location.target);
+                return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
+            }
+            let repository = Repository::open(&location, &hostname, true, context)?;
+            let time = rustic_core::jiff::Timestamp::now();
+            let (snapshot, summary) = repository.back_up(content.path(), &name, time)?;
+            Ok((repository, snapshot, summary))
         };
         let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
         spawn_blocking(work).await?.map_err(failed)
@@ -378,21 +443,17 @@ impl Backups {
     ) -> Result<Restored> {
         let hostname = self.0.hostname.clone();
         let open = move || -> std::io::Result<_> {
-            let repository = Repository::open(&location, &hostname, false, context.stop)?;
-            let (id, snapshot) = repository.find(&choice.volume, &choice.id)?;
-            Ok((repository, id, snapshot))
+            let repository = Repository::open(&location, &hostname, false, context)?;
+            let snapshot = repository.find(&choice.volume, &choice.id)?;
+            Ok((repository, snapshot))
         };
-        let (mut repository, id, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
+        let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
         self.0.engine.create_volume(NewVolume { name: volume.to_owned(), ..NewVolume::default() }).await?;
         let content = self.0.engine.volume_content(volume).await?;
         let work = move || {
-            let mut progress = |summary| {
-                context.progress.send_replace(summary);
-            };
-            let summary = content.replace(force, |path| {
-                repository.restore(&snapshot, path, &mut progress).map_err(|error| failed(&error))
-            });
-            summary.map(|summary| Restored { id, snapshot, summary })
+            let summary =
+                content.replace(force, |path| repository.restore(&snapshot, path).map_err(|error| failed(&error)));
+            summary.map(|summary| Restored { snapshot, summary })
         };
         spawn_blocking(work).await?
     }
@@ -431,11 +492,8 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
 }
 
 fn read_env(path: &str) -> Result<BTreeMap<String, String>, String> {
-    let size = std::fs::metadata(path).map_err(|error| error.to_string())?.len();
-    if size > MAX_ENV_FILE {
-        return Err(format!("it is larger than {} KiB", MAX_ENV_FILE >> 10));
-    }
-    parse_env(&std::fs::read_to_string(path).map_err(|error| error.to_string())?)
+    let content = read_file(Path::new(path), MAX_ENV_FILE).map_err(|error| error.to_string())?;
+    parse_env(std::str::from_utf8(&content).map_err(|error| error.to_string())?)
 }
 
 fn now_ns() -> i64 {

@@ -6,6 +6,7 @@ use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, Result};
 use skep_runtime::ExecSpec;
 use tokio::io::AsyncReadExt as _;
 
+use crate::history::PendingCommand;
 use crate::plan::BackupPlan;
 
 /// Maximum time of a command: the dump of a large database takes hours.
@@ -40,6 +41,15 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
             )))
         }
     }
+}
+
+/// The container for a command that an earlier daemon did not run: the same one, or its successor. `None`: none runs.
+pub(crate) fn container_of_pending(engine: &Engine, volume: &str, pending: &PendingCommand) -> Option<String> {
+    let mut ids = engine.running_users(volume).into_iter().map(|user| user.record.id.clone());
+    ids.find(|id| *id == pending.container_id).or_else(|| {
+        let (after, wanted) = (pending.command.clone(), pending.container.clone());
+        container(engine, volume, &BackupPlan { after, container: wanted, ..BackupPlan::default() }).ok()?
+    })
 }
 
 /// Whether a user means this container: by its name, its id or its service.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_common::record;
 
@@ -41,10 +41,25 @@ pub struct History {
     pub last_good: Option<Run>,
     /// The recent backups, oldest first.
     pub runs: Vec<Run>,
+    /// The command that has to follow a backup which has begun. The next daemon runs it if this one is killed.
+    pub(crate) pending: Option<PendingCommand>,
+}
+
+/// The command after a backup, as long as it has not run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PendingCommand {
+    pub command: String,
+    /// The id of the container in which the backup's commands run.
+    pub container_id: String,
+    /// The user's choice of a container or service, which finds a successor of that container.
+    pub container: String,
+    /// Where the repository is.
+    pub target: String,
 }
 
 impl History {
-    fn add(&mut self, mut run: Run) {
+    pub(crate) fn add(&mut self, mut run: Run) {
         run.error = run.error.chars().take(MAX_ERROR).collect();
         if !run.snapshot.is_empty() {
             self.last_good = Some(run.clone());
@@ -77,28 +92,24 @@ impl Histories {
         Ok(Self { dir: dir.to_owned(), all: Mutex::new(all) })
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, History>> {
-        // The map is still valid after a panic.
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn get(&self, volume: &str) -> Option<History> {
-        self.all().get(volume).cloned()
+        self.all.lock().get(volume).cloned()
     }
 
-    pub(crate) fn add(&self, volume: &str, run: Run) {
-        let mut all = self.all();
-        let history = all.entry(volume.to_owned()).or_default();
-        history.add(run);
-        let written = serde_json::to_vec(history).map_err(io::Error::other);
-        if let Err(error) = written.and_then(|content| record::write(&self.dir.join(volume), &content)) {
-            tracing::warn!(volume, %error, "the result of the backup can't be written");
-        }
+    /// Changes the history of a volume, and blocks until it is on disk. Only the work that has made the volume busy calls this.
+    pub(crate) fn change(&self, volume: &str, change: impl FnOnce(&mut History)) -> io::Result<()> {
+        let content = {
+            let mut all = self.all.lock();
+            let history = all.entry(volume.to_owned()).or_default();
+            change(history);
+            serde_json::to_vec(history)?
+        };
+        record::write_durably(&self.dir.join(volume), None, &content)
     }
 
     /// Removes the results of volumes that do not exist any more.
     pub(crate) fn retain(&self, exists: impl Fn(&str) -> bool) {
-        self.all().retain(|volume, _| {
+        self.all.lock().retain(|volume, _| {
             let keep = exists(volume);
             if !keep && let Err(error) = std::fs::remove_file(self.dir.join(volume)) {
                 tracing::warn!(volume, %error, "the results of the volume's backups can't be removed");
@@ -117,9 +128,10 @@ mod tests {
     fn the_last_good_backup_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let histories = Histories::open(dir.path()).unwrap();
-        histories.add("data", Run { started_ns: 1, snapshot: "a".into(), ..Run::default() });
+        let add = |run| histories.change("data", |history| history.add(run)).unwrap();
+        add(Run { started_ns: 1, snapshot: "a".into(), ..Run::default() });
         for started_ns in 2..20 {
-            histories.add("data", Run { started_ns, error: "full".into(), ..Run::default() });
+            add(Run { started_ns, error: "full".into(), ..Run::default() });
         }
         let histories = Histories::open(dir.path()).unwrap();
         let found = histories.get("data").unwrap();

@@ -137,8 +137,9 @@ impl BackupPlan {
     /// When the next backup is due. A time in the past: now, whether one or several were missed. `since_ns`: the last attempt, or
     /// the creation of the volume.
     pub fn due(&self, since_ns: i64, now_ns: i64) -> Option<i64> {
-        // An attempt in the future was made with a wrong clock.
-        self.next(since_ns.min(now_ns)).filter(|_| !self.schedule.is_empty())
+        // An attempt in the future was made with a wrong clock, so its age is unknown. The next attempt replaces it.
+        let due = if since_ns > now_ns { Some(now_ns) } else { self.next(since_ns) };
+        due.filter(|_| !self.schedule.is_empty())
     }
 }
 
@@ -204,7 +205,8 @@ mod tests {
             // Four nights were missed. After one backup, the next one is due in the following night.
             ("2026-05-01T03:00:00Z", "2026-05-05T12:00:00Z", "2026-05-02T03:00:00Z"),
             ("2026-05-05T12:00:00Z", "2026-05-05T12:05:00Z", "2026-05-06T03:00:00Z"),
-            ("2030-01-01T00:00:00Z", "2026-05-05T12:05:00Z", "2026-05-06T03:00:00Z"),
+            // The clock was ahead at the last backup.
+            ("2030-01-01T00:00:00Z", "2026-05-05T12:05:00Z", "2026-05-05T12:05:00Z"),
         ] {
             assert_eq!(plan.due(at(since), at(now)), Some(at(due)), "{since} {now}");
         }

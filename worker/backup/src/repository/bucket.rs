@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use reqwest::{Client, Method, StatusCode, Url, header};
+use rustic_core::jiff::Timestamp;
 use rusty_s3::{Bucket as Address, Credentials, S3Action, UrlStyle};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use super::format::Id;
-use super::store::{FileKind, FileStore, MAX_FILE};
+use super::store::{FileKind, FileStore, Listed, MAX_FILE, MAX_FILES};
 use super::{cancelled, invalid, with_context};
 
 /// Timeout of a connection, including the TLS handshake.
@@ -25,6 +25,8 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(3600);
 const RETRIES: [u64; 5] = [1, 2, 5, 15, 30];
 /// Maximum bytes of an error message that are read.
 const MAX_MESSAGE: usize = 64 << 10;
+/// Maximum number of pages of a list. A page has up to 1000 files.
+const MAX_PAGES: usize = 40_000;
 
 /// The store of a repository in an S3 bucket.
 pub(super) struct Bucket {
@@ -197,8 +199,7 @@ impl FileStore for Bucket {
 
     fn read_part(&self, path: &str, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let part = self.request(path, &Action::Get { range: Some((offset, length)) })?;
-        let part = part.ok_or_else(|| invalid(format!("{path} is missing in the repository")))?;
-        if part.len() == length { Ok(part) } else { Err(invalid(format!("{path} is shorter than expected"))) }
+        part.ok_or_else(|| invalid(format!("{path} is missing in the repository")))
     }
 
     fn write(&self, path: &str, content: Vec<u8>) -> io::Result<()> {
@@ -212,17 +213,29 @@ impl FileStore for Bucket {
         self.request(path, &Action::Delete).map(drop)
     }
 
-    fn list(&self, kind: FileKind) -> io::Result<Vec<Id>> {
+    fn list(&self, kind: FileKind) -> io::Result<Vec<Listed>> {
         let (mut found, mut continuation) = (Vec::new(), None);
-        loop {
+        for _ in 0..MAX_PAGES {
             let action = Action::List { prefix: kind.prefix(), continuation };
             let page = self.request("", &action)?.unwrap_or_default();
             let page = String::from_utf8_lossy(&page);
-            found.extend(elements(&page, "Key").filter_map(|key| Id::parse(key.rsplit('/').next()?)));
+            found.extend(elements(&page, "Contents").filter_map(listed));
+            if found.len() > MAX_FILES {
+                break;
+            }
             continuation = element(&page, "NextContinuationToken").map(|token| token.replace("&amp;", "&"));
             if continuation.is_none() {
                 return Ok(found);
             }
         }
+        Err(invalid(format!("bucket {} has too many files in {}{}", self.address.name(), self.prefix, kind.prefix())))
     }
+}
+
+/// Reads an entry of a list. `None`: its name is not an id.
+fn listed(entry: &str) -> Option<Listed> {
+    let id = element(entry, "Key")?.rsplit('/').next()?.parse().ok()?;
+    let size = element(entry, "Size").and_then(|size| size.parse().ok()).unwrap_or(u32::MAX);
+    let modified = element(entry, "LastModified").and_then(|time| time.parse::<Timestamp>().ok());
+    Some(Listed { id, size, modified: modified.map(SystemTime::from) })
 }

@@ -1,17 +1,24 @@
 //! Locks of a repository: while one program removes data, no other one may use the repository.
+//!
+//! The library has no locks. Without them, `restic prune` or another node would remove the data of a backup that runs.
 
-use std::io;
-use std::path::Path;
+use std::collections::{BTreeSet, HashMap};
+use std::io::{self, Read as _};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use rustic_core::Id;
+use serde::{Deserialize, Serialize};
+use skep_common::Hinted;
 
-use super::format::{Id, Lock};
+use super::backend::COMPRESSED;
 use super::store::FileKind;
-use super::{Repository, cancelled};
+use super::{Repository, with_context};
 
 /// Time after which other programs remove a lock, because its owner has ended without doing so.
-const STALE: SignedDuration = SignedDuration::from_mins(30);
+const STALE: Duration = Duration::from_secs(1800);
 /// Time after which a lock is renewed.
 const RENEW: Duration = Duration::from_secs(300);
 /// Maximum time that this program waits for others.
@@ -19,85 +26,140 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 /// Pauses between two attempts.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
+/// Maximum size of a lock in bytes. Locks have about 200.
+const MAX_SIZE: u32 = 4096;
 
-/// The lock that this program has.
-#[derive(Debug)]
-pub(super) struct OwnLock {
+/// The locks that this process has, in all repositories.
+static HELD: Mutex<BTreeSet<Id>> = Mutex::new(BTreeSet::new());
+
+/// A file in `locks`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Lock {
+    /// As in RFC 3339.
+    pub(super) time: String,
+    pub(super) exclusive: bool,
+    pub(super) hostname: String,
+    pub(super) username: String,
+    pub(super) pid: u32,
+    /// Only Skep writes this: see [`process_start`].
+    pub(super) process_start: Option<String>,
+}
+
+/// A lock of this process. Dropping it removes the file.
+struct OwnLock<'a> {
+    repository: &'a Repository,
     id: Id,
-    content: Lock,
-    written: Instant,
+}
+
+impl Lock {
+    /// Whether it belongs to a process of this machine that has ended. The caller knows that this process does not hold it.
+    fn is_abandoned(&self, hostname: &str) -> bool {
+        // After a reboot, another process may have the same id: often the daemon itself.
+        let is_other = |start: String| self.process_start.as_ref().is_some_and(|own| *own != start);
+        self.hostname == hostname && (self.pid == std::process::id() || process_start(self.pid).is_none_or(is_other))
+    }
+}
+
+impl Drop for OwnLock<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.repository.backend.store.remove(&FileKind::Lock.path(&self.id)) {
+            tracing::warn!(%error, "the lock of the repository can't be removed; it expires after 30 minutes");
+        }
+        HELD.lock().remove(&self.id);
+    }
 }
 
 impl Repository {
     /// Calls `work` while the repository is locked. `exclusive`: no other program may use it meanwhile.
-    pub(super) fn with_lock<T>(
-        &mut self,
+    pub(super) fn with_lock<T: Send>(
+        &self,
         exclusive: bool,
-        work: impl FnOnce(&mut Self) -> io::Result<T>,
+        work: impl FnOnce() -> io::Result<T> + Send,
     ) -> io::Result<T> {
-        self.acquire(exclusive)?;
-        let result = work(self);
-        self.release();
-        result
+        let lock = self.acquire(exclusive)?;
+        std::thread::scope(|scope| {
+            let (_working, ended) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                let mut lock = lock;
+                while ended.recv_timeout(RENEW) == Err(RecvTimeoutError::Timeout) {
+                    match self.write_lock(exclusive) {
+                        Ok(renewed) => drop(std::mem::replace(&mut lock, renewed)),
+                        Err(error) => self.backend.fail(with_context("the lock can't be renewed", &error)),
+                    }
+                }
+            });
+            self.isolated(work)
+        })
     }
 
     /// Waits for the lock: nodes that share a repository often have the same schedule.
-    fn acquire(&mut self, exclusive: bool) -> io::Result<()> {
-        let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
+    fn acquire(&self, exclusive: bool) -> io::Result<OwnLock<'_>> {
+        let (context, started) = (&self.backend.context, Instant::now());
+        let (mut pause, mut first_seen) = (FIRST_PAUSE, HashMap::new());
         loop {
-            let mut other = self.conflicting_lock(exclusive)?;
-            if other.is_none() {
-                let content = Lock {
-                    time: Timestamp::now(),
-                    exclusive,
-                    hostname: self.hostname.clone(),
-                    username: "root".to_owned(),
-                    pid: std::process::id(),
-                };
-                let id = self.write_file(FileKind::Lock, &content)?;
-                self.lock = Some(OwnLock { id, content, written: Instant::now() });
-                // Another program may have locked the repository at the same time.
-                match self.conflicting_lock(exclusive) {
-                    Ok(None) => return Ok(()),
-                    found => {
-                        self.release();
-                        other = found?;
-                    }
-                }
+            self.backend.check()?;
+            let own = self.write_lock(exclusive)?;
+            let Some(other) = self.conflicting_lock(&own.id, exclusive, &mut first_seen)? else {
+                context.progress.send_modify(|progress| progress.waiting = None);
+                return Ok(own);
+            };
+            drop(own);
+            let waiting = Hinted::new(
+                format!("the repository is locked by process {} on {}", other.pid, other.hostname.escape_debug()),
+                "if that process has ended, its lock expires within 30 minutes; `restic unlock --remove-all` removes it now",
+            );
+            if started.elapsed() > MAX_WAIT {
+                return Err(io::Error::other(waiting.to_string()));
             }
-            if let Some(Lock { hostname, pid, time, .. }) = other
-                && started.elapsed() > MAX_WAIT
-            {
-                return Err(io::Error::other(format!(
-                    "the repository is in use by process {pid} on {hostname} since {time}; if that process has ended, \
-                     `restic unlock` removes its lock"
-                )));
+            if pause == FIRST_PAUSE {
+                tracing::warn!(reason = waiting.message, "a backup or restore waits");
             }
-            self.check_stop()?;
-            // Two programs that wait for each other must not try again at the same moment.
-            std::thread::sleep(pause.mul_f64(rand::random_range(0.5..1.0)));
+            context.progress.send_modify(|progress| progress.waiting = Some(waiting.to_string()));
+            context.pause(pause)?;
             pause = (pause * 2).min(LAST_PAUSE);
         }
     }
 
-    fn release(&mut self) {
-        if let Some(lock) = self.lock.take()
-            && let Err(error) = self.store.remove(&FileKind::Lock.path(&lock.id))
-        {
-            tracing::warn!(%error, "the lock of the repository can't be removed; it expires after 30 minutes");
-        }
+    fn write_lock(&self, exclusive: bool) -> io::Result<OwnLock<'_>> {
+        let (id, sealed) = self.seal_file(&serde_json::to_vec(&Lock {
+            time: Timestamp::now().to_string(),
+            exclusive,
+            hostname: self.hostname.clone(),
+            username: "root".to_owned(),
+            pid: std::process::id(),
+            process_start: process_start(std::process::id()),
+        })?)?;
+        HELD.lock().insert(id);
+        let lock = OwnLock { repository: self, id };
+        self.backend.store.write(&FileKind::Lock.path(&id), sealed)?;
+        Ok(lock)
     }
 
-    /// Finds a lock of another program that excludes ours. Removes locks whose owners have ended.
-    fn conflicting_lock(&self, exclusive: bool) -> io::Result<Option<Lock>> {
-        let own = self.lock.as_ref().map(|lock| lock.id);
-        for id in self.store.list(FileKind::Lock)?.into_iter().filter(|id| Some(*id) != own) {
-            // Its owner may remove it at this moment.
-            let Some(lock) = self.file::<Lock>(FileKind::Lock, &id)? else { continue };
-            // The owner was killed, or its machine is off.
-            let has_ended = lock.hostname == self.hostname && !Path::new(&format!("/proc/{}", lock.pid)).exists();
-            if has_ended || Timestamp::now().duration_since(lock.time) > STALE {
-                self.store.remove(&FileKind::Lock.path(&id))?;
+    /// Encrypts the content of a file. Returns it with its id.
+    pub(super) fn seal_file(&self, content: &[u8]) -> io::Result<(Id, Vec<u8>)> {
+        let sealed = self.backend.cipher()?.seal(content)?;
+        let digest = ring::digest::digest(&ring::digest::SHA256, &sealed);
+        Ok((Id::new(digest.as_ref().try_into().map_err(io::Error::other)?), sealed))
+    }
+
+    /// Finds a lock that excludes our own. Removes locks whose owners have ended. `first_seen`: since when we wait for each lock.
+    fn conflicting_lock(
+        &self,
+        own: &Id,
+        exclusive: bool,
+        first_seen: &mut HashMap<Id, Instant>,
+    ) -> io::Result<Option<Lock>> {
+        let files = self.backend.store.list(FileKind::Lock)?;
+        // The age of a lock is measured with the clock of the store, because the clocks of two nodes may differ.
+        let now = files.iter().find(|file| file.id == *own).and_then(|file| file.modified);
+        for file in files.iter().filter(|file| file.id != *own && file.size <= MAX_SIZE) {
+            let Some(lock) = self.read_lock(&file.id)? else { continue };
+            let age = now.zip(file.modified).and_then(|(now, modified)| now.duration_since(modified).ok());
+            let age = age.unwrap_or_default().max(first_seen.entry(file.id).or_insert_with(Instant::now).elapsed());
+            let is_held = HELD.lock().contains(&file.id);
+            if !is_held && (age > STALE || lock.is_abandoned(&self.hostname)) {
+                self.backend.store.remove(&FileKind::Lock.path(&file.id))?;
             } else if exclusive || lock.exclusive {
                 return Ok(Some(lock));
             }
@@ -105,15 +167,22 @@ impl Repository {
         Ok(None)
     }
 
-    /// Fails if the work was cancelled. Long work calls this regularly, which also renews the lock.
-    pub(super) fn check_stop(&mut self) -> io::Result<()> {
-        if self.stop.is_cancelled() {
-            return Err(cancelled());
-        }
-        let Some(lock) = self.lock.take_if(|lock| lock.written.elapsed() > RENEW) else { return Ok(()) };
-        let content = Lock { time: Timestamp::now(), ..lock.content };
-        let id = self.write_file(FileKind::Lock, &content)?;
-        self.lock = Some(OwnLock { id, content, written: Instant::now() });
-        self.store.remove(&FileKind::Lock.path(&lock.id))
+    /// `None`: its owner has removed it at this moment, or it is damaged.
+    fn read_lock(&self, id: &Id) -> io::Result<Option<Lock>> {
+        let Some(sealed) = self.backend.store.read(&FileKind::Lock.path(id))? else { return Ok(None) };
+        let Some(content) = self.backend.cipher()?.open(&sealed) else { return Ok(None) };
+        Ok(match content.strip_prefix(&[COMPRESSED]) {
+            Some(rest) => serde_json::from_reader(zstd::Decoder::with_buffer(rest)?.take(MAX_SIZE.into())).ok(),
+            None => serde_json::from_slice(&content).ok(),
+        })
     }
+}
+
+/// The boot and the moment in which a process has started. `None`: it does not exist.
+fn process_start(pid: u32) -> Option<String> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The fields are counted after the name, which may contain spaces and parentheses.
+    let ticks = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    Some(format!("{} {ticks}", boot.trim()))
 }

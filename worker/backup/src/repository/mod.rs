@@ -1,56 +1,64 @@
 //! Repositories in restic's format: encrypted, deduplicated and compressed. `restic` can read, check and change them, too.
 //!
+//! `rustic_core` implements the format. This module adds what it lacks: restic's locks, limits for the content of a repository,
+//! and a reader and a writer that never leave a volume. `tests/library.rs` shows each of these gaps.
+//!
 //! All functions block. An error is an [`io::Error`] whose text says what failed.
 
 mod archive;
+mod backend;
 mod bucket;
-mod chunk;
-mod format;
 mod key;
 mod lock;
-mod pack;
+mod mode;
 mod prune;
 mod restore;
+mod snapshot;
 mod store;
-mod text;
+mod walk;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use bytes::Bytes;
+use rustic_core::repofile::{BlobType, ConfigFile, MasterKey, Tree};
+use rustic_core::{
+    BlobId, ConfigOptions, Credentials, IndexedFullStatus, KeyOptions, OpenStatus, RepositoryBackends,
+    RepositoryOptions, RusticError, TreeId,
+};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use archive::Summary;
-pub use format::{Id, Snapshot};
+pub use snapshot::Snapshot;
+pub(crate) use store::read_file;
 
+use backend::Backend;
 use bucket::Bucket;
-use format::{BlobKind, Config, Index, KeyFile, VERSION};
-use key::Key;
-use lock::OwnLock;
 use store::{CONFIG, Directory, FileKind, FileStore};
 
-/// Compression level, as restic's default.
-const LEVEL: i32 = 3;
-/// First byte of a compressed file. Without compression, it is that of a JSON document.
-const COMPRESSED: u8 = 2;
-/// Maximum size of a decompressed file or blob in bytes.
-const MAX_CONTENT: usize = 1 << 30;
-/// Blobs from this size on are read alone, and smaller ones with their whole pack file: each request to a bucket takes some time.
-const LARGE_BLOB: usize = 512 << 10;
-/// Pack files that are kept in memory, of 16 MiB each.
-const CACHED_PACKS: usize = 4;
 /// How often, and with which pause, the creation of a repository is tried while another program creates it.
 const CREATE_ATTEMPTS: usize = 20;
 const CREATE_PAUSE: Duration = Duration::from_millis(500);
-/// Number of keys that a password is tried with. Each attempt takes a tenth of a second.
-const MAX_KEYS: usize = 20;
+/// Time between two checks whether a wait was cancelled.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
+/// Size of the pack files of a new repository, as restic's. Several are in memory at once.
+const PACK_SIZE: &str = "16MiB";
+/// Largest pack file and chunk that the configuration of a repository may ask for, in bytes. restic's limit for pack files.
+const MAX_PACK_SIZE: u32 = 128 << 20;
+const MAX_CHUNK_SIZE: usize = 64 << 20;
+/// Threads that read and remove the files of one repository. At least two: one waits for the others.
+const THREADS: usize = 4;
+
+/// A repository with its index.
+type Indexed = rustic_core::Repository<IndexedFullStatus>;
 
 /// Where a repository is, and how to open it.
 #[derive(Clone, Default)]
@@ -69,249 +77,193 @@ impl std::fmt::Debug for Location {
     }
 }
 
-/// Where a blob is stored.
-#[derive(Debug, Clone, Copy)]
-struct BlobPlace {
-    /// Index into [`Repository::packs`].
-    pack: u32,
-    offset: u32,
-    length: u32,
-    /// 0: the blob is not compressed.
-    uncompressed_length: u32,
+/// Statistics of a backup or restore.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Files, links and devices.
+    pub files: u64,
+    /// Size of all files in bytes.
+    pub size: u64,
+    /// Bytes that the repository did not have, after compression.
+    pub added: u64,
+}
+
+/// The state of a backup or restore that runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The work that is done.
+    pub summary: Summary,
+    /// Describes the lock of another program for which the work waits.
+    pub waiting: Option<String>,
+}
+
+/// Connects the work on a repository with its caller.
+#[derive(Debug, Clone)]
+pub(crate) struct Context {
+    /// Ends all work with an error.
+    pub stop: CancellationToken,
+    pub progress: watch::Sender<Progress>,
+}
+
+impl Context {
+    pub(crate) fn new(stop: CancellationToken) -> Self {
+        Self { stop, progress: watch::Sender::new(Progress::default()) }
+    }
+
+    fn summary(&self) -> Summary {
+        self.progress.borrow().summary
+    }
+
+    fn count(&self, change: impl FnOnce(&mut Summary)) {
+        self.progress.send_modify(|progress| change(&mut progress.summary));
+    }
+
+    /// Waits for about this time. It varies, because two programs that wait for each other must not try again at the same moment.
+    fn pause(&self, time: Duration) -> io::Result<()> {
+        let until = Instant::now() + time.mul_f64(rand::random_range(0.5..1.5));
+        while !self.stop.is_cancelled() {
+            let Some(left) = until.checked_duration_since(Instant::now()) else { return Ok(()) };
+            std::thread::sleep(left.min(CANCEL_INTERVAL));
+        }
+        Err(cancelled())
+    }
 }
 
 /// An open repository.
 pub(crate) struct Repository {
-    store: Box<dyn FileStore>,
-    key: Key,
-    config: Config,
-    packs: Vec<Id>,
-    blobs: HashMap<(BlobKind, Id), BlobPlace>,
-    /// The last pack files that were read, newest first.
-    cache: VecDeque<(u32, Vec<u8>)>,
+    backend: Arc<Backend>,
+    key: MasterKey,
     /// The name of this node.
     hostname: String,
-    lock: Option<OwnLock>,
-    /// Cancels the operations on the repository.
-    stop: CancellationToken,
 }
 
 impl std::fmt::Debug for Repository {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Repository").field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("Repository").finish_non_exhaustive()
     }
 }
 
 impl Repository {
-    /// Opens a repository. `create`: a missing one is created. Cancelling `stop` ends all work with an error.
+    /// Opens a repository. `create`: a missing one is created.
     ///
     /// # Errors
     /// The repository does not exist or can't be read, or the password is wrong.
-    pub(crate) fn open(location: &Location, hostname: &str, create: bool, stop: CancellationToken) -> io::Result<Self> {
+    pub(crate) fn open(location: &Location, hostname: &str, create: bool, context: Context) -> io::Result<Self> {
         let Location { target, password, settings } = location;
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
         }
+        let stop = context.stop.clone();
         let store: Box<dyn FileStore> = match target.strip_prefix("s3://") {
-            Some(name) => Box::new(Bucket::new(name, settings, Handle::current(), stop.clone())?),
-            None if Path::new(target).is_absolute() => Box::new(Directory(target.into())),
+            Some(name) => Box::new(Bucket::new(name, settings, Handle::current(), stop)?),
+            None if Path::new(target).is_absolute() => Box::new(Directory { path: target.into(), stop }),
             None => {
                 return Err(invalid(format!("{target:?}: use the absolute path of a directory, or s3://BUCKET/PATH")));
             }
         };
-        let mut attempts = 0;
-        let (key, config) = loop {
-            if let Some(sealed) = store.read(CONFIG)? {
-                let key = unlock(&*store, target, password)?;
-                let config = key.open(&sealed).ok_or_else(|| invalid(format!("the file {CONFIG} is damaged")))?;
-                break (key, serde_json::from_slice(&config)?);
-            }
-            if !create {
+        let backend = Arc::new(Backend::new(store, target, context));
+        for _ in 0..CREATE_ATTEMPTS {
+            let key = if backend.store.read(CONFIG)?.is_some() {
+                key::unlock(&*backend.store, target, password)?
+            } else if !create {
                 return Err(invalid(format!("{target} is no repository: nothing was backed up there")));
-            }
-            if let Some(created) = initialize(&*store, password, hostname)? {
-                break created;
-            }
-            attempts += 1;
-            if attempts == CREATE_ATTEMPTS {
-                return Err(invalid(format!(
-                    "{target} has files of a repository, but no file {CONFIG}; use another place"
-                )));
-            }
-            if stop.is_cancelled() {
-                return Err(cancelled());
-            }
-            // Two programs that wait for each other must not try again at the same moment.
-            std::thread::sleep(CREATE_PAUSE.mul_f64(rand::random_range(0.5..1.5)));
-        };
-        if !(1..=VERSION).contains(&config.version) {
-            return Err(invalid(format!("{target} has format version {}, which Skep does not know", config.version)));
+            } else if let Some(key) = initialize(&backend, password, hostname)? {
+                key
+            } else {
+                backend.context.pause(CREATE_PAUSE)?;
+                continue;
+            };
+            backend.set_key(&key)?;
+            return Ok(Self { backend, key, hostname: hostname.to_owned() });
         }
-        Ok(Self {
-            store,
-            key,
-            config,
-            packs: Vec::new(),
-            blobs: HashMap::new(),
-            cache: VecDeque::new(),
-            hostname: hostname.to_owned(),
-            lock: None,
-            stop,
-        })
+        Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
     }
 
-    /// All snapshots, oldest first.
-    pub(crate) fn snapshots(&self) -> io::Result<Vec<(Id, Snapshot)>> {
-        let mut found = Vec::new();
-        for id in self.store.list(FileKind::Snapshot)? {
-            // Another program may remove it at this moment.
-            if let Some(snapshot) = self.file(FileKind::Snapshot, &id)? {
-                found.push((id, snapshot));
-            }
-        }
-        found.sort_by_key(|(_, snapshot): &(Id, Snapshot)| snapshot.time);
-        Ok(found)
+    /// Opens the repository in the library, which consumes it when it loads the index.
+    fn library(&self) -> io::Result<rustic_core::Repository<OpenStatus>> {
+        let library = connect(&self.backend)?.open(&Credentials::Masterkey(self.key.clone())).map_err(library_error)?;
+        check_config(library.config())?;
+        Ok(library)
     }
 
-    /// Loads the index of blobs. Ignores blobs of lost pack files, so that the next backup stores them again.
-    fn load_index(&mut self) -> io::Result<()> {
-        (self.packs, self.blobs) = (Vec::new(), HashMap::new());
-        self.cache.clear();
-        let indexes = self.store.list(FileKind::Index)?;
-        // Read later than the list of indexes: a pack file is written before its index.
-        let present: HashSet<Id> = self.store.list(FileKind::Pack)?.into_iter().collect();
-        for id in indexes {
-            self.check_stop()?;
-            let index: Index = self.file(FileKind::Index, &id)?.unwrap_or_default();
-            for pack in index.packs {
-                if present.contains(&pack.id) {
-                    self.add_pack(&pack)?;
-                } else {
-                    tracing::warn!(pack = %pack.id, "a file of the repository is lost");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn add_pack(&mut self, pack: &format::IndexPack) -> io::Result<()> {
-        let number = u32::try_from(self.packs.len()).map_err(|_| invalid("the repository has too many files"))?;
-        self.packs.push(pack.id);
-        for blob in &pack.blobs {
-            let format::IndexBlob { id, kind, offset, length, uncompressed_length } = *blob;
-            self.blobs.insert((kind, id), BlobPlace { pack: number, offset, length, uncompressed_length });
-        }
-        Ok(())
-    }
-
-    /// Reads a blob.
-    fn blob(&mut self, kind: BlobKind, id: &Id) -> io::Result<Vec<u8>> {
-        let missing = || invalid(format!("blob {id} is missing in the repository"));
-        let place = *self.blobs.get(&(kind, *id)).ok_or_else(missing)?;
-        let pack = *self.packs.get(place.pack as usize).ok_or_else(missing)?;
-        let damaged = || invalid(format!("blob {id} in file {pack} is damaged"));
-        let (offset, length) = (place.offset as usize, place.length as usize);
-        let sealed = if length >= LARGE_BLOB {
-            self.store.read_part(&FileKind::Pack.path(&pack), place.offset.into(), length)?
-        } else {
-            self.pack(place.pack, &pack)?.get(offset..offset + length).ok_or_else(damaged)?.to_vec()
-        };
-        let mut content = self.key.open(&sealed).ok_or_else(damaged)?;
-        if place.uncompressed_length != 0 {
-            content = decompress(&content, place.uncompressed_length as usize)?;
-        }
-        if Id::of(&content) == *id { Ok(content) } else { Err(damaged()) }
-    }
-
-    /// Reads a pack file. The next small blob is probably in the same one.
-    fn pack(&mut self, number: u32, id: &Id) -> io::Result<&[u8]> {
-        if let Some(position) = self.cache.iter().position(|(cached, _)| *cached == number) {
-            self.cache.swap(0, position);
-        } else {
-            let missing = || invalid(format!("file {id} is missing in the repository"));
-            let content = self.store.read(&FileKind::Pack.path(id))?.ok_or_else(missing)?;
-            self.cache.truncate(CACHED_PACKS - 1);
-            self.cache.push_front((number, content));
-        }
-        Ok(self.cache.front().map_or(&[], |(_, content)| content.as_slice()))
-    }
-
-    /// Reads a JSON file. `None`: it does not exist.
-    fn file<T: DeserializeOwned>(&self, kind: FileKind, id: &Id) -> io::Result<Option<T>> {
-        let path = kind.path(id);
-        let Some(sealed) = self.store.read(&path)? else { return Ok(None) };
-        let content = self.key.open(&sealed).ok_or_else(|| invalid(format!("{path} is damaged")))?;
-        let content = match content.split_first() {
-            Some((&COMPRESSED, rest)) => decompress(rest, MAX_CONTENT)?,
-            _ => content,
-        };
-        serde_json::from_slice(&content).map(Some).map_err(|error| with_context(&path, &error))
-    }
-
-    /// Writes a JSON file.
-    fn write_file(&self, kind: FileKind, content: &impl Serialize) -> io::Result<Id> {
-        let mut content = serde_json::to_vec(content)?;
-        if self.config.version >= 2 {
-            let compressed = zstd::bulk::compress(&content, LEVEL)?;
-            content = [&[COMPRESSED], compressed.as_slice()].concat();
-        }
-        let sealed = self.key.seal(&content)?;
-        let id = Id::of(&sealed);
-        self.store.write(&kind.path(&id), sealed)?;
-        Ok(id)
-    }
-
-    fn polynomial(&self) -> io::Result<u64> {
-        u64::from_str_radix(&self.config.chunker_polynomial, 16)
-            .map_err(|_| invalid("the repository has an invalid polynomial"))
+    /// Calls `work` with threads of its own. In the library's global pool, a slow repository would block all others, and a panic
+    /// would end the daemon.
+    fn isolated<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        let panicked = || invalid("the repository has invalid content; `restic check` names it");
+        let backend = Arc::clone(&self.backend);
+        let pool = rayon::ThreadPoolBuilder::new()
+            .num_threads(THREADS)
+            .thread_name(|_| "backup".to_owned())
+            .panic_handler(move |_| backend.fail(panicked()))
+            .build()
+            .map_err(io::Error::other)?;
+        let result = catch_unwind(AssertUnwindSafe(|| pool.install(work))).unwrap_or_else(|_| Err(panicked()));
+        // The library reports a consequence of the first error.
+        result.map_err(|error| self.backend.check().err().unwrap_or(error))
     }
 }
 
-/// Finds the key that a password gives access to.
-fn unlock(store: &dyn FileStore, target: &str, password: &str) -> io::Result<Key> {
-    for id in store.list(FileKind::Key)?.iter().take(MAX_KEYS) {
-        let Some(file) = store.read(&FileKind::Key.path(id))? else { continue };
-        let file: KeyFile = serde_json::from_slice(&file)?;
-        if let Some(key) = Key::unlock(&file, password)? {
-            return Ok(key);
-        }
-    }
-    Err(invalid(format!("wrong password for {target}")))
+fn connect(backend: &Arc<Backend>) -> io::Result<rustic_core::Repository<()>> {
+    let backends = RepositoryBackends::new(Arc::clone(backend) as _, None);
+    rustic_core::Repository::new(&RepositoryOptions::default().no_cache(true), &backends).map_err(library_error)
 }
 
-/// Creates a repository. Its configuration is written last: without it, there is no repository. `None`: it has files already, because
-/// another program creates it at this moment, or was killed while it did so.
-///
-/// Of two programs, at least the one that writes its key later sees the key of the other one, and gives up. So there is never a
-/// second configuration, with another key for the content.
-fn initialize(store: &dyn FileStore, password: &str, hostname: &str) -> io::Result<Option<(Key, Config)>> {
-    if !store.list(FileKind::Key)?.is_empty() || !store.list(FileKind::Snapshot)?.is_empty() {
+/// Creates a repository. `None`: it has files already, because another program creates it at this moment, or was killed while it
+/// did so.
+fn initialize(backend: &Arc<Backend>, password: &str, hostname: &str) -> io::Result<Option<MasterKey>> {
+    if !backend.store.list(FileKind::Key)?.is_empty() || !backend.store.list(FileKind::Snapshot)?.is_empty() {
         return Ok(None);
     }
-    let key = Key::random();
-    let config = Config {
-        version: VERSION,
-        id: hex::encode(rand::random::<[u8; 32]>()),
-        chunker_polynomial: format!("{:x}", chunk::random_polynomial()),
-    };
-    let file = serde_json::to_vec(&key.protect(password, hostname)?)?;
-    let id = Id::of(&file);
-    store.write(&FileKind::Key.path(&id), file)?;
-    if store.list(FileKind::Key)?.iter().any(|other| *other != id) {
-        store.remove(&FileKind::Key.path(&id))?;
-        return Ok(None);
+    let (mut key, mut config) = (KeyOptions::default(), ConfigOptions::default());
+    (key.hostname, key.username, key.with_created) = (Some(hostname.to_owned()), Some("root".to_owned()), true);
+    (config.set_datapack_size, config.set_datapack_growfactor) = (PACK_SIZE.parse().ok(), Some(0));
+    match connect(backend)?.init(&Credentials::Password(password.to_owned()), &key, &config).map_err(library_error) {
+        Ok(library) => Ok(Some(library.key())),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(None),
+        Err(_) if backend.store.read(CONFIG)?.is_some() => Ok(None),
+        Err(error) => Err(error),
     }
-    store.write(CONFIG, key.seal(&serde_json::to_vec(&config)?)?)?;
-    Ok(Some((key, config)))
 }
 
-fn decompress(content: &[u8], limit: usize) -> io::Result<Vec<u8>> {
-    let size = zstd::zstd_safe::get_frame_content_size(content).ok().flatten();
-    let size = size.and_then(|size| usize::try_from(size).ok()).unwrap_or(limit);
-    if size > limit.min(MAX_CONTENT) {
-        return Err(invalid("a compressed file is larger than it should be"));
+/// Refuses settings with which the library would exhaust the memory or never end.
+fn check_config(config: &ConfigFile) -> io::Result<()> {
+    let chunks = [config.chunk_min_size(), config.chunk_size(), config.chunk_max_size()];
+    let packs = [BlobType::Data, BlobType::Tree].map(|kind| config.packsize(kind));
+    let is_valid = chunks.iter().all(|size| (4096..=MAX_CHUNK_SIZE).contains(size))
+        && packs.iter().all(|(size, growth, _)| *size <= MAX_PACK_SIZE && *growth <= 128)
+        // restic's polynomials have the degree 53.
+        && config.poly().is_ok_and(|polynomial| polynomial >> 53 == 1);
+    if is_valid {
+        Ok(())
+    } else {
+        Err(invalid(format!("the file {CONFIG} of the repository has unsupported settings")))
     }
-    zstd::bulk::decompress(content, size)
+}
+
+/// Reads a blob. The library does not compare it with its id: a directory could contain itself.
+fn read_blob(library: &Indexed, kind: BlobType, id: BlobId) -> io::Result<Bytes> {
+    let content = library.get_blob_cached(&id, kind).map_err(library_error)?;
+    match id.blob_matches_reader(content.len() as u64, &mut &content[..]) {
+        true => Ok(content),
+        false => Err(invalid(format!("blob {id} of the repository is damaged"))),
+    }
+}
+
+fn read_tree(library: &Indexed, id: TreeId) -> io::Result<Tree> {
+    serde_json::from_slice(&read_blob(library, BlobType::Tree, id.into())?)
+        .map_err(|error| invalid(format!("directory {id} of the repository: {error}")))
+}
+
+/// The error of the store that caused an error of the library, or else its message without advice for users of rustic.
+#[allow(clippy::boxed_local, reason = "the library returns its errors in a box")]
+fn library_error(error: Box<RusticError>) -> io::Error {
+    let mut causes = std::iter::successors(std::error::Error::source(&*error), |cause| cause.source());
+    if let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
+        return io::Error::new(cause.kind(), cause.to_string());
+    }
+    let text = error.display_log();
+    let text = text.trim_start_matches("Error: ").split(" (kind: ").next().unwrap_or_default();
+    invalid(format!("the repository is damaged or not supported: {}", text.replace(char::is_control, " ")))
 }
 
 fn cancelled() -> io::Error {

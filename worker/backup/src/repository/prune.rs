@@ -3,143 +3,75 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 
-use super::format::{BlobKind, Id, Index, IndexBlob, IndexPack, NodeKind};
-use super::pack::PackWriter;
-use super::store::FileKind;
-use super::{Repository, invalid};
+use rustic_core::jiff::Span;
+use rustic_core::repofile::{BlobType, IndexFile, IndexPack, SnapshotId};
+use rustic_core::{BlobId, Id, LimitOption, PruneOptions};
 
-/// Blobs in one index file. restic's default.
-const BLOBS_PER_INDEX: usize = 50_000;
+use super::{Repository, Snapshot, library_error};
 
-/// What happens to a pack file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Decision {
-    Keep,
-    /// The blobs that are in use move to another pack file.
-    Repack,
-    Remove,
-}
-
-/// Decides by the sizes of the blobs. Unused data is tolerated up to half of a pack file, because moving data takes time.
-fn decide(blobs: &[IndexBlob], is_used: impl Fn(&IndexBlob) -> bool) -> Decision {
-    let size = |blobs: &mut dyn Iterator<Item = &IndexBlob>| blobs.map(|blob| u64::from(blob.length)).sum::<u64>();
-    let (used, all) = (size(&mut blobs.iter().filter(|blob| is_used(blob))), size(&mut blobs.iter()));
-    match used {
-        0 => Decision::Remove,
-        used if used * 2 < all => Decision::Repack,
-        _ => Decision::Keep,
-    }
-}
+/// Unused data that stays, in percent of the repository: moving data takes time.
+const MAX_UNUSED: u64 = 20;
 
 impl Repository {
-    /// Removes the snapshots of `/NAME` of this machine except for the newest ones, and the data that only they needed. Returns how
-    /// many were removed.
+    /// Keeps `count` snapshots of `/NAME` of this machine: `made`, and the newest other ones. Removes the data that only the removed
+    /// snapshots needed, and returns their number.
     ///
     /// # Errors
     /// Another program uses the repository, or it can't be changed. The kept snapshots stay complete.
-    pub(crate) fn keep_newest(&mut self, name: &str, count: usize) -> io::Result<usize> {
-        let own = |(id, snapshot): (Id, super::Snapshot)| {
-            (snapshot.is_of(name) && snapshot.hostname == self.hostname).then_some(id)
+    pub(crate) fn keep_newest(&self, name: &str, count: usize, made: &Snapshot) -> io::Result<usize> {
+        let expired = || -> io::Result<Vec<SnapshotId>> {
+            let others = self.own_snapshots(name)?.into_iter().map(|snapshot| snapshot.id).filter(|id| *id != made.id);
+            Ok(others.rev().skip(count.saturating_sub(1)).collect())
         };
-        let own: Vec<Id> = self.snapshots()?.into_iter().filter_map(own).collect();
-        let old = &own[..own.len().saturating_sub(count)];
-        if old.is_empty() {
+        if expired()?.is_empty() {
             return Ok(0);
         }
-        self.with_lock(true, |repository| {
-            old.iter().try_for_each(|id| repository.store.remove(&FileKind::Snapshot.path(id)))?;
-            repository.prune()
-        })?;
-        Ok(old.len())
+        self.with_lock(true, || {
+            let expired = expired()?;
+            self.library()?.delete_snapshots(&expired).map_err(library_error)?;
+            self.prune()?;
+            Ok(expired.len())
+        })
     }
 
-    /// Removes data that no snapshot needs. The repository is complete at every moment.
-    fn prune(&mut self) -> io::Result<()> {
-        self.load_index()?;
-        let used = self.used_blobs()?;
-        let old_indexes = self.store.list(FileKind::Index)?;
-        let present: HashSet<Id> = self.packs.iter().copied().collect();
-        let mut packs = HashMap::new();
-        for id in &old_indexes {
-            let index: Index = self.file(FileKind::Index, id)?.ok_or_else(|| invalid("an index file is missing"))?;
-            let found = index.packs.into_iter().filter(|pack| present.contains(&pack.id));
-            packs.extend(found.map(|pack| (pack.id, pack.blobs)));
+    /// Removes data that no snapshot needs. Needs the exclusive lock.
+    fn prune(&self) -> io::Result<()> {
+        // The library refuses an index that lists a lost pack file.
+        self.repair_index()?;
+        let (library, mut packs) = (self.library()?, Vec::new());
+        for index in library.stream_files::<IndexFile>().map_err(library_error)? {
+            packs.extend(index.map_err(library_error)?.1.packs);
         }
-        let (mut writer, mut moved, mut kept) = (PackWriter::default(), HashSet::new(), Vec::new());
-        for (id, blobs) in packs {
-            match decide(&blobs, |blob| used.contains(&(blob.kind, blob.id))) {
-                Decision::Keep => kept.push(IndexPack { id, blobs }),
-                Decision::Remove => {}
-                Decision::Repack => {
-                    for blob in blobs.iter().filter(|blob| used.contains(&(blob.kind, blob.id))) {
-                        self.check_stop()?;
-                        if moved.insert((blob.kind, blob.id)) {
-                            let length = blob.length as usize;
-                            let sealed = self.store.read_part(&FileKind::Pack.path(&id), blob.offset.into(), length)?;
-                            writer.add_sealed(self, blob.kind, blob.id, &sealed, blob.uncompressed_length)?;
-                        }
-                    }
-                }
-            }
-        }
-        writer.finish(self)?;
-        let mut needed: HashSet<Id> = kept.iter().map(|pack| pack.id).collect();
-        needed.extend(writer.new_packs);
-        self.write_indexes(kept)?;
-        // The data that is removed has no reference any more: neither in a snapshot nor, from here on, in an index.
-        old_indexes.iter().try_for_each(|id| self.store.remove(&FileKind::Index.path(id)))?;
-        for id in self.store.list(FileKind::Pack)?.iter().filter(|id| !needed.contains(id)) {
-            self.check_stop()?;
-            self.store.remove(&FileKind::Pack.path(id))?;
-        }
-        Ok(())
-    }
-
-    fn write_indexes(&mut self, packs: Vec<IndexPack>) -> io::Result<()> {
-        let (mut index, mut blobs) = (Index::default(), 0);
-        for pack in packs {
-            blobs += pack.blobs.len();
-            index.packs.push(pack);
-            if blobs >= BLOBS_PER_INDEX {
-                self.write_file(FileKind::Index, &std::mem::take(&mut index))?;
-                blobs = 0;
-            }
-        }
-        if blobs > 0 { self.write_file(FileKind::Index, &index).map(drop) } else { Ok(()) }
-    }
-
-    /// The blobs that the snapshots need.
-    fn used_blobs(&mut self) -> io::Result<HashSet<(BlobKind, Id)>> {
-        let mut trees: Vec<Id> = self.snapshots()?.into_iter().map(|(_, snapshot)| snapshot.tree).collect();
-        let mut used = HashSet::new();
-        while let Some(id) = trees.pop() {
-            self.check_stop()?;
-            if !used.insert((BlobKind::Tree, id)) {
-                continue;
-            }
-            for node in self.tree(&id)?.nodes {
-                match node.kind {
-                    NodeKind::Dir => trees.extend(node.subtree),
-                    _ => used.extend(node.content.into_iter().map(|id| (BlobKind::Data, id))),
-                }
-            }
-        }
-        Ok(used)
+        let protected = packs_with_ambiguous_blobs(packs);
+        self.backend.protected.lock().clone_from(&protected);
+        let options = options();
+        let pruned = library.prune_plan(&options).and_then(|plan| library.prune(&options, plan));
+        // Adds the protected pack files to the index again.
+        let repaired = if protected.is_empty() { Ok(()) } else { self.repair_index() };
+        pruned.map_err(library_error).and(repaired)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+pub(super) fn options() -> PruneOptions {
+    PruneOptions::default()
+        .instant_delete(true)
+        .fast_repack(true)
+        .max_repack(LimitOption::Unlimited)
+        .max_unused(LimitOption::Percentage(MAX_UNUSED))
+        // Pack files with a time in the future are removed, too.
+        .keep_pack(Span::new().years(-1000))
+}
 
-    #[test]
-    fn a_pack_is_kept_until_half_of_it_is_unused() {
-        let id = Id::of(b"");
-        let blob = |length| IndexBlob { id, kind: BlobKind::Data, offset: 0, length, uncompressed_length: 0 };
-        for (used, unused, decision) in
-            [(10, 0, Decision::Keep), (10, 10, Decision::Keep), (10, 11, Decision::Repack), (0, 10, Decision::Remove)]
-        {
-            assert_eq!(decide(&[blob(used), blob(unused)], |blob| blob.length == used), decision, "{used} {unused}");
-        }
-    }
+/// A file can have the same content as the tree blob of a directory: `{"nodes":[]}` and a line break. The library takes the two
+/// blobs for duplicates, and removes one. Returns one pack file for each of them.
+fn packs_with_ambiguous_blobs(mut packs: Vec<IndexPack>) -> HashSet<Id> {
+    // The smallest pack file comes last, and replaces the others in the maps.
+    packs.sort_by_key(|pack| std::cmp::Reverse((pack.blobs.len(), pack.id)));
+    let blobs = |kind: BlobType| {
+        let all = packs.iter().flat_map(|pack| pack.blobs.iter().map(move |blob| (blob, *pack.id)));
+        all.filter(move |(blob, _)| blob.tpe == kind).map(|(blob, pack)| (blob.id, pack))
+    };
+    let trees: HashMap<BlobId, Id> = blobs(BlobType::Tree).collect();
+    let data: HashMap<BlobId, Id> = blobs(BlobType::Data).filter(|(id, _)| trees.contains_key(id)).collect();
+    data.iter().flat_map(|(id, pack)| [*pack, trees[id]]).collect()
 }

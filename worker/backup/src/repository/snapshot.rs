@@ -1,0 +1,116 @@
+//! Lists the snapshots of a repository in the order in which they were made, whatever the clocks showed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::io;
+
+use rustic_core::TreeId;
+use rustic_core::jiff::Timestamp;
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use skep_common::Hinted;
+
+use super::{Repository, invalid, library_error};
+
+/// Maximum number of volumes that an error names.
+const MAX_NAMES: usize = 20;
+
+/// A backup in a repository.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    /// When the backup began, by the clock of its machine.
+    pub time: Timestamp,
+    /// The machine that made it.
+    pub hostname: String,
+    pub(super) id: SnapshotId,
+    /// The newest snapshot of the same volume when this one was made.
+    pub(super) parent: Option<SnapshotId>,
+    pub(super) tree: TreeId,
+    /// The directories that were read.
+    pub(super) paths: Vec<String>,
+}
+
+impl Snapshot {
+    pub(super) fn new(id: SnapshotId, file: SnapshotFile) -> Self {
+        let (time, paths) = (file.time.timestamp(), file.paths.iter().cloned().collect());
+        Self { time, hostname: file.hostname, id, parent: file.parent, tree: file.tree, paths }
+    }
+
+    /// Its id, with 64 hexadecimal digits.
+    pub fn id(&self) -> String {
+        self.id.to_hex().as_str().to_owned()
+    }
+
+    /// Whether it is a backup of `/NAME`.
+    pub fn is_of(&self, name: &str) -> bool {
+        matches!(self.paths.as_slice(), [path] if path.strip_prefix('/') == Some(name))
+    }
+}
+
+impl Repository {
+    /// All snapshots, oldest first.
+    pub(crate) fn snapshots(&self) -> io::Result<Vec<Snapshot>> {
+        let (library, mut found) = (self.library()?, Vec::new());
+        for id in library.list::<SnapshotId>().map_err(library_error)? {
+            match library.get_file::<SnapshotFile>(&id).map_err(library_error) {
+                Ok(file) => found.push(Snapshot::new(id, file)),
+                // Another program has removed it at this moment.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(in_order(found))
+    }
+
+    /// The snapshots of `/NAME` of this machine, oldest first.
+    pub(super) fn own_snapshots(&self, name: &str) -> io::Result<Vec<Snapshot>> {
+        let mut all = self.snapshots()?;
+        all.retain(|snapshot| snapshot.is_of(name) && snapshot.hostname == self.hostname);
+        Ok(all)
+    }
+
+    /// Finds a snapshot by the beginning of its id; without an id, the newest one of `/NAME`.
+    ///
+    /// # Errors
+    /// No snapshot matches, or several do.
+    pub(crate) fn find(&self, name: &str, id: &str) -> io::Result<Snapshot> {
+        let mut all = self.snapshots()?;
+        if !id.is_empty() {
+            all.retain(|found| found.id().starts_with(id));
+            return match (all.pop(), all.is_empty()) {
+                (Some(found), true) => Ok(found),
+                (None, _) => Err(invalid(format!("the repository has no snapshot {id}"))),
+                (Some(_), false) => {
+                    Err(invalid(Hinted::new(format!("several snapshots begin with {id}"), "give more digits")))
+                }
+            };
+        }
+        let volumes: BTreeSet<&str> =
+            all.iter().flat_map(|snapshot| &snapshot.paths).map(|path| path.trim_start_matches('/')).collect();
+        let volumes = volumes.into_iter().take(MAX_NAMES).collect::<Vec<_>>().join(", ");
+        all.retain(|snapshot| snapshot.is_of(name));
+        let nodes: BTreeSet<&str> = all.iter().map(|snapshot| snapshot.hostname.as_str()).collect();
+        if nodes.len() > 1 {
+            // Either each machine has its own volume with this name, or the volume has moved. The user must choose.
+            let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
+            let message = format!("several nodes have backed up volume {name} ({nodes})");
+            return Err(invalid(Hinted::new(message, "choose one with --snapshot")));
+        }
+        let missing = format!("the repository has no backup of volume {name}");
+        all.pop().ok_or_else(|| invalid(Hinted::new(missing, format!("choose with --from: {volumes}"))))
+    }
+}
+
+/// Sorts by time, but each snapshot after its parent: a clock may have been wrong.
+fn in_order(snapshots: Vec<Snapshot>) -> Vec<Snapshot> {
+    let present: HashSet<SnapshotId> = snapshots.iter().map(|snapshot| snapshot.id).collect();
+    let mut children: HashMap<Option<SnapshotId>, Vec<Snapshot>> = HashMap::new();
+    for snapshot in snapshots {
+        children.entry(snapshot.parent.filter(|parent| present.contains(parent))).or_default().push(snapshot);
+    }
+    let (mut sorted, mut ready, mut last) = (Vec::new(), BTreeMap::new(), None);
+    loop {
+        ready.extend(children.remove(&last).into_iter().flatten().map(|child| ((child.time, child.id), child)));
+        let Some((_, next)) = ready.pop_first() else { return sorted };
+        last = Some(next.id);
+        sorted.push(next);
+    }
+}
