@@ -53,9 +53,9 @@ fn archives_are_not_held_in_memory() -> Result<()> {
     let cluster = Cluster::up("streams", 1, 1)?;
     let directory = tempfile::tempdir()?;
     for script in [
-        "$SKEP create --name c whoami; truncate -s 150M large; echo end >> large; $SKEP cp large c:/copy",
-        "$SKEP cp c:/copy back; cmp large back; rm back",
-        "tar c large | $SKEP cp - c:/; $SKEP cp c:/large - | tar xO | cmp large -",
+        "$SKEP create --name box whoami; truncate -s 150M large; echo end >> large; $SKEP cp large box:/copy",
+        "$SKEP cp box:/copy back; cmp large back; rm back",
+        "tar c large | $SKEP cp - box:/; $SKEP cp box:/large - | tar xO | cmp large -",
     ] {
         with_little_memory(directory.path(), &cluster.lab.socket("n1"), script)?;
     }

@@ -165,7 +165,7 @@ fn a_server_can_not_make_the_daemon_use_much_memory() {
     let delta = |size: usize| serve_pack(zeros(MIB, |pack| _ = pack.delta(0, MIB, size)));
     // The limits include about 20 MiB for the code and the HTTP client.
     for (what, url, limit, expected) in [
-        ("a large file", serve_pack(zeros(128 * MIB, |_| {})), 48 * MIB, "Ok(134217729)"),
+        ("a large file", serve_pack(zeros(64 * MIB, |_| {})), 48 * MIB, "Ok(67108865)"),
         ("a tree of deltas", serve_pack(tree_of_deltas()), 64 * MIB, "Ok("),
         ("the largest delta", delta(63 * MIB), pack::MAX_DELTA_MEMORY + 48 * MIB, "Ok("),
         ("a delta of 1 GiB", delta(1024 * MIB), 48 * MIB, "more than 128 MiB of memory; clone the repository"),
