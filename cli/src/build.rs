@@ -206,6 +206,8 @@ fn context(path: &str, dockerfile: &str, text: Option<&[u8]>, mut out: impl Writ
         .map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
     let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, &mut out));
     archive.follow_symlinks(false);
+    // Nodes do not read the format for sparse files.
+    archive.sparse(false);
     let keep = [dockerfile, ".dockerignore"];
     add_directory(&mut archive, root, "", &excluded, &keep, 0)?;
     if let Some(text) = text {

@@ -103,6 +103,8 @@ fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathB
 fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
     let mut tar = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     tar.follow_symlinks(false);
+    // Nodes do not read the format for sparse files.
+    tar.sparse(false);
     let packed =
         if source.is_dir() { tar.append_dir_all(name, source) } else { tar.append_path_with_name(source, name) };
     packed.map_err(|error| io::Error::new(error.kind(), format!("{} can't be sent: {error}", source.display())))?;
