@@ -256,12 +256,12 @@ fn main() -> ExitCode {
     if arguments.nth(1).is_some_and(|verb| verb == "shim") {
         return exit_code(skep_runtime::shim_main(arguments));
     }
-    // The resolver must be single-threaded, too, and its start delays a container.
+    // The resolver and the port proxy must be single-threaded, too, and their start delays a container.
     if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
-        && verb == "resolver"
+        && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
         && directory != "--help"
     {
-        return skep_resolver::run(directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        return skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     // Commands that enter namespaces also need a single-threaded process.
     let arguments: Vec<String> = std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();

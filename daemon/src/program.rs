@@ -218,13 +218,13 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, String> {
     String::from_utf8_lossy(&output.stdout).parse().map_err(failed)
 }
 
-/// Ends the DNS resolver if the program in `path` is too old to take it over. Such a program opens the resolver's sockets
-/// itself, which fails while they exist.
+/// Ends the DNS resolver and the port proxy if the program in `path` is too old to take them over. Such a program opens their
+/// sockets itself, which fails while they exist.
 pub(crate) async fn release_resolver(path: &Path, config: &crate::Config) -> anyhow::Result<()> {
     let mut command = tokio::process::Command::new(path);
     command.args(["resolver", "--help"]).stdin(Stdio::null()).kill_on_drop(true);
     if !tokio::time::timeout(VERSION_TIMEOUT, command.output()).await??.status.success() {
-        skep_worker::netdrv::Driver::stop_resolver(&crate::node::network_config(config)?).await?;
+        skep_worker::netdrv::Driver::stop_processes(&crate::node::network_config(config)?).await?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{Balancing, Desired};
+use skep_resolver::{Client, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -125,7 +126,7 @@ impl Driver {
         timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| Error::Stopped)?
     }
 
-    /// Stops the loop. The kernel's state and the resolver are kept, so containers keep their connections and names.
+    /// Stops the loop. The kernel's state and the processes are kept, so containers keep their connections and names.
     pub async fn stop(self) {
         let task = self.inner.task.lock().unwrap_or_else(PoisonError::into_inner).take();
         // An error means that the loop has already stopped.
@@ -138,7 +139,7 @@ impl Driver {
     }
 
     /// Removes everything that drivers with this configuration created on this node: sandboxes, balancers, links,
-    /// nftables tables and the resolver. Continues after a failure, and returns the first error. No driver may be running.
+    /// nftables tables and processes. Continues after a failure, and returns the first error. No driver may be running.
     ///
     /// # Errors
     /// Something could not be removed.
@@ -147,13 +148,13 @@ impl Driver {
         reconciler.teardown().await
     }
 
-    /// Ends only the resolver. No driver may be running.
+    /// Ends only the resolver and the proxy. No driver may be running.
     ///
     /// # Errors
-    /// The resolver's directory can't be read or removed.
-    pub async fn stop_resolver(config: &Config) -> Result<()> {
+    /// Their directories can't be read or removed.
+    pub async fn stop_processes(config: &Config) -> Result<()> {
         let (mut reconciler, _) = open(config, Opening::default())?;
-        reconciler.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error)))
+        reconciler.stop_processes().await
     }
 }
 
@@ -172,8 +173,9 @@ fn open(config: &Config, opening: Opening) -> Result<(Reconciler, Pins)> {
         names.balancing = Balancing::Nftables;
     }
     let tunnel = config.encryption.as_ref().map(|encryption| Tunnel::new(encryption, pins.tunnel()));
-    let resolver = skep_resolver::Client::new(config.resolver, config.run_dir.join("resolver"), node.clone());
-    Ok((Reconciler::new(names, pins.clone(), opening, node, tunnel, resolver)?, pins))
+    let clients =
+        [Role::Resolver, Role::Proxy].map(|role| Client::new(role, config.resolver, &config.run_dir, node.clone()));
+    Ok((Reconciler::new(names, pins.clone(), opening, node, tunnel, clients)?, pins))
 }
 
 /// How often the interval between scheduled resyncs doubles while they find nothing to repair. The kernel notifies the
@@ -320,6 +322,11 @@ async fn run(
                 () = reconciler.resolver.ended() => {
                     // Without a round first, because a round can fail for other reasons.
                     if reconciler.resolver.restart().await.is_err() {
+                        break timer.overdue();
+                    }
+                }
+                () = reconciler.proxy.ended() => {
+                    if reconciler.proxy.restart().await.is_err() {
                         break timer.overdue();
                     }
                 }

@@ -49,8 +49,11 @@ pub enum Error {
     #[error(transparent)]
     Conntrack(#[from] conntrack::Error),
     /// The resolver. One failure of its process affects all sandboxes.
-    #[error(transparent)]
+    #[error("DNS resolver: {0}")]
     Dns(Arc<skep_resolver::Error>),
+    /// The proxy for IPv6 clients.
+    #[error("proxy for IPv6 clients of published ports: {0}")]
+    Proxy(skep_resolver::Error),
     /// A step needs a link that doesn't exist.
     #[error("link {name} is missing; it is made again in the next round")]
     NoLink {

@@ -40,7 +40,7 @@ pub use skep_net_plan::{
     Attachment, Balancing, BoundPort, Bridge, Desired, Endpoint, HostPort, Ipv4Net, Network, Overlay, Peer, Protocol,
     PublishedPort, Sandbox, Service, ServiceNetwork, Underlay, Upstream,
 };
-pub use skep_resolver::Host as ResolverHost;
+pub use skep_resolver::{Host as ResolverHost, PROXY_OWNER};
 pub use skep_tunnel::Key;
 pub use status::{SandboxState, Status};
 pub use tunnel::Encryption;
@@ -68,7 +68,7 @@ pub struct Config {
     pub balancing: Balancing,
     /// Settings for encrypted networks; `None`: the node doesn't support them.
     pub encryption: Option<Encryption>,
-    /// Where the DNS resolver runs.
+    /// Where the DNS resolver and the proxy for IPv6 clients run.
     pub resolver: ResolverHost,
 }
 

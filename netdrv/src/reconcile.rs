@@ -46,6 +46,7 @@ pub(crate) struct Reconciler {
     planner: Planner,
     addresses: Addresses,
     pub(crate) resolver: skep_resolver::Client,
+    pub(crate) proxy: skep_resolver::Client,
     kernel: KernelFacts,
     flushes: Flushes,
     verification: Verification,
@@ -110,7 +111,7 @@ impl Reconciler {
         opening: Opening,
         node: Namespace,
         tunnel: Option<Tunnel>,
-        resolver: skep_resolver::Client,
+        [resolver, proxy]: [skep_resolver::Client; 2],
     ) -> Result<Self> {
         let open_namespaces = BTreeMap::from([(NamespaceId::Host, OpenNamespace::open(node)?)]);
         let desired = Arc::new(Desired::default());
@@ -126,6 +127,7 @@ impl Reconciler {
             tunnel,
             cached: BTreeMap::new(),
             resolver,
+            proxy,
             kernel: KernelFacts::default(),
             flushes: Flushes::default(),
             verification: Verification { watches: Watches::new(), read: 0, notified: BTreeSet::new(), cursor: None },
@@ -249,6 +251,7 @@ impl Reconciler {
         self.update_cache(&wanted, &failures);
         self.keep_slots(wanted.slots, &failures);
         failures.extend(self.resolve(wanted.names).await);
+        self.forward().await;
         let attached = facts.sandboxes.into_keys().filter(|id| self.has_networks(id)).collect();
         self.report(&failures, &attached);
         Ok(if failures.is_empty() && self.flushes.none_failed() { Outcome::InSync } else { Outcome::Retry })
@@ -447,7 +450,7 @@ impl Reconciler {
             let namespace = NamespaceId::Sandbox(id);
             Failure { cause: namespace.clone(), namespace, error }
         };
-        match self.resolver.set(names, wanted).await {
+        match self.resolver.resolve(names, wanted).await {
             Ok(failed) => failed.into_iter().map(|(id, error)| failure(id, Error::Dns(Arc::new(error)))).collect(),
             // The failure belongs to the sandboxes, so that it does not delay the acknowledgement of balancers.
             Err(error) => {
@@ -455,6 +458,20 @@ impl Reconciler {
                 self.desired.attachments.keys().map(|id| failure(id.clone(), Error::Dns(error.clone()))).collect()
             }
         }
+    }
+
+    /// Makes the proxy listen on the published ports. After a failure, IPv4 works, and a later round tries again.
+    async fn forward(&mut self) {
+        self.status.proxies = self.proxy.forward(&self.desired.proxies).await.unwrap_or_else(|error| {
+            tracing::error!(error = %Error::Proxy(error), "step failed");
+            BTreeSet::new()
+        });
+    }
+
+    /// Ends the resolver and the proxy.
+    pub(crate) async fn stop_processes(&mut self) -> Result<()> {
+        let resolver = self.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error)));
+        resolver.and(self.proxy.teardown().await.map_err(Error::Proxy))
     }
 
     fn has_networks(&self, id: &str) -> bool {
@@ -533,7 +550,7 @@ impl Reconciler {
                 first.get_or_insert(error);
             }
         };
-        keep(self.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error))));
+        keep(self.stop_processes().await);
         for id in self.sandboxes.pins.open_sandboxes()? {
             keep(self.close(&id).await);
         }

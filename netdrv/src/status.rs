@@ -1,7 +1,7 @@
 //! The driver's status for the worker.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use skep_net_plan::Sandbox;
@@ -16,6 +16,8 @@ pub struct Status {
     pub swarm: Option<String>,
     /// The state of each open or desired sandbox.
     pub sandboxes: BTreeMap<String, SandboxState>,
+    /// The IPv6 addresses on which the proxy listens.
+    pub proxies: BTreeSet<SocketAddr>,
     /// The number of steps that repaired changes by other programs.
     pub repaired: u64,
     /// How often the driver resynced because of notifications.

@@ -77,8 +77,9 @@ impl ConfigBuilder {
         self.attach_sandboxes(assignments, sandboxes);
         let networks = self.networks.iter().filter_map(|(id, made)| Some((id.clone(), Arc::clone(made.as_ref()?))));
         let mut desired = Desired {
-            // The engine fills in the node's resolvers.
+            // The engine fills in the node's resolvers and the proxies.
             resolvers: Vec::new(),
+            proxies: BTreeMap::new(),
             generation: assignments.generation,
             swarm: Some(self.facts.node_id.clone()),
             underlay: self.facts.underlay.clone(),

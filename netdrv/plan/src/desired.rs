@@ -36,6 +36,8 @@ pub struct Desired {
     pub attachments: BTreeMap<String, Arc<Sandbox>>,
     /// Ports that are published on one address of this node only, by sandbox id.
     pub bound_ports: BTreeMap<String, Vec<BoundPort>>,
+    /// IPv6 addresses of this node at which a proxy accepts TCP connections, each with the address that it connects to.
+    pub proxies: BTreeMap<SocketAddr, SocketAddr>,
     /// Allowed source addresses of requests to published ports.
     pub sources: Sources,
     /// Which containers may connect to the containers of this node, by sandbox id. Without an entry, all may.
@@ -87,6 +89,7 @@ impl Default for Desired {
             services: BTreeMap::new(),
             attachments: BTreeMap::new(),
             bound_ports: BTreeMap::new(),
+            proxies: BTreeMap::new(),
             sources: Sources::new(),
             callers: BTreeMap::new(),
         }

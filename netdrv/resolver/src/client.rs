@@ -1,8 +1,8 @@
-//! The daemon's side: opens the sockets, finds or starts the resolver's process, and sends it the changes.
+//! The daemon's side: opens the sockets, finds or starts a process, and sends it the changes.
 //!
 //! Each process listens on a socket in one directory, named after its program. So a daemon finds all processes, also if
-//! the last daemon was killed while it replaced one. The daemon keeps the sandboxes' sockets open, too: if the process
-//! dies, queries wait in them for the next process.
+//! the last daemon was killed while it replaced one. The daemon keeps the listeners' sockets open, too: if the process
+//! dies, clients wait in them for the next process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
@@ -18,45 +18,47 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{Shutdown, shutdown};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open, pidfd_send_signal, waitpid};
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_plan::{DNS_ADDRESS, DNS_PORT, NameTable, Scope};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::control::{Connection, MAX_RESPONSE, Request, Response, SandboxKey, Sockets};
-use crate::process::{self, NOBODY};
+use crate::control::{Connection, Key, MAX_RESPONSE, Request, Response, Sockets, Work};
+use crate::process::{self, NOBODY, Role};
+use crate::proxy;
 
 /// The running program, also after its file was replaced.
 const PROGRAM: &str = "/proc/self/exe";
 /// How long the process may take to start, to answer, and to exit: it may get little processor time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most sandboxes that a process may report: more than a node can run.
-const MAX_SANDBOXES: usize = 16_384;
+/// The most listeners that a process may report: more than a node has sandboxes or ports.
+const MAX_LISTENERS: usize = 1 << 17;
 
-/// Where the resolver runs.
+/// Where the resolver and the proxy run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Host {
-    /// In a process of its own. The running program must call [`run`](crate::run) for the arguments `resolver DIRECTORY`.
+    /// In a process of its own. The running program must call [`run`](crate::run) for the arguments `COMMAND DIRECTORY`.
     Process,
     /// In a thread of the running program, with its privileges. For programs other than `skep`.
     #[default]
     Thread,
 }
 
-/// Why names can't be resolved.
+/// Why the resolver or the proxy does not work.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A socket could not be opened inside the sandbox.
-    #[error("resolver of sandbox {sandbox}: {source}; is something else bound to {DNS_ADDRESS}:{DNS_PORT} in there?")]
+    #[error("sandbox {sandbox}: {source}; is something else bound to {DNS_ADDRESS}:{DNS_PORT} in there?")]
     Socket {
         /// The sandbox.
         sandbox: String,
         /// The reason.
         source: ns::Error,
     },
-    /// The directory of the resolver can't be used.
-    #[error("directory {} of the DNS resolver: {source}", path.display())]
+    /// The directory of the process can't be used.
+    #[error("directory {}: {source}", path.display())]
     Directory {
         /// The directory.
         path: PathBuf,
@@ -64,25 +66,26 @@ pub enum Error {
         source: io::Error,
     },
     /// The process does not start.
-    #[error("the DNS resolver's process can't be started: {0}")]
+    #[error("its process can't be started: {0}")]
     Start(#[source] io::Error),
     /// The connection to the process failed.
-    #[error("the DNS resolver's process does not answer: {0}")]
+    #[error("its process does not answer: {0}")]
     Silent(#[source] io::Error),
     /// The process can't carry out a request.
-    #[error("the DNS resolver's process failed: {0}")]
+    #[error("its process failed: {0}")]
     Refused(String),
 }
 
-/// The resolver of one node. If it is dropped, the process continues.
+/// The resolver or the proxy of one node. If it is dropped, the process continues.
 #[derive(Debug)]
 pub struct Client {
+    role: Role,
     host: Host,
     directory: PathBuf,
-    /// The namespace from which upstream servers are asked.
+    /// The namespace in which the process runs.
     node: Namespace,
     names: NameTable,
-    sandboxes: BTreeMap<String, Sandbox>,
+    listeners: BTreeMap<String, Listener>,
     /// Whether the processes in the directory were found.
     has_searched: bool,
     /// The process of this program.
@@ -92,32 +95,33 @@ pub struct Client {
 }
 
 #[derive(Debug)]
-struct Sandbox {
-    key: SandboxKey,
+struct Listener {
+    key: Key,
     sockets: Sockets,
-    scope: Scope,
+    work: Work,
 }
 
-/// A running resolver, with the state that it has confirmed.
+/// A running process, with the state that it has confirmed.
 #[derive(Debug)]
 struct Process {
     connection: Connection,
-    /// The file name of its listener.
+    /// The file name of its socket.
     name: String,
     /// `None` for a thread.
     pidfd: Option<OwnedFd>,
     /// `None`: unknown.
     names: Option<NameTable>,
-    /// Namespace and scope by sandbox id; `None`: an earlier daemon set them.
-    sandboxes: BTreeMap<String, Option<(u64, Scope)>>,
+    /// Namespace and work by id; `None`: an earlier daemon set them.
+    listeners: BTreeMap<String, Option<(u64, Work)>>,
 }
 
 impl Client {
-    /// `directory` is created when it is needed.
+    /// The directory of the process is created in `run_dir` when it is needed.
     #[must_use]
-    pub fn new(host: Host, directory: PathBuf, node: Namespace) -> Self {
-        let (names, sandboxes) = (NameTable::default(), BTreeMap::new());
-        Self { host, directory, node, names, sandboxes, has_searched: false, current: None, outdated: Vec::new() }
+    pub fn new(role: Role, host: Host, run_dir: &Path, node: Namespace) -> Self {
+        let directory = run_dir.join(role.command());
+        let (names, listeners) = (NameTable::default(), BTreeMap::new());
+        Self { role, host, directory, node, names, listeners, has_searched: false, current: None, outdated: Vec::new() }
     }
 
     /// Makes the resolver answer in exactly these sandboxes, with these names. Returns the sandboxes in which it does
@@ -125,23 +129,69 @@ impl Client {
     ///
     /// # Errors
     /// The process does not start or does not answer.
-    pub async fn set(
+    pub async fn resolve(
         &mut self,
         names: NameTable,
         wanted: Vec<(String, Namespace, Scope)>,
     ) -> Result<Vec<(String, Error)>, Error> {
+        debug_assert_eq!(self.role, Role::Resolver);
         self.search().await?;
         self.names = names;
-        let (mut known, mut failed) = (std::mem::take(&mut self.sandboxes), Vec::new());
+        let (mut known, mut failed) = (std::mem::take(&mut self.listeners), Vec::new());
         for (id, namespace, scope) in wanted {
-            match open(&id, &namespace, known.remove(&id)) {
-                Ok((key, sockets)) => drop(self.sandboxes.insert(id, Sandbox { key, sockets, scope })),
+            match open_in_sandbox(&id, &namespace, known.remove(&id)) {
+                Ok((key, sockets)) => {
+                    drop(self.listeners.insert(id, Listener { key, sockets, work: Work::Resolve(scope) }))
+                }
                 Err(source) => failed.push((id.clone(), Error::Socket { sandbox: id, source })),
             }
         }
         drop(known);
         self.sync().await?;
         Ok(failed)
+    }
+
+    /// Makes the proxy forward exactly these IPv6 addresses of the node. Returns those on which it listens.
+    ///
+    /// # Errors
+    /// The process does not start or does not answer.
+    pub async fn forward(&mut self, wanted: &BTreeMap<SocketAddr, SocketAddr>) -> Result<BTreeSet<SocketAddr>, Error> {
+        debug_assert_eq!(self.role, Role::Proxy);
+        self.search().await?;
+        self.listeners.retain(|id, listener| {
+            let is_wanted = id.parse::<SocketAddr>().is_ok_and(|from| wanted.contains_key(&from));
+            if !is_wanted {
+                // The process still has the socket, and a new listener may need the port.
+                let _ = shutdown(&listener.sockets.tcp, Shutdown::Both);
+            }
+            is_wanted
+        });
+        let (runtime, mut listening) = (tokio::runtime::Handle::current(), BTreeSet::new());
+        for (from, to) in wanted {
+            let (id, work) = (from.to_string(), Work::Forward(*to));
+            if let Some(known) = self.listeners.get_mut(&id) {
+                known.work = work;
+            } else {
+                let listen = || {
+                    let _runtime = runtime.enter();
+                    proxy::listen(*from)
+                };
+                match self.node.run(listen).map_err(io::Error::other).flatten() {
+                    Ok(tcp) => {
+                        let key = Key { id: id.clone(), namespace: 0 };
+                        self.listeners.insert(id, Listener { key, sockets: Sockets { tcp, udp: None }, work });
+                    }
+                    // The kernel has no IPv6, or another program listens there.
+                    Err(error) => {
+                        tracing::debug!(address = %from, %error, "no proxy for IPv6 clients");
+                        continue;
+                    }
+                }
+            }
+            listening.insert(*from);
+        }
+        self.sync().await?;
+        Ok(listening)
     }
 
     /// Waits until the process has ended. Then call [`Client::restart`].
@@ -152,13 +202,13 @@ impl Client {
         }
     }
 
-    /// Replaces a process that has ended, if a sandbox needs it.
+    /// Replaces a process that has ended, if a listener needs it.
     ///
     /// # Errors
     /// The new process does not start or does not answer.
     pub async fn restart(&mut self) -> Result<(), Error> {
-        if !self.sandboxes.is_empty() {
-            tracing::warn!("the DNS resolver's process has ended; starting another one");
+        if !self.listeners.is_empty() {
+            tracing::warn!(process = self.role.command(), "a process has ended; starting another one");
         }
         self.discard_current().await;
         self.sync().await
@@ -170,11 +220,11 @@ impl Client {
     /// The directory can't be read or removed.
     pub async fn teardown(&mut self) -> Result<(), Error> {
         self.search().await?;
-        self.sandboxes.clear();
+        self.listeners.clear();
         for mut process in self.outdated.drain(..).chain(self.current.take()) {
-            // A process without sandboxes has no queries to wait for.
-            if process.close_except(&BTreeMap::new()).await.is_ok() && process.ask(&Request::Stop, None).await.is_ok() {
-                let _ = timeout(RESPONSE_TIMEOUT, process.connection.closed()).await;
+            // A thread can't be killed.
+            if process.pidfd.is_none() && process.close_except(&BTreeMap::new()).await.is_ok() {
+                let _ = process.ask(&Request::Stop, None).await;
             }
             process.kill().await;
         }
@@ -204,9 +254,9 @@ impl Client {
             let peer = stream.peer_cred().ok().filter(|peer| peer.uid() == NOBODY);
             let mut process = Process::new(stream, name, peer.and_then(|peer| Pid::from_raw(peer.pid()?)));
             match process.list().await {
-                Ok(listed) => self.sandboxes.extend(listed.into_iter().map(|found| (found.key.id.clone(), found))),
+                Ok(listed) => self.listeners.extend(listed.into_iter().map(|found| (found.key.id.clone(), found))),
                 Err(error) => {
-                    tracing::warn!(%error, "the DNS resolver of an earlier daemon is replaced");
+                    tracing::warn!(process = self.role.command(), %error, "the process of an earlier daemon is replaced");
                     process.kill().await;
                     let _ = fs::remove_file(&path);
                     continue;
@@ -226,7 +276,7 @@ impl Client {
     async fn sync(&mut self) -> Result<(), Error> {
         let was_running = self.current.is_some();
         match self.update_current().await {
-            // A process without sandboxes may exit at any time.
+            // A process without listeners may exit at any time.
             Err(Error::Silent(_)) if was_running => self.update_current().await?,
             result => result?,
         }
@@ -235,24 +285,24 @@ impl Client {
                 process.kill().await;
             }
             let _ = fs::remove_file(self.directory.join(&process.name));
-            tracing::info!("the DNS resolver of the previous program was replaced");
+            tracing::info!(process = self.role.command(), "the process of the previous program was replaced");
         }
         Ok(())
     }
 
     async fn update_current(&mut self) -> Result<(), Error> {
-        if self.current.is_none() && !self.sandboxes.is_empty() {
+        if self.current.is_none() && !self.listeners.is_empty() {
             self.current = Some(self.start().map_err(Error::Start)?);
         }
         let Some(process) = &mut self.current else { return Ok(()) };
-        let result = process.update(&self.names, &self.sandboxes).await;
+        let result = process.update(&self.names, &self.listeners).await;
         if matches!(result, Err(Error::Silent(_))) {
             self.discard_current().await;
         }
         result
     }
 
-    /// Kills the current process, which would otherwise answer with old names.
+    /// Kills the current process, which would otherwise continue with its old work.
     async fn discard_current(&mut self) {
         if let Some(process) = self.current.take() {
             process.kill().await;
@@ -272,10 +322,10 @@ impl Client {
         stream.set_nonblocking(true)?;
         let stream = UnixStream::from_std(stream)?;
         let started = self.node.run(|| match self.host {
-            Host::Process => spawn(&self.directory, listener),
+            Host::Process => spawn(self.role, &self.directory, listener),
             Host::Thread => {
                 let serve = move || process::serve_daemons(listener, &directory);
-                thread::Builder::new().name("resolver".into()).spawn(serve).map(|_| None)
+                thread::Builder::new().name(self.role.command().into()).spawn(serve).map(|_| None)
             }
         });
         Ok(Process::new(stream, name, started.map_err(io::Error::other)??))
@@ -290,16 +340,16 @@ impl Process {
     fn new(stream: UnixStream, name: String, pid: Option<Pid>) -> Self {
         let pidfd = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         if let Some(pid) = pid {
-            // An upgrade without a service manager keeps the daemon's process, so an earlier daemon's resolver can be a
+            // An upgrade without a service manager keeps the daemon's process, so an earlier daemon's process can be a
             // child, too. If it is none, the call returns at once.
             let reap = move || rustix::io::retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).is_ok();
-            let _ = thread::Builder::new().name("resolver-exit".into()).stack_size(64 << 10).spawn(reap);
+            let _ = thread::Builder::new().name("reaper".into()).stack_size(64 << 10).spawn(reap);
         }
-        Self { connection: Connection(stream), name, pidfd, names: None, sandboxes: BTreeMap::new() }
+        Self { connection: Connection(stream), name, pidfd, names: None, listeners: BTreeMap::new() }
     }
 
-    /// Sends a request. Returns the sandboxes in the answer.
-    async fn ask(&mut self, request: &Request, sockets: Option<&Sockets>) -> Result<Vec<Sandbox>, Error> {
+    /// Sends a request. Returns the listeners in the answer.
+    async fn ask(&mut self, request: &Request, sockets: Option<&Sockets>) -> Result<Vec<Listener>, Error> {
         let connection = &mut self.connection;
         let exchange = async {
             connection.send(request, sockets).await.map_err(Error::Silent)?;
@@ -308,26 +358,26 @@ impl Process {
                 match connection.receive(MAX_RESPONSE).await.map_err(Error::Silent)? {
                     (Response::Done, _) => return Ok(listed),
                     (Response::Failed(why), _) => return Err(Error::Refused(why)),
-                    (Response::Sandbox(key), Some(sockets)) if listed.len() < MAX_SANDBOXES => {
-                        listed.push(Sandbox { key, sockets, scope: Scope::default() });
+                    (Response::Listener(key), Some(sockets)) if listed.len() < MAX_LISTENERS => {
+                        listed.push(Listener { key, sockets, work: Work::Resolve(Scope::default()) });
                     }
-                    (Response::Sandbox(_), _) => return Err(Error::Silent(io::ErrorKind::InvalidData.into())),
+                    (Response::Listener(_), _) => return Err(Error::Silent(io::ErrorKind::InvalidData.into())),
                 }
             }
         };
         timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|elapsed| Error::Silent(elapsed.into()))?
     }
 
-    async fn list(&mut self) -> Result<Vec<Sandbox>, Error> {
+    async fn list(&mut self) -> Result<Vec<Listener>, Error> {
         let listed = self.ask(&Request::List, None).await?;
-        self.sandboxes = listed.iter().map(|sandbox| (sandbox.key.id.clone(), None)).collect();
+        self.listeners = listed.iter().map(|listener| (listener.key.id.clone(), None)).collect();
         Ok(listed)
     }
 
-    /// Sends the changes. The names come first: without them, the process would answer that a name does not exist.
-    async fn update(&mut self, names: &NameTable, sandboxes: &BTreeMap<String, Sandbox>) -> Result<(), Error> {
-        self.close_except(sandboxes).await?;
-        if sandboxes.is_empty() {
+    /// Sends the changes. The names come first: without them, the resolver would answer that a name does not exist.
+    async fn update(&mut self, names: &NameTable, listeners: &BTreeMap<String, Listener>) -> Result<(), Error> {
+        self.close_except(listeners).await?;
+        if listeners.is_empty() {
             return Ok(());
         }
         let replace = self.names.is_none();
@@ -336,20 +386,20 @@ impl Process {
             self.ask(&Request::Names { replace, changes }, None).await?;
         }
         self.names = Some(names.clone());
-        for (id, Sandbox { key, sockets, scope }) in sandboxes {
-            let confirmed = self.sandboxes.get(id).and_then(Option::as_ref);
-            if confirmed.is_none_or(|(namespace, known)| *namespace != key.namespace || known != scope) {
-                self.ask(&Request::Serve { sandbox: key.clone(), scope: scope.clone() }, Some(sockets)).await?;
-                self.sandboxes.insert(id.clone(), Some((key.namespace, scope.clone())));
+        for (id, Listener { key, sockets, work }) in listeners {
+            let confirmed = self.listeners.get(id).and_then(Option::as_ref);
+            if confirmed.is_none_or(|(namespace, known)| *namespace != key.namespace || known != work) {
+                self.ask(&Request::Serve { key: key.clone(), work: work.clone() }, Some(sockets)).await?;
+                self.listeners.insert(id.clone(), Some((key.namespace, work.clone())));
             }
         }
         Ok(())
     }
 
-    async fn close_except(&mut self, kept: &BTreeMap<String, Sandbox>) -> Result<(), Error> {
-        let closed: BTreeSet<String> = self.sandboxes.keys().filter(|id| !kept.contains_key(*id)).cloned().collect();
+    async fn close_except(&mut self, kept: &BTreeMap<String, Listener>) -> Result<(), Error> {
+        let closed: BTreeSet<String> = self.listeners.keys().filter(|id| !kept.contains_key(*id)).cloned().collect();
         for id in closed {
-            self.sandboxes.remove(&id);
+            self.listeners.remove(&id);
             self.ask(&Request::Close { id }, None).await?;
         }
         Ok(())
@@ -368,18 +418,18 @@ impl Process {
 }
 
 /// The sockets of a sandbox: the known ones if they are in its namespace, otherwise new ones.
-fn open(id: &str, namespace: &Namespace, known: Option<Sandbox>) -> Result<(SandboxKey, Sockets), ns::Error> {
-    let key = SandboxKey { id: id.to_owned(), namespace: namespace.id()?.inode };
+fn open_in_sandbox(id: &str, namespace: &Namespace, known: Option<Listener>) -> Result<(Key, Sockets), ns::Error> {
+    let key = Key { id: id.to_owned(), namespace: namespace.id()?.inode };
     if let Some(known) = known.filter(|known| known.key == key) {
         return Ok((key, known.sockets));
     }
     let (udp, tcp) = namespace.listeners(SocketAddr::from((DNS_ADDRESS, DNS_PORT)))?;
-    Ok((key, Sockets { udp: udp.into(), tcp: tcp.into() }))
+    Ok((key, Sockets { udp: Some(udp.into()), tcp: tcp.into() }))
 }
 
-fn spawn(directory: &Path, listener: UnixListener) -> io::Result<Option<Pid>> {
+fn spawn(role: Role, directory: &Path, listener: UnixListener) -> io::Result<Option<Pid>> {
     let mut command = Command::new(PROGRAM);
-    command.arg0("skep").arg("resolver").arg(directory).env_clear();
+    command.arg0("skep").arg(role.command()).arg(directory).env_clear();
     command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
     Ok(Some(Pid::from_child(&command.spawn()?)))
 }

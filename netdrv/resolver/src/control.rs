@@ -1,11 +1,12 @@
-//! The connection between the daemon and the resolver's process.
+//! The connection between the daemon and a process.
 //!
-//! A message is one byte, which may carry the two sockets of a sandbox, a length, and a JSON document. A daemon also
+//! A message is one byte, which may carry the sockets of a listener, a length, and a JSON document. A daemon also
 //! talks to the process of another version, so the framing, the responses, and the requests `List`, `Close` and `Stop`
 //! must never change. It sends the other requests only to a process of its own program.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::net::{
@@ -26,41 +27,51 @@ pub(crate) const MAX_RESPONSE: u32 = 4096;
 /// A message to the process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Send a [`Response::Sandbox`] for each sandbox.
+    /// Send a [`Response::Listener`] for each listener.
     List,
     /// Change the names. `replace`: the changes start from an empty table.
     Names { replace: bool, changes: NameChanges },
-    /// Answer the queries on the attached sockets. For a known namespace, only the scope changes.
-    Serve { sandbox: SandboxKey, scope: Scope },
-    /// Close the sockets of a sandbox.
+    /// Serve the attached sockets. For a known key, only the work changes.
+    Serve { key: Key, work: Work },
+    /// Close the sockets of a listener.
     Close { id: String },
-    /// Accept no more queries, answer the pending ones, and exit.
+    /// Accept no more queries and connections, finish the accepted ones, and exit.
     Stop,
 }
 
 /// A message of the process. `Done` or `Failed` ends the answer to a request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// A sandbox, with its sockets attached.
-    Sandbox(SandboxKey),
+    /// A listener, with its sockets attached.
+    Listener(Key),
     Done,
     /// Contains the reason.
     Failed(String),
 }
 
-/// Identifies the sockets of a sandbox.
+/// Identifies a listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SandboxKey {
+pub(crate) struct Key {
+    /// The id of the resolver's sandbox, or the proxy's address.
     pub(crate) id: String,
     /// The inode of its network namespace. A container that starts again has the same id and another namespace.
     pub(crate) namespace: u64,
 }
 
-/// The listening sockets in one sandbox.
+/// What a process does with the clients of a listener.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Work {
+    /// Answer DNS queries.
+    Resolve(Scope),
+    /// Connect them to this address.
+    Forward(SocketAddr),
+}
+
+/// The sockets of a listener.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    pub(crate) udp: OwnedFd,
     pub(crate) tcp: OwnedFd,
+    pub(crate) udp: Option<OwnedFd>,
 }
 
 /// One end of the connection. It is unusable after an error, and after a call was cancelled.
@@ -71,7 +82,8 @@ impl Connection {
     pub(crate) async fn send(&mut self, message: &impl Serialize, sockets: Option<&Sockets>) -> io::Result<()> {
         let document = serde_json::to_vec(message)?;
         let length = u32::try_from(document.len()).map_err(io::Error::other)?;
-        let fds = sockets.map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]);
+        let fds =
+            sockets.map(|sockets| [&sockets.tcp].into_iter().chain(&sockets.udp).map(AsFd::as_fd).collect::<Vec<_>>());
         let send_first_byte = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
             let mut control = SendAncillaryBuffer::new(&mut space);
@@ -107,7 +119,8 @@ impl Connection {
         }
         let mut document = vec![0; length as usize];
         self.0.read_exact(&mut document).await?;
-        let sockets = <[OwnedFd; 2]>::try_from(fds).ok().map(|[udp, tcp]| Sockets { udp, tcp });
+        let mut fds = fds.into_iter();
+        let sockets = fds.next().map(|tcp| Sockets { tcp, udp: fds.next() });
         Ok((serde_json::from_slice(&document)?, sockets))
     }
 

@@ -1,23 +1,26 @@
-//! The DNS resolver that containers reach at 127.0.0.11: one process for each node, which outlives the daemon.
+//! Two processes of a node that carry traffic and outlive the daemon: the DNS resolver that containers reach at
+//! 127.0.0.11, and the proxy for IPv6 clients of published ports.
 //!
-//! The daemon opens the sockets in each container's namespace, and passes them to the process with the names. The process
-//! has no privileges and can't open files. It answers with the last names that it received, also while no daemon runs.
+//! The daemon opens the listening sockets, and passes each to a process with its work. The processes have no privileges
+//! and can't open files. They continue with the last work and names that they received, also while no daemon runs.
 //!
-//! The next daemon fetches the sockets from the process. If it is another program, it passes them to a new process, and
-//! only then stops the old one. The sockets stay open all the time, so no query is lost.
+//! The next daemon fetches the sockets from a process. If it is another program, it passes them to a new process, and
+//! only then stops the old one. The sockets stay open all the time, so no query or connection is lost.
 //!
-//! [`run`] is the main function of the process. The network driver uses [`Client`]. [`reply()`] makes all decisions about
-//! a query, and is pure.
+//! [`run`] is the main function of the processes. The network driver uses [`Client`]. [`reply()`] makes all decisions
+//! about a DNS query, and is pure.
 
 #![forbid(unsafe_code)]
 
 mod client;
 mod control;
 mod process;
+mod proxy;
 mod reply;
 mod serve;
 mod upstream;
 
 pub use client::{Client, Error, Host};
-pub use process::run;
+pub use process::{Role, run};
+pub use proxy::PROXY_OWNER;
 pub use reply::{Reply, reply};

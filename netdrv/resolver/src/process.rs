@@ -1,10 +1,11 @@
-//! The resolver's process: gives up its privileges, and carries out the daemon's requests.
+//! A process: gives up its privileges, and carries out the daemon's requests.
 //!
-//! It exits on request, when it has no sandboxes, and when its directory was removed.
+//! It exits on request, when it has no listeners and connections, and when its directory was removed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener as StdListener;
 use std::path::Path;
@@ -16,32 +17,60 @@ use skep_net_plan::{NameTable, Scope};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::control::{Connection, MAX_REQUEST, Request, Response, SandboxKey, Sockets};
-use crate::serve;
+use crate::control::{Connection, Key, MAX_REQUEST, Request, Response, Sockets, Work};
+use crate::{proxy, serve};
 
 /// The id of the process's user and group.
 pub(crate) const NOBODY: u32 = 65_534;
 /// Connections of daemons that wait to be accepted.
 const BACKLOG: i32 = 16;
-/// How long the process waits for the next container after the last one. This saves a start for each `docker run`.
+/// How long the process waits for the next listener after the last one. This saves a start for each `docker run`.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(10);
 /// While no daemon is connected, the process checks at this interval that its directory exists.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long pending queries and open connections may delay the exit: longer than the deadline of upstream servers.
+/// How long DNS clients may delay the exit: longer than the deadline of upstream servers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The main function of `skep resolver DIRECTORY`. Standard input is the listener for the daemon. Call before the
-/// process has a second thread: the kernel changes the user of one thread only.
+/// The purpose of a process. Each has its own, so that the traffic of published ports does not delay DNS queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// Answers the DNS queries of containers.
+    Resolver,
+    /// Forwards IPv6 connections to published ports.
+    Proxy,
+}
+
+impl Role {
+    /// All roles.
+    pub const ALL: [Self; 2] = [Self::Resolver, Self::Proxy];
+
+    /// The argument of `skep` that runs the process, and the name of its directory.
+    #[must_use]
+    pub const fn command(self) -> &'static str {
+        match self {
+            Self::Resolver => "resolver",
+            Self::Proxy => "port-proxy",
+        }
+    }
+}
+
+/// The main function of `skep COMMAND DIRECTORY`. Standard input is the listener for the daemon. Call before the
+/// process has opened a file or has a second thread: the kernel changes the user of one thread only.
 ///
 /// # Errors
 /// The directory or the listener can't be used.
-pub fn run(directory: &Path) -> io::Result<()> {
+pub fn run(role: Role, directory: &Path) -> io::Result<()> {
+    // systemd passes the sockets of the API to the daemon without close-on-exec.
+    skep_net_kernel::inherited::close()?;
     // Signals to the daemon's session must not end this process.
     let _ = rustix::process::setsid();
-    let _ = rustix::thread::set_name(c"skep-resolver");
+    let _ = rustix::thread::set_name(match role {
+        Role::Resolver => c"skep-resolver",
+        Role::Proxy => c"skep-port-proxy",
+    });
     let listener = StdListener::from(rustix::stdio::stdin().try_clone_to_owned()?);
     // Otherwise the listener would stay open after `Stop`.
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
@@ -56,7 +85,7 @@ pub fn run(directory: &Path) -> io::Result<()> {
 
 /// Leaves the process with its sockets only. Its root becomes `directory`, which its user can't search.
 fn drop_privileges(directory: &Path) -> io::Result<()> {
-    // Each sandbox and each pending query needs descriptors.
+    // Each listener and each client needs descriptors.
     let files = rustix::process::getrlimit(Resource::Nofile);
     rustix::process::setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
     rustix::process::chroot(directory)?;
@@ -85,67 +114,94 @@ async fn refuse(listener: StdListener, why: String) -> io::Result<()> {
     connection.send(&Response::Failed(why), None).await
 }
 
-/// Serves one daemon after the other, until the resolver must exit. The listener must be non-blocking.
+/// Serves one daemon after the other, until the process must exit. The listener must be non-blocking.
 pub(crate) fn serve_daemons(listener: StdListener, directory: &File) -> io::Result<()> {
     runtime()?.block_on(async {
         let listener = UnixListener::from_std(listener)?;
-        let mut resolver = Resolver::default();
-        let mut last = None;
+        let mut server = Server::default();
         loop {
-            let Ok(accepted) = timeout(DIRECTORY_CHECK_INTERVAL, listener.accept()).await else {
-                if resolver.sandboxes.is_empty() || directory.metadata().is_ok_and(|found| found.nlink() == 0) {
-                    break;
-                }
-                continue;
+            let accepted = tokio::select! {
+                biased;
+                accepted = listener.accept() => accepted,
+                () = removed(directory) => return Ok(()),
+                () = server.unused() => break,
             };
             let Ok((stream, _)) = accepted else {
                 // Too many open files, for instance.
                 sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let mut connection = Connection(stream);
             // After an error, the daemon has ended or connects again.
-            if resolver.serve_daemon(&mut connection).await.is_ok() || resolver.sandboxes.is_empty() {
-                last = Some(connection);
+            if server.serve_daemon(Connection(stream)).await.is_ok() || server.is_unused() {
                 break;
             }
         }
         drop(listener);
-        let _ = timeout(DRAIN_TIMEOUT, resolver.drain()).await;
-        // The daemon may wait for the end of this connection.
-        drop(last);
+        tokio::select! {
+            () = server.drain() => {}
+            () = removed(directory) => {}
+        }
         Ok(())
     })
 }
 
+/// Waits until the directory was removed.
+async fn removed(directory: &File) {
+    while !directory.metadata().is_ok_and(|found| found.nlink() == 0) {
+        sleep(DIRECTORY_CHECK_INTERVAL).await;
+    }
+}
+
 #[derive(Default)]
-struct Resolver {
+struct Server {
     names: watch::Sender<NameTable>,
-    sandboxes: BTreeMap<String, Sandbox>,
+    listeners: BTreeMap<String, Listener>,
+    /// The connections of the proxy. They outlive their listener.
+    clients: TaskTracker,
     stop: CancellationToken,
 }
 
-struct Sandbox {
-    key: SandboxKey,
+struct Listener {
+    key: Key,
     sockets: Sockets,
-    scope: watch::Sender<Scope>,
+    state: State,
     task: AbortOnDropHandle<()>,
 }
 
-impl Resolver {
+enum State {
+    Resolves(watch::Sender<Scope>),
+    Forwards { to: SocketAddr, withdrawn: DropGuard },
+}
+
+impl Server {
+    fn is_unused(&self) -> bool {
+        self.listeners.is_empty() && self.clients.is_empty()
+    }
+
+    /// Waits until the process has had nothing to do for some time.
+    async fn unused(&self) {
+        if !self.listeners.is_empty() {
+            return std::future::pending().await;
+        }
+        sleep(UNUSED_TIMEOUT).await;
+        while !self.is_unused() {
+            sleep(UNUSED_TIMEOUT).await;
+        }
+    }
+
     /// Carries out the requests of one daemon. Returns `Ok` if the process must exit.
-    async fn serve_daemon(&mut self, connection: &mut Connection) -> io::Result<()> {
+    async fn serve_daemon(&mut self, mut connection: Connection) -> io::Result<()> {
         loop {
             let (request, sockets) = tokio::select! {
                 biased;
                 received = connection.receive::<Request>(MAX_REQUEST) => received?,
-                () = sleep(UNUSED_TIMEOUT), if self.sandboxes.is_empty() => return Ok(()),
+                () = self.unused() => return Ok(()),
             };
             let mut response = Response::Done;
             match request {
                 Request::List => {
-                    for sandbox in self.sandboxes.values() {
-                        connection.send(&Response::Sandbox(sandbox.key.clone()), Some(&sandbox.sockets)).await?;
+                    for listener in self.listeners.values() {
+                        connection.send(&Response::Listener(listener.key.clone()), Some(&listener.sockets)).await?;
                     }
                 }
                 Request::Names { replace, changes } => self.names.send_modify(|names| {
@@ -154,12 +210,18 @@ impl Resolver {
                     }
                     names.apply(changes);
                 }),
-                Request::Serve { sandbox, scope } => {
-                    if let Err(error) = self.serve(sandbox, scope, sockets) {
+                Request::Serve { key, work } => {
+                    if let Err(error) = self.serve(key, work, sockets) {
                         response = Response::Failed(error.to_string());
                     }
                 }
-                Request::Close { id } => drop(self.sandboxes.remove(&id)),
+                Request::Close { id } => {
+                    if let Some(Listener { task, .. }) = self.listeners.remove(&id) {
+                        // The daemon may bind the address again as soon as it has the response.
+                        task.abort();
+                        let _ = task.await;
+                    }
+                }
                 Request::Stop => {
                     self.stop.cancel();
                     let _ = connection.send(&response, None).await;
@@ -170,24 +232,52 @@ impl Resolver {
         }
     }
 
-    fn serve(&mut self, key: SandboxKey, scope: Scope, sockets: Option<Sockets>) -> io::Result<()> {
-        if let Some(known) = self.sandboxes.get(&key.id).filter(|known| known.key == key) {
-            known.scope.send_replace(scope);
-            return Ok(());
+    fn serve(&mut self, key: Key, work: Work, sockets: Option<Sockets>) -> io::Result<()> {
+        let known = self.listeners.get(&key.id).filter(|known| known.key == key).map(|known| &known.state);
+        match (known, &work) {
+            (Some(State::Resolves(known)), Work::Resolve(scope)) => {
+                known.send_replace(scope.clone());
+                return Ok(());
+            }
+            (Some(State::Forwards { to: known, .. }), Work::Forward(to)) if known == to => return Ok(()),
+            _ => {}
         }
         // The kernel drops the descriptors of a message if the receiver has too many.
         let sockets = sockets.ok_or(rustix::io::Errno::MFILE)?;
-        let scope = watch::Sender::new(scope);
-        let task = serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), self.stop.clone())?;
-        self.sandboxes.insert(key.id.clone(), Sandbox { key, sockets, scope, task });
+        let stop = self.stop.clone();
+        let (task, state) = match work {
+            Work::Resolve(scope) => {
+                let scope = watch::Sender::new(scope);
+                (serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), stop)?, State::Resolves(scope))
+            }
+            Work::Forward(to) => {
+                let withdrawn = CancellationToken::new();
+                let task = proxy::spawn(&sockets.tcp, to, self.clients.clone(), stop, withdrawn.clone())?;
+                (task, State::Forwards { to, withdrawn: withdrawn.drop_guard() })
+            }
+        };
+        self.listeners.insert(key.id.clone(), Listener { key, sockets, state, task });
         Ok(())
     }
 
-    /// Stops to receive queries, and waits until the received ones are answered.
+    /// Leaves new clients to the next process, and waits for the accepted ones. Connections to published ports have no
+    /// deadline: an upgrade must not cut them.
     async fn drain(self) {
         self.stop.cancel();
-        for sandbox in self.sandboxes.into_values() {
-            let _ = sandbox.task.await;
+        let mut tasks = Vec::new();
+        for Listener { state, task, .. } in self.listeners.into_values() {
+            if let State::Forwards { withdrawn, .. } = state {
+                withdrawn.disarm();
+            }
+            tasks.push(task);
         }
+        let finished = async {
+            for task in tasks {
+                let _ = task.await;
+            }
+        };
+        let _ = timeout(DRAIN_TIMEOUT, finished).await;
+        self.clients.close();
+        self.clients.wait().await;
     }
 }

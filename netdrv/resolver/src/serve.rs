@@ -48,7 +48,7 @@ pub(crate) fn spawn(
     scope: watch::Receiver<Scope>,
     stop: CancellationToken,
 ) -> io::Result<AbortOnDropHandle<()>> {
-    let udp = UdpSocket::from_std(sockets.udp.try_clone()?.into())?;
+    let udp = UdpSocket::from_std(sockets.udp.as_ref().ok_or(rustix::io::Errno::MFILE)?.try_clone()?.into())?;
     let tcp = TcpListener::from_std(sockets.tcp.try_clone()?.into())?;
     let pending = Arc::new(Semaphore::new(MAX_PENDING));
     let shared = Arc::new(ResolverState { names, scope, stop, pending, rotation: AtomicUsize::new(0) });

@@ -145,7 +145,7 @@ fn skep_is_installed_upgraded_and_removed() -> Result<()> {
 fn nothing_is_left(shell: &impl Fn(&str) -> Result<String>) -> Result<()> {
     let found = shell(
         "find /etc /usr/local /usr/bin /usr/share/man /usr/lib/systemd /var/lib /run -name '*skep*'; ls /sys/class/net | grep skep; \
-         ps -eo args | grep -E '^[^ ]*skep (daemon|shim|tunnel|resolver)'; nft list tables | grep skep; true",
+         ps -eo args | grep -E '^[^ ]*skep (daemon|shim|tunnel|resolver|port-proxy)'; nft list tables | grep skep; true",
     )?;
     ensure!(found.is_empty(), "left behind: {found}");
     Ok(())

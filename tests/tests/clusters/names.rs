@@ -1,6 +1,7 @@
-//! The DNS resolver of a node: which owner of a name it chooses, and that it outlives the daemon.
+//! The DNS resolver of a node: which owner of a name it chooses, and that it outlives the daemon, like the port proxy.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use skep_deploy::lab::Lab;
 use skep_deploy::lab::layout::{Layout, OUTSIDE};
 use skep_net_kernel::ns::Namespace;
 use skep_tests::lookups::{Lookups, lookup, namespaces};
-use skep_tests::{Cluster, DEADLINE, eventually, program};
+use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, eventually, program};
 
 fn skep(cluster: &Cluster, line: &str) -> Result<String> {
     Ok(cluster.skep("n1", &line.split(' ').collect::<Vec<_>>())?.trim().to_owned())
@@ -32,9 +33,13 @@ fn resolves(from: &Namespace, name: &str, expected: &[String]) -> Result<()> {
 
 /// The directories in the node's `/proc` of all resolvers, including those that were not reaped.
 fn resolvers(lab: &Lab) -> Result<Vec<PathBuf>> {
+    named(lab, "skep-resolver")
+}
+
+fn named(lab: &Lab, name: &str) -> Result<Vec<PathBuf>> {
     let processes = std::fs::read_dir(format!("/proc/{}/root/proc", lab.init("n1")?.pid))?;
-    let is_resolver = |path: &PathBuf| std::fs::read(path.join("comm")).is_ok_and(|name| name == b"skep-resolver\n");
-    Ok(processes.flatten().map(|entry| entry.path()).filter(is_resolver).collect())
+    let is_named = |path: &PathBuf| std::fs::read_to_string(path.join("comm")).is_ok_and(|own| own.trim() == name);
+    Ok(processes.flatten().map(|entry| entry.path()).filter(is_named).collect())
 }
 
 /// Waits until the node has one resolver, which is not `former`.
@@ -126,6 +131,48 @@ fn names_are_resolved_without_a_daemon_and_while_the_resolver_is_replaced() -> R
         [] => Ok(()),
         all => bail!("{all:?}"),
     })?;
+    cluster.down()
+}
+
+#[test]
+fn ipv6_connections_to_published_ports_outlive_the_daemon_and_its_program() -> Result<()> {
+    let mut cluster = Cluster::up("portproxy", 1, 1)?;
+    cluster.load_shell("n1")?;
+    skep(&cluster, "run --detach --name echo --publish 7000:7 busybox nc -ll -p 7 -e cat")?;
+    let node = Namespace::open(Path::new(&format!("/proc/{}/ns/net", cluster.lab.init("n1")?.pid)))?;
+    let echo = |mut stream: &std::net::TcpStream| -> Result<()> {
+        stream.set_read_timeout(Some(DEADLINE))?;
+        stream.write_all(b"x")?;
+        Ok(stream.read_exact(&mut [0])?)
+    };
+    let connect = || {
+        let stream = node.tcp_connect((Ipv6Addr::LOCALHOST, 7000).into(), REQUEST_TIMEOUT)?;
+        echo(&stream).map(|()| stream)
+    };
+    let proxies = |lab: &Lab, count: usize| {
+        eventually("the processes of the proxy", || match named(lab, "skep-port-proxy")? {
+            all if all.len() == count => Ok(()),
+            all => bail!("{all:?}, expected {count}"),
+        })
+    };
+    let first = eventually("an answer", connect)?;
+    cluster.lab.kill_daemon("n1")?;
+    echo(&first)?;
+    connect()?;
+
+    let other = tempfile::tempdir()?;
+    std::fs::copy(program("skep")?, other.path().join("skep"))?;
+    cluster.lab.set_program("n1", &other.path().join("skep"))?;
+    cluster.lab.restart("n1")?;
+    // The old process ends with its last connection.
+    proxies(&cluster.lab, 2)?;
+    connect()?;
+    echo(&first)?;
+    drop(first);
+    proxies(&cluster.lab, 1)?;
+    // The proxy's own listener does not count as another program on the port.
+    skep(&cluster, "restart --time 0 echo")?;
+    eventually("an answer of the restarted container", connect)?;
     cluster.down()
 }
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, PoisonError};
 
 use skep_net_plan::Protocol;
 
@@ -20,14 +19,6 @@ const NO_PEER: &str = "07";
 /// The kernel's list of SCTP sockets, and the state of a listening socket in it.
 const SCTP_LIST: &str = "/proc/self/net/sctp/eps";
 const SCTP_LISTENS: &str = "10";
-
-/// The sockets of this daemon's proxies for IPv6 clients. They belong to ports that containers publish.
-static OWN: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
-
-/// Sets the sockets that do not count as listeners.
-pub(super) fn set_own(sockets: BTreeSet<u64>) {
-    *OWN.lock().unwrap_or_else(PoisonError::into_inner) = sockets;
-}
 
 /// A port of the node: its address (`None` = all), protocol and number.
 pub type NodePort = (Option<IpAddr>, Protocol, u16);
@@ -56,9 +47,8 @@ impl Listeners {
             if let Ok(file) = fs::File::open(path) {
                 let _ = file.take(MAX_LIST).read_to_end(&mut text);
             }
-            let own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
             let text = String::from_utf8_lossy(&text);
-            for (port, socket) in listed(protocol, &text).filter(|(_, (_, socket))| !own.contains(socket)) {
+            for (port, socket) in listed(protocol, &text) {
                 all.0.entry(port).or_default().push(socket);
             }
         }
@@ -109,7 +99,9 @@ fn tcp_or_udp(line: &str) -> Option<(&str, u16, Socket)> {
     let mut fields = line.split_ascii_whitespace();
     let (address, port) = fields.nth(1)?.split_once(':')?;
     let state = fields.nth(1)?;
-    let socket = fields.nth(5)?.parse().ok()?;
+    // The listeners of the proxy for IPv6 clients belong to ports that containers publish.
+    fields.nth(3).filter(|owner| owner.parse() != Ok(skep_netdrv::PROXY_OWNER))?;
+    let socket = fields.nth(1)?.parse().ok()?;
     let port = u16::from_str_radix(port, 16).ok().filter(|port| *port != 0)?;
     Some((state, port, (ipv4_of(address)?, socket)))
 }
@@ -201,7 +193,8 @@ mod tests {
     const TCP6: &str = "  sl  local_address                         remote_address                        st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 00000000000000000000000000000000:0016 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 555 1 0000000000000000 100 0 0 10 0
    1: 00000000000000000000000001000000:1F91 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 666 1 0000000000000000 100 0 0 10 0
-   2: 0000000000000000FFFF00000100007F:1F92 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 777 1 0000000000000000 100 0 0 10 0";
+   2: 0000000000000000FFFF00000100007F:1F92 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 777 1 0000000000000000 100 0 0 10 0
+   3: 00000000000000000000000000000000:1F93 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000 65533        0 778 1 0000000000000000 100 0 0 10 0";
     const UDP: &str = "   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops
   12: 00000000:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 888 2 0000000000000000 0
   13: 0100007F:9C41 0100007F:0035 01 00000000:00000000 00:00000000 00000000     0        0 999 2 0000000000000000 0";

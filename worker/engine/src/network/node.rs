@@ -19,9 +19,8 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 use crate::is_local;
-use crate::network::proxy::{self, Proxies};
 use crate::network::swarm::SwarmNetworks;
-use crate::network::{attach, ipv6};
+use crate::network::{attach, ipv6, proxy};
 
 /// The underlay MTU that is assumed outside of a swarm.
 const LOCAL_MTU: u32 = 1500;
@@ -217,6 +216,7 @@ fn merge(parts: &Parts) -> Option<Desired> {
     for (id, added) in &added_to_tasks {
         desired.attachments.get_mut(id).into_iter().for_each(|sandbox| extend(Arc::make_mut(sandbox), added));
     }
+    desired.proxies = proxy::wanted(local, &desired);
     Some(desired)
 }
 
@@ -277,7 +277,6 @@ struct Inner {
     resumes: AtomicBool,
     /// Networks without containers are about to be removed from the kernel.
     forgets: AtomicBool,
-    proxies: Proxies,
 }
 
 impl NodeNetwork {
@@ -300,8 +299,7 @@ impl NodeNetwork {
         let parts = Mutex::new(Parts { swarm, ..Parts::default() });
         let (addresses, managers, resumes) = (watch::Sender::new(()), watch::Sender::new(None), in_swarm.into());
         let forgets = AtomicBool::new(false);
-        let proxies = Proxies::new();
-        Ok(Self(Arc::new(Inner { driver, sandboxes, parts, desired, addresses, managers, resumes, forgets, proxies })))
+        Ok(Self(Arc::new(Inner { driver, sandboxes, parts, desired, addresses, managers, resumes, forgets })))
     }
 
     /// The driver, for sandboxes and their state.
@@ -454,7 +452,8 @@ impl NodeNetwork {
 
     /// The TCP ports at which the node also answers IPv6 clients.
     pub fn ipv6_ports(&self) -> BTreeSet<u16> {
-        self.0.proxies.ports()
+        let status = self.0.driver.status().borrow().clone();
+        status.proxies.iter().filter(|from| from.ip().is_unspecified()).map(SocketAddr::port).collect()
     }
 
     /// The user's container that publishes a port of this node, on all of its addresses or on one.
@@ -468,12 +467,8 @@ impl NodeNetwork {
     fn change<T>(&self, change: impl FnOnce(&mut Parts) -> T) -> T {
         let mut parts = self.parts();
         let done = change(&mut parts);
-        let desired = merge(&parts);
-        if let Some(local) = &parts.local {
-            self.0.proxies.show(local, desired.as_ref());
-        }
         // Sent under the lock, so that an earlier change can't overwrite a later change.
-        if let Some(desired) = desired {
+        if let Some(desired) = merge(&parts) {
             self.0.desired.send_if_modified(|current| {
                 let changed = **current != desired;
                 if changed {
