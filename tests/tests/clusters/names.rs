@@ -73,7 +73,7 @@ fn names_are_resolved_without_a_daemon_and_while_the_resolver_is_replaced() -> R
     let upstream = outside.udp_socket((Ipv4Addr::UNSPECIFIED, 53).into())?;
     std::thread::spawn(move || serve_upstream(&upstream));
     cluster.web(1)?;
-    skep(&cluster, "network create local")?;
+    skep(&cluster, "network create --driver bridge local")?;
     let run = format!("run --detach --network local --dns {} --name", cluster.lab.address(OUTSIDE)?);
     skep(&cluster, &format!("{run} first whoami"))?;
     let container = inside(&cluster, "first")?;
@@ -199,9 +199,10 @@ fn the_own_stack_comes_first_and_links_follow_their_container() -> Result<()> {
         resolves(&app, name, &[expected])?;
     }
 
+    let docker = |line: String| skep_tests::docker(&cluster.lab, "n1", None, &line.split(' ').collect::<Vec<_>>());
     // Compose projects, as `docker compose` labels them.
-    skep(&cluster, "network create local")?;
-    skep(&cluster, "network create wiki_default")?;
+    skep(&cluster, "network create --driver bridge local")?;
+    skep(&cluster, "network create --driver bridge wiki_default")?;
     let member = "--label com.docker.compose.project=wiki --label com.docker.compose.service";
     skep(&cluster, "run --detach --name foreign --network local --network-alias db whoami")?;
     skep(
@@ -209,13 +210,12 @@ fn the_own_stack_comes_first_and_links_follow_their_container() -> Result<()> {
         &format!("run --detach --name wiki-db {member}=db --network wiki_default --network-alias db whoami"),
     )?;
     skep(&cluster, &format!("run --detach --name wiki-app {member}=app --network local whoami"))?;
-    skep(&cluster, "network connect wiki_default wiki-app")?;
+    docker("network connect wiki_default wiki-app".to_owned())?;
     let app = inside(&cluster, "wiki-app")?;
     resolves(&app, "db", &lookup(&app, "wiki-db", false)?)?;
 
     // The linked container is created later, and then replaced by one with another address.
     for network in ["local", "proxy"] {
-        let docker = |line: String| skep_tests::docker(&cluster.lab, "n1", None, &line.split(' ').collect::<Vec<_>>());
         docker(format!("run --detach --name from-{network} --network {network} --link target:db whoami"))?;
         let from = inside(&cluster, &format!("from-{network}"))?;
         for round in ["one", "two"] {
