@@ -66,6 +66,7 @@ impl Inner {
                 () = tokio::time::sleep_until(next_check) => {}
             }
             let now = self.metrics();
+            self.pool.set_addresses(now.membership_config.nodes().map(|(id, node)| (*id, node.addr.clone())).collect());
             next_check = self.send_heartbeat(&now, &mut next_heartbeat).await;
             let silence = activity.borrow_and_update().silence();
             let has_no_quorum = self.has_no_quorum(&now);

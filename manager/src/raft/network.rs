@@ -101,8 +101,13 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 }
 
 impl PeerClient {
+    /// The manager's current address. A leader of the library keeps its clients when the address of a member changes.
+    fn address(&self) -> String {
+        self.pool.address_of(self.target).unwrap_or_else(|| self.address.clone())
+    }
+
     fn client(&self, purpose: Purpose) -> RpcResult<(RaftClient<Connection>, Arc<Health>)> {
-        self.pool.client(&self.address, purpose).map_err(|e| Unreachable::new(&e).into())
+        self.pool.client(&self.address(), purpose).map_err(|e| Unreachable::new(&e).into())
     }
 
     /// Makes a unary call. If the answer arrives after the library's deadline, it still proves that the connection works.
@@ -144,12 +149,12 @@ impl PeerClient {
         if status.metadata().contains_key(SUPERSEDED_KEY) && self.pool.record_superseded() {
             tracing::warn!(
                 peer.id = self.target,
-                peer.address = self.address,
+                peer.address = self.address(),
                 "another manager reports that it has created a new cluster without this one"
             );
         }
         if status.code() == tonic::Code::PermissionDenied {
-            self.pool.record_refusal(&self.address, status);
+            self.pool.record_refusal(&self.address(), status);
         }
         rpc_error(status)
     }

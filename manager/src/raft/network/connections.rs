@@ -1,6 +1,6 @@
 //! The connections to the other managers, and the calls on them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::base::BoxFuture;
 use skep_proto::v1::raft_client::RaftClient;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
@@ -111,6 +111,8 @@ type ConnectionKey = (String, Purpose);
 pub(crate) struct ConnectionPool {
     connect: Connect,
     open: Mutex<HashMap<ConnectionKey, (Connection, Arc<Health>)>>,
+    /// The addresses of the members, by Raft id.
+    addresses: watch::Sender<BTreeMap<u64, String>>,
     /// Unfinished calls. They are aborted when the pool is dropped.
     calls: Mutex<JoinSet<()>>,
     /// One of the states below.
@@ -137,6 +139,7 @@ impl ConnectionPool {
         Self {
             connect,
             open: Mutex::new(HashMap::new()),
+            addresses: watch::Sender::default(),
             calls: Mutex::default(),
             superseded: AtomicU8::new(NOT_SUPERSEDED),
             refusal: Mutex::new(None),
@@ -147,6 +150,16 @@ impl ConnectionPool {
     /// See [`Dialer::port`].
     pub(crate) fn port(&self, address: &str) -> BoxFuture<'static, PortState> {
         (self.connect.port)(address)
+    }
+
+    /// Sets the addresses of the members.
+    pub(crate) fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
+        self.addresses.send_replace(addresses);
+    }
+
+    /// The current address of a member.
+    pub(super) fn address_of(&self, id: u64) -> Option<String> {
+        self.addresses.borrow().get(&id).cloned()
     }
 
     /// Aborts all calls.
