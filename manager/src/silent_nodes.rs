@@ -88,11 +88,14 @@ fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a 
     })
 }
 
-/// Whether the machine of `node` has joined the swarm again as another node. Then the other node would answer the probe.
+/// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
+/// node would answer the probe.
 fn has_successor(state: &State, node: &Node) -> bool {
     let address = |node: &Node| node.description.as_ref().map(|d| d.data_path_address.clone());
     let created = |node: &Node| node.meta.map_or(0, |meta| meta.created_ns);
-    state.nodes().any(|other| other.id != node.id && address(other) == address(node) && created(other) > created(node))
+    let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
+    let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
+    state.nodes().any(|other| other.id != node.id && address(other) == address(node) && is_later(other))
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.
