@@ -213,7 +213,8 @@ impl Cluster {
         if let Some(service) = self.services.iter().find(|service| is_named(service, "Spec.Name")) {
             return Some(self.service(service));
         }
-        if let Some(node) = self.nodes.iter().find(|node| is_named(node, "Description.Hostname")) {
+        let by_id = self.nodes.iter().find(|node| node["ID"] == name);
+        if let Some(node) = by_id.or_else(|| self.nodes.iter().find(|node| is_named(node, "Description.Hostname"))) {
             let name = node.text("Description.Hostname");
             let mut text = node_problem(node).map_or_else(|| format!("node {name} is ready"), |(problem, _)| problem);
             text.push('\n');
@@ -252,6 +253,11 @@ pub(crate) async fn run(client: &Client, name: Option<&str>, all: bool) -> Resul
     let max_lines = if all { usize::MAX } else { MAX_LINES };
     let cluster = Cluster::read(client).await?;
     let Some(name) = name else { return output::raw(cluster.summary(changes::width(), max_lines).as_bytes()) };
+    let is_service = cluster.services.iter().any(|service| service["Spec"]["Name"] == name);
+    if !is_service && cluster.nodes.iter().any(|node| node["Description"]["Hostname"] == name) {
+        // The managers refuse a name that several nodes have.
+        client.get(&format!("/nodes/{}", escape(name)), &[]).await?;
+    }
     if let Some(text) = cluster.about(name) {
         return output::raw(text.as_bytes());
     }

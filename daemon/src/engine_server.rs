@@ -8,13 +8,14 @@ use std::io;
 use std::pin::Pin;
 
 use futures::{FutureExt, Stream, StreamExt};
+use skep_api::facilities::NodeConnection;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
 use skep_proto::v1::ApiData;
 use skep_proto::v1::node_api_client::NodeApiClient;
 use skep_proto::v1::node_api_server::NodeApi;
 use skep_worker::Worker;
-use tokio::io::{AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWriteExt, DuplexStream, WriteHalf};
 use tokio::sync::mpsc;
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::metadata::MetadataValue;
@@ -136,21 +137,25 @@ impl EngineServer {
 ///
 /// # Errors
 /// The node can't be reached, or refuses the call.
-pub(crate) async fn connect(channel: Channel, proofs: Vec<(u64, Vec<u8>)>) -> Result<DuplexStream, Status> {
-    let (connection, peer) = tokio::io::duplex(BUFFER);
-    let (output, input) = tokio::io::split(peer);
+pub(crate) async fn connect(channel: Channel, proofs: Vec<(u64, Vec<u8>)>) -> Result<NodeConnection, Status> {
+    let (writer, output) = tokio::io::duplex(BUFFER);
     let mut request = Request::new(send(output));
     for (raft_id, proof) in proofs {
         let value = [&raft_id.to_be_bytes()[..], &proof].concat();
         request.metadata_mut().append_bin(PROOF_KEY, MetadataValue::from_bytes(&value));
     }
-    let incoming = NodeApiClient::new(channel).open_connection(request).await?.into_inner();
-    tokio::spawn(receive(incoming, input));
-    Ok(connection)
+    let mut client = NodeApiClient::new(channel).max_decoding_message_size(2 * BUFFER);
+    let incoming = client.open_connection(request).await?.into_inner().map(|message| match message {
+        Ok(ApiData { data }) if !data.is_empty() => Ok(data),
+        // The text of the node's error is not trusted, and endless empty messages would keep this node busy.
+        Ok(_) | Err(_) => Err(io::Error::from(io::ErrorKind::ConnectionAborted)),
+    });
+    let reader: Pin<Box<dyn AsyncRead + Send>> = Box::pin(StreamReader::new(incoming));
+    Ok(tokio::io::join(reader, writer))
 }
 
 /// The bytes that one end of a connection writes, as messages.
-fn send(output: ReadHalf<DuplexStream>) -> impl Stream<Item = ApiData> + Send {
+fn send(output: impl AsyncRead + Send + 'static) -> impl Stream<Item = ApiData> + Send {
     // Reading from memory does not fail.
     ReaderStream::with_capacity(output, BUFFER).filter_map(async |read| Some(ApiData { data: read.ok()? })).boxed()
 }

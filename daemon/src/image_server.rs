@@ -41,6 +41,10 @@ const MAX_AUTHORIZATIONS: usize = 10_000;
 /// The bytes of a chunk, and the chunks that wait for the network.
 const CHUNK_SIZE: usize = 256 << 10;
 const QUEUED_CHUNKS: usize = 4;
+/// The most layers that are sent to one node at a time. Each takes a thread, also while the node does not read.
+const MAX_TRANSFERS: usize = 32;
+/// Size limit of a request in bytes. It has two digests or a name.
+const MAX_REQUEST: usize = 4 << 10;
 
 /// The gRPC services for other nodes.
 pub(crate) struct NodeServices {
@@ -77,7 +81,9 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let announcements = AnnouncementServer { worker: worker.clone(), holder: holder.clone(), announced };
     let announcements = ManagerAddressServer::new(announcements);
     let engine = EngineService { engine, holder: holder.clone(), worker: worker.clone(), managers: managers.clone() };
-    let images = ImagesServer::new(ImageServer { store, worker, managers, authorized: Mutex::default() });
+    let images =
+        ImageServer { store, worker, managers, authorized: Mutex::default(), transfers: parking_lot::Mutex::default() };
+    let images = ImagesServer::new(images).max_decoding_message_size(MAX_REQUEST);
     let routes =
         Routes::new(images).add_service(ports).add_service(NodeApiServer::new(engine)).add_service(announcements);
     let routes = routes.add_service(crate::clock_server::service());
@@ -94,9 +100,22 @@ struct ImageServer {
     managers: ManagerCheck,
     /// When a manager confirmed that a node may get an image. The key is the node id and the image digest.
     authorized: Mutex<HashMap<(String, String), Instant>>,
+    /// By node id. Each transfer to the node has a clone.
+    transfers: parking_lot::Mutex<HashMap<String, Arc<()>>>,
 }
 
 impl ImageServer {
+    /// Counts a transfer to a node until the result is dropped.
+    fn begin_transfer(&self, node_id: String) -> Result<Arc<()>, Status> {
+        let mut transfers = self.transfers.lock();
+        transfers.retain(|_, running| Arc::strong_count(running) > 1);
+        let running = transfers.entry(node_id).or_default();
+        if Arc::strong_count(running) > MAX_TRANSFERS {
+            return Err(Status::resource_exhausted(format!("it already sends {MAX_TRANSFERS} layers to this node")));
+        }
+        Ok(Arc::clone(running))
+    }
+
     async fn authorize<T>(&self, request: &Request<T>, digest: &str) -> Result<(), Status> {
         let key = (require_node(request)?.node_id, digest.to_owned());
         let known = |authorized: &HashMap<_, Instant>| {
@@ -152,6 +171,7 @@ impl Images for ImageServer {
         let GetBlobRequest { image_digest, digest, offset } = request.get_ref().clone();
         self.authorize(&request, &image_digest).await?;
         let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
+        let transfer = self.begin_transfer(require_node(&request)?.node_id)?;
         let reader = self
             .blocking(move |store| {
                 let layers = store.documents(&image)?.layers(&skep_image::Limits::default())?;
@@ -164,7 +184,10 @@ impl Images for ImageServer {
             .await?;
         let (pieces, stream) = mpsc::channel(QUEUED_CHUNKS);
         // Ends after the last chunk, or when the client closes the stream.
-        tokio::task::spawn_blocking(move || send_chunks(reader, offset, &pieces));
+        tokio::task::spawn_blocking(move || {
+            send_chunks(reader, offset, &pieces);
+            drop(transfer);
+        });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

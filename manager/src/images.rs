@@ -47,7 +47,6 @@ impl Images {
 
     /// Asks the leader where a node can get an image.
     pub(crate) async fn locate(&self, request: LocateImageRequest) -> Result<LocateImageResponse, Status> {
-        check(&request.digest)?;
         let Some(mut leader) = self.leader()? else { return Ok(self.decide(&request)) };
         let answer = tokio::time::timeout(DEADLINE, leader.locate_image(request)).await;
         answer.map_err(|_| Status::unavailable("the leader did not answer"))?.map(tonic::Response::into_inner)
@@ -55,7 +54,6 @@ impl Images {
 
     /// Tells the leader that a node has an image, or that it could not get it.
     pub(crate) async fn report(&self, request: ReportImageRequest) -> Result<(), Status> {
-        check(&request.digest)?;
         let Some(mut leader) = self.leader()? else {
             self.locator().report(Instant::now(), &request.digest, &request.node_id, request.present);
             return Ok(());
@@ -66,7 +64,6 @@ impl Images {
 
     /// Allows a node to get an image if one of its tasks uses the image, or if the node is a manager.
     pub(crate) async fn authorize(&self, request: &AuthorizeImageRequest) -> Result<(), Status> {
-        check(&request.digest)?;
         let mut applied = self.control.store.applied();
         let assigned = async {
             while !is_authorized(&self.control.store.view().state, &request.node_id, &request.digest) {
@@ -169,15 +166,6 @@ impl Images {
     }
 }
 
-/// Refuses invalid digests. The leader stores digests, so their length must be limited.
-fn check(digest: &str) -> Result<(), Status> {
-    let hex = digest.strip_prefix("sha256:").unwrap_or_default();
-    if hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Ok(());
-    }
-    Err(Status::invalid_argument("the digest of an image is sha256: and 64 hexadecimal digits"))
-}
-
 fn is_authorized(state: &State, node_id: &str, digest: &str) -> bool {
     if state.managers().any(|node| node.id == node_id) {
         return true;
@@ -189,18 +177,4 @@ fn is_authorized(state: &State, node_id: &str, digest: &str) -> bool {
             skep_proto::image::digest(container) == Some(digest) || mounted.any(|mount| mount.source.ends_with(digest))
         })
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_digests_are_accepted() {
-        let digest = format!("sha256:{:064x}", 15);
-        assert!(check(&digest).is_ok());
-        for text in ["", "sha256:", &digest[7..], &digest[..70], &format!("{digest}0"), &digest.replace('f', "/")] {
-            assert!(check(text).is_err(), "{text}");
-        }
-    }
 }

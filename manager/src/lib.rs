@@ -466,7 +466,8 @@ impl Manager {
             images: Arc::clone(&self.images),
             control: self.control.clone(),
         };
-        let dispatcher = DispatcherServer::new(dispatcher).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let dispatcher =
+            DispatcherServer::new(dispatcher).max_decoding_message_size(skep_plan::untrusted::MAX_MESSAGE_BYTES);
         let peers = PeersServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let members = raft_auth::MemberAuthorizer::new(Arc::clone(&self.store), Arc::clone(&self.control.dialer));
         let raft = self.raft.service(Arc::new(members));
@@ -475,8 +476,10 @@ impl Manager {
         let caller_check = |callers| CallerCheck { store: Arc::clone(&self.store), callers };
         let mut raft_check = caller_check(Callers::Managers);
         let raft_check = move |request| raft_check.call(request).map(raft_auth::keep_proof);
+        let (mut node_check, sessions) = (caller_check(Callers::Nodes), Arc::clone(&self.dispatcher));
+        let node_check = move |request| sessions.admit(node_check.call(request)?);
         Routes::new(InterceptedService::new(control, caller_check(Callers::Managers)))
-            .add_service(InterceptedService::new(dispatcher, caller_check(Callers::Nodes)))
+            .add_service(InterceptedService::new(dispatcher, node_check))
             .add_service(InterceptedService::new(peers, caller_check(Callers::Managers)))
             .add_service(InterceptedService::new(raft, raft_check))
             .add_service(InterceptedService::new(ca, caller_check(Callers::Any)))

@@ -1,6 +1,8 @@
 //! Provides the images of this node's tasks. An image with a digest is copied from another node that has it, according
 //! to a manager. If no node has the image, one node pulls it from the registry, and the others wait for that node.
 
+mod answers;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,12 +11,12 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use skep_image::reference::by_content;
-use skep_image::{Digest, Fetched, Reference};
+use skep_image::{Digest, Reference};
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::{
-    AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, GetImageRequest,
-    GetImageResponse, ImageHolder, LocateImageRequest, ReportImageRequest,
+    AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, ImageHolder,
+    LocateImageRequest, ReportImageRequest,
 };
 use skep_registry::{Chunks, Credentials, Error, KeyedLocks, Origin, Progress, Registries, RemoteImage};
 use tokio::sync::watch;
@@ -39,8 +41,6 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(600);
 const FETCH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many requests without an answer from a manager, the node uses the registry.
 const MAX_UNANSWERED: u32 = 10;
-/// The largest manifest and configuration of an image, in bytes.
-const MAX_MESSAGE: usize = 64 << 20;
 
 /// Provides the images of this node's tasks.
 pub(crate) struct Images {
@@ -189,7 +189,7 @@ impl Images {
     }
 
     fn node(&self, node: &ImageHolder) -> Result<ImagesClient<Channel>, String> {
-        Ok(ImagesClient::new(self.channel(node)?).max_decoding_message_size(MAX_MESSAGE))
+        self.channel(node).map(ImagesClient::new)
     }
 
     /// A channel to the services that another node provides to its swarm.
@@ -279,16 +279,14 @@ impl Images {
     }
 
     async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), String> {
-        let (address, mut client) = (address_of(holder)?, self.node(holder)?);
-        let request = GetImageRequest { digest: digest.to_string() };
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.get_image(request)).await;
-        let answer =
-            answer.map_err(|_| "it does not answer".to_owned())?.map_err(|status| status.message().to_owned())?;
-        let image = documents(answer.into_inner(), name.pinned(digest.clone()));
+        let (address, channel) = (address_of(holder)?, self.channel(holder)?);
+        let answer = answers::documents(channel.clone(), digest, name.pinned(digest.clone()));
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| "it does not answer".to_owned())?;
+        let image = answer.map_err(|status| answers::error_text(&status))?;
         if !image.is_named_by(digest) {
             return Err("it sent another image".to_owned());
         }
-        let origin = Holder { address, client, image: digest.to_string() };
+        let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
         let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
         self.registries.pull(found, &Progress::default()).await.map(drop).map_err(|error| error.to_string())
     }
@@ -310,19 +308,6 @@ fn address_of(node: &ImageHolder) -> Result<String, String> {
     match node.address.parse() {
         Ok(ip) => Ok(std::net::SocketAddr::new(ip, PORT).to_string()),
         Err(_) => Err(format!("{:?} is not an address", node.address)),
-    }
-}
-
-fn documents(answer: GetImageResponse, name: Reference) -> Fetched {
-    let manifest = answer.manifest.unwrap_or_default();
-    Fetched {
-        indexes: answer.indexes.into_iter().map(|index| (index.content.to_vec(), index.media_type)).collect(),
-        manifest: manifest.content.to_vec(),
-        manifest_type: manifest.media_type,
-        config: answer.config.to_vec(),
-        references: Vec::new(),
-        pinned: vec![name],
-        in_registry: answer.in_registry,
     }
 }
 
@@ -350,14 +335,15 @@ impl Origin for Holder {
             let node = self.address.clone();
             let lost = move |status: Status| Error::Unreachable {
                 registry: node.clone(),
-                why: status.message().to_owned(),
-                refused: false,
+                why: answers::error_text(&status),
+                // Another attempt would be as slow.
+                refused: status.code() == tonic::Code::DeadlineExceeded,
             };
             let mut client = self.client.clone();
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.get_blob(request)).await;
             let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer")));
             let pieces = answer.map_err(&lost)?.into_inner();
-            Ok((from, pieces.map(move |piece| piece.map(|piece| piece.data).map_err(&lost)).boxed()))
+            Ok((from, answers::blob(pieces).map(move |piece| piece.map_err(&lost)).boxed()))
         })
     }
 }

@@ -361,8 +361,13 @@ impl Worker {
     }
 
     /// The first program or container on other nodes that uses one of these ports, with the id of its node.
-    pub async fn port_owner_on(&self, nodes: Vec<ImageHolder>, ports: &[PortConfig]) -> Option<(String, PortOwner)> {
-        ports::elsewhere(&self.0.images, nodes, ports).await
+    pub async fn port_owner_on(
+        &self,
+        nodes: Vec<ImageHolder>,
+        ports: &[PortConfig],
+        pick: ports::PickOwner,
+    ) -> Option<(String, PortOwner)> {
+        ports::elsewhere(&self.0.images, nodes, ports, pick).await
     }
 
     /// Looks up an image name on nodes that may have built or loaded the image. The newest image counts.

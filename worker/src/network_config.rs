@@ -148,14 +148,14 @@ impl ConfigBuilder {
         for id in changed.networks {
             match self.groups.network(&id) {
                 Some((assigned, peers)) => {
-                    let made = network(assigned, peers, &self.facts.node_id).map(Arc::new);
+                    let made = network(assigned, peers, &self.facts).map(Arc::new);
                     self.networks.insert(id, made);
                 }
                 None => drop(self.networks.remove(&id)),
             }
         }
         for id in changed.services {
-            match self.groups.service(&id).and_then(|group| service(&id, group)) {
+            match self.groups.service(&id).and_then(|group| service(&id, group, self.facts.underlay.address)) {
                 Some(made) => drop(self.services.insert(id.clone(), Arc::new(self.with_own_address(made)))),
                 None => drop(self.services.remove(&id)),
             }
@@ -221,16 +221,22 @@ fn publishes_ports(task: &v1::Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
 
+/// The address of another node. `None` if this node, with the address `own`, can't send to it: the kernel refuses an address of
+/// the other IP version, and that error would stop the changes of the whole network.
+fn underlay_address(reported: &str, own: IpAddr) -> Option<IpAddr> {
+    reported.parse().ok().filter(|address: &IpAddr| address.is_ipv4() == own.is_ipv4())
+}
+
 /// Returns `None` if the subnet or this node's own address on it is invalid.
-fn network(assigned: &NetworkAssignment, peers: &ById, node_id: &str) -> Option<Network> {
+fn network(assigned: &NetworkAssignment, peers: &ById, facts: &Facts) -> Option<Network> {
     let peers = peers.values().filter_map(|item| match &item.kind {
         Some(Kind::Peer(peer)) => Some(peer),
         _ => None,
     });
-    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == node_id);
+    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == facts.node_id);
     let peer = |p: &v1::NetworkPeer| {
         let peer = Peer {
-            underlay: p.data_path_address.parse().ok()?,
+            underlay: underlay_address(&p.data_path_address, facts.underlay.address)?,
             balancer: p.balancer.parse().ok()?,
             tunnel_key: p.tunnel_key.as_ref().try_into().ok(),
             path_mtu: Some(p.path_mtu).filter(|mtu| *mtu != 0),
@@ -264,7 +270,7 @@ fn network(assigned: &NetworkAssignment, peers: &ById, node_id: &str) -> Option<
 }
 
 /// Returns `None` if no network of this node has the service, although tasks of it may be there.
-fn service(id: &str, group: &ServiceGroup) -> Option<Service> {
+fn service(id: &str, group: &ServiceGroup, own: IpAddr) -> Option<Service> {
     let assigned = group.networks.iter().filter_map(|(network, item)| match &item.kind {
         Some(Kind::Service(service)) => Some((network, service)),
         _ => None,
@@ -280,7 +286,7 @@ fn service(id: &str, group: &ServiceGroup) -> Option<Service> {
         name: first.name.clone(),
         networks: assigned.iter().map(reached).collect(),
         ports: first.all_ports().filter(|p| p.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
-        endpoints: group.endpoints.values().filter_map(endpoint).collect(),
+        endpoints: group.endpoints.values().filter_map(|networks| endpoint(networks, own)).collect(),
     })
 }
 
@@ -319,13 +325,13 @@ fn ranges(port: &v1::PortConfig) -> Vec<IpNet> {
 }
 
 /// Combines the endpoints of one task on all its networks.
-fn endpoint(networks: &ById) -> Option<Endpoint> {
+fn endpoint(networks: &ById, own: IpAddr) -> Option<Endpoint> {
     let mut found: Option<Endpoint> = None;
     for (network, item) in networks {
         let Some(Kind::Endpoint(assigned)) = &item.kind else { continue };
         let endpoint = match &mut found {
             Some(endpoint) => endpoint,
-            None => found.insert(endpoint_without_addresses(assigned)?),
+            None => found.insert(endpoint_without_addresses(assigned, own)?),
         };
         if let Ok(address) = assigned.address.parse::<Ipv4Addr>() {
             endpoint.addresses.insert(network.clone(), address);
@@ -334,13 +340,13 @@ fn endpoint(networks: &ById) -> Option<Endpoint> {
     found
 }
 
-fn endpoint_without_addresses(assigned: &ServiceEndpoint) -> Option<Endpoint> {
+fn endpoint_without_addresses(assigned: &ServiceEndpoint, own: IpAddr) -> Option<Endpoint> {
     Some(Endpoint {
         task_id: assigned.task_id.clone(),
         name: assigned.name.clone(),
         hostname: assigned.hostname.clone(),
         node_id: assigned.node_id.clone(),
-        underlay: assigned.data_path_address.parse().ok()?,
+        underlay: underlay_address(&assigned.data_path_address, own)?,
         ready: assigned.ready,
         addresses: BTreeMap::new(),
     })

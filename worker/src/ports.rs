@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::stream;
 use skep_engine::{Engine, listeners};
 use skep_proto::v1::ports_client::PortsClient;
-use skep_proto::v1::{FindPortOwnersRequest, ImageHolder, PortConfig, PortOwner};
+use skep_proto::v1::{FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder, PortConfig, PortOwner};
 
 use crate::images::Images;
 use crate::network_config;
@@ -18,6 +18,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most nodes that are asked at once.
 const MAX_PARALLEL: usize = 64;
+/// Size limit of an answer in bytes: enough for the most ports that a service can publish.
+const MAX_ANSWER: usize = 256 << 10;
+
+/// Validates a node's answer, and picks the owner of one of the given ports.
+pub(crate) type PickOwner = fn(FindPortOwnersResponse, &[PortConfig]) -> Option<PortOwner>;
 
 /// The owners of these ports on this node.
 pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> Vec<PortOwner> {
@@ -34,12 +39,13 @@ pub(crate) async fn elsewhere(
     images: &Images,
     nodes: Vec<ImageHolder>,
     ports: &[PortConfig],
+    pick: PickOwner,
 ) -> Option<(String, PortOwner)> {
     let ask = |node: ImageHolder| async move {
-        let mut client = PortsClient::new(images.channel(&node).ok()?);
+        let mut client = PortsClient::new(images.channel(&node).ok()?).max_decoding_message_size(MAX_ANSWER);
         let answer = client.find_port_owners(FindPortOwnersRequest { ports: ports.to_vec() });
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
-        Some((node.node_id, answer.owners.into_iter().next()?))
+        Some((node.node_id, pick(answer, ports)?))
     };
     let mut answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_PARALLEL);
     let first = async {

@@ -30,8 +30,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(900);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// While tasks are starting, reports are delayed by this time, because each report costs all managers a log entry.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
-/// The most statuses in one report.
-const REPORT_SIZE: usize = 1000;
+/// The most statuses in one report. With the longest errors, they fit into the 2 MiB that managers accept.
+const REPORT_SIZE: usize = 400;
 /// The pause after no known manager opened a session. Doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);

@@ -62,10 +62,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let targets: Targets =
         programs.iter().map(|program| (program.architecture.to_owned(), program.digest.clone())).collect();
     let mut members = read(client).await?;
-    for name in &args.nodes {
-        ensure!(members.iter().any(|member| is_named(member, name)), "No such node: {name}");
-    }
-    let chosen = |member: &UpgradeNode| args.nodes.is_empty() || args.nodes.iter().any(|name| is_named(member, name));
+    let ids = args.nodes.iter().map(|name| id_of(&members, name)).collect::<Result<Vec<_>>>()?;
+    let chosen = |member: &UpgradeNode| ids.is_empty() || ids.contains(&member.id);
     if args.plan {
         return show(&members, &targets, chosen);
     }
@@ -111,8 +109,18 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     line(format!("{current} of {} nodes have the program; {} got it now", members.len(), replaced.len()))
 }
 
-fn is_named(member: &UpgradeNode, name: &str) -> bool {
-    member.id == name || member.name == name
+/// The id of the node with this id or host name.
+fn id_of(members: &[UpgradeNode], name: &str) -> Result<String> {
+    if members.iter().any(|member| member.id == name) {
+        return Ok(name.to_owned());
+    }
+    let named: Vec<&str> =
+        members.iter().filter(|member| member.name == name).map(|member| member.id.as_str()).collect();
+    ensure!(
+        named.len() <= 1,
+        Hinted::new(format!("node {name} is ambiguous: it matches {}", named.join(", ")), "use the node's id")
+    );
+    named.first().map(|id| (*id).to_owned()).with_context(|| format!("No such node: {name}"))
 }
 
 /// Reads the nodes of the swarm and their programs.

@@ -131,7 +131,7 @@ fn scope_name(scope: Scope) -> &'static str {
     }
 }
 
-fn out(event: &Event) -> Value {
+pub(super) fn out(event: &Event) -> Value {
     let mut value = json!({
         "Type": event.kind, "Action": event.action,
         "Actor": { "ID": event.id, "Attributes": event.attributes },

@@ -16,7 +16,7 @@ use skep_proto::v1::{
     control_server,
 };
 use skep_registry::Distribution;
-use tokio::io::DuplexStream;
+use tokio::io::{AsyncRead, DuplexStream};
 use tonic::Status;
 
 use super::ApiError;
@@ -194,11 +194,20 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// The nodes of the swarm; empty on workers.
     fn nodes(&self) -> Vec<EngineNode>;
 
+    /// The node with this id or host name.
+    ///
+    /// # Errors
+    /// No node has the name, or it is ambiguous.
+    fn node(&self, name: &str) -> Result<EngineNode, ApiError>;
+
+    /// The containers of tasks whose ids start with `prefix`.
+    fn task_containers(&self, prefix: &str) -> Vec<TaskContainer>;
+
     /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
     fn task_container(&self, reference: &str) -> Option<TaskContainer>;
 
     /// Opens a connection to the Engine API of another node.
-    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>>;
+    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>>;
 
     /// Finds the newest image of this name that the other managers built or loaded. `None` on workers.
     fn find_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<Distribution>>;
@@ -219,6 +228,9 @@ pub struct EngineNode {
     /// Whether it is this node.
     pub is_self: bool,
 }
+
+/// A connection to the Engine API of another node. Dropping it ends the call that carries it, whatever that node does.
+pub type NodeConnection = tokio::io::Join<Pin<Box<dyn AsyncRead + Send>>, DuplexStream>;
 
 /// The container of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

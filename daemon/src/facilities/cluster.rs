@@ -6,12 +6,12 @@ use futures::future::BoxFuture;
 use skep_image::Digest;
 use skep_proto::v1::{NetworkAssignment, PortConfig};
 use skep_registry::Distribution;
-use tokio::io::DuplexStream;
 
 use crate::node::Node;
 use skep_api::ApiError;
 use skep_api::facilities::{
-    Cluster, Control, EngineNode, Import, Init, Join, OtherNodes, Refused, Restore, Restored, TaskContainer,
+    Cluster, Control, EngineNode, Import, Init, Join, NodeConnection, OtherNodes, Refused, Restore, Restored,
+    TaskContainer,
 };
 
 /// Provides the swarm membership to the API.
@@ -74,11 +74,19 @@ impl OtherNodes for ClusterFacility {
         super::engines::nodes(&self.0)
     }
 
+    fn node(&self, name: &str) -> Result<EngineNode, ApiError> {
+        super::engines::named_node(&self.0, name)
+    }
+
+    fn task_containers(&self, prefix: &str) -> Vec<TaskContainer> {
+        super::engines::task_containers(&self.0, prefix)
+    }
+
     fn task_container(&self, reference: &str) -> Option<TaskContainer> {
         super::engines::task_container(&self.0, reference)
     }
 
-    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<DuplexStream, ApiError>> {
+    fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>> {
         Box::pin(super::engines::connect(&self.0, node))
     }
 

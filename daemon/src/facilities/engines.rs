@@ -4,10 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use skep_api::ApiError;
-use skep_api::facilities::{EngineNode, TaskContainer};
-use skep_proto::v1::{NodeState, Task, TaskState};
+use skep_api::facilities::{EngineNode, NodeConnection, TaskContainer};
+use skep_common::{Hinted, text};
+use skep_proto::id::task_container_id;
+use skep_proto::v1::{self, Task, TaskState};
+use skep_state::FindError;
 use skep_worker::images::PORT;
-use tokio::io::DuplexStream;
 
 use crate::engine_server;
 use crate::identity::{self, Dialer};
@@ -16,6 +18,8 @@ use crate::node::Node;
 /// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't be reached, and
 /// a second attempt still succeeds with a round trip of 600 ms.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+/// The most characters of the error with which a node refuses a connection.
+const MAX_ERROR_CHARS: usize = 512;
 /// The shortest part of an id that identifies a task or container: lists show that many characters.
 const SHORT_ID: usize = 12;
 
@@ -23,19 +27,44 @@ const SHORT_ID: usize = 12;
 pub(crate) fn nodes(node: &Node) -> Vec<EngineNode> {
     let (Some(member), Some(manager)) = (node.member(), node.manager()) else { return Vec::new() };
     let (own, state) = (member.node_id(), manager.store().view().state);
-    // A machine that has joined again has the host name of its former node. Names find the first node.
-    let mut nodes: Vec<_> = state.nodes().collect();
-    nodes.sort_by_key(|node| node.status().state() == NodeState::Down);
-    let nodes = nodes.into_iter().map(|node| {
-        let description = node.description.clone().unwrap_or_default();
-        EngineNode {
-            id: node.id.clone(),
-            name: description.hostname,
-            address: description.data_path_address,
-            is_self: node.id == own,
+    state.nodes().map(|node| engine_node(node, &own)).collect()
+}
+
+fn engine_node(node: &v1::Node, own_id: &str) -> EngineNode {
+    let v1::NodeDescription { hostname, data_path_address, .. } = node.description();
+    EngineNode {
+        id: node.id.clone(),
+        name: hostname.clone(),
+        address: data_path_address.clone(),
+        is_self: node.id == own_id,
+    }
+}
+
+/// The node with this id or host name. The start of an id is not enough: clients try `nginx` and `a/b` as containers, too.
+pub(crate) fn named_node(node: &Node, name: &str) -> Result<EngineNode, ApiError> {
+    let unknown = || ApiError::not_found(format!("No such node: {name}"));
+    let (Some(member), Some(manager)) = (node.member(), node.manager()) else { return Err(unknown()) };
+    let state = manager.store().view().state;
+    let is_named = |node: &v1::Node| node.id == name || node.description().hostname == name;
+    match state.find_node(name) {
+        Ok(found) if is_named(&found) => Ok(engine_node(&found, &member.node_id())),
+        Err(error @ FindError::Ambiguous { .. }) if state.nodes().any(|node| is_named(node)) => {
+            let hint = "use the node's id; `skep node rm ID` removes a node that is gone";
+            Err(ApiError::bad_request(Hinted::new(format!("node {name} is {error}"), hint)))
         }
+        Ok(_) | Err(_) => Err(unknown()),
+    }
+}
+
+/// The containers of tasks whose ids start with `prefix`.
+pub(crate) fn task_containers(node: &Node, prefix: &str) -> Vec<TaskContainer> {
+    let Some(manager) = node.manager() else { return Vec::new() };
+    let state = manager.store().view().state;
+    let containers = state.tasks().filter_map(|task| {
+        let id = &task.status().container.as_ref()?.container_id;
+        id.starts_with(prefix).then(|| TaskContainer { node_id: task.node_id.clone(), container_id: id.clone() })
     });
-    nodes.collect()
+    containers.collect()
 }
 
 /// The container of the task with this name or id.
@@ -44,23 +73,26 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
     find(state.tasks().map(AsRef::as_ref), reference)
 }
 
-/// Of several tasks in a slot, the newest one that runs has precedence.
+/// Of several tasks in a slot, the newest one that runs has precedence. Only what managers have decided counts: a node could report
+/// that its former task runs for ever, with any time, and older managers stored any id of a container.
 fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<TaskContainer> {
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
     let found = tasks.filter_map(|task| {
         let status = task.status.as_ref()?;
         let container = status.container.as_ref().filter(|container| !container.container_id.is_empty())?;
-        let is_running = status.state() == TaskState::Running;
+        let is_running = status.state() == TaskState::Running && task.desired_state() <= TaskState::Running;
         let in_slot = || task.name.strip_suffix(&task.id).and_then(|name| name.strip_suffix('.')) == Some(reference);
-        let is_named = task.name == reference || is_short(&task.id) || is_short(&container.container_id);
-        (is_named || is_running && in_slot()).then_some((is_running, status.at_ns, task, container))
+        let is_named = task.name == reference
+            || is_short(&task.id)
+            || (is_short(&container.container_id) && is_short(&task_container_id(&task.id)));
+        (is_named || is_running && in_slot()).then_some((is_running, task))
     });
-    let (.., task, container) = found.max_by_key(|(is_running, at_ns, ..)| (*is_running, *at_ns))?;
-    Some(TaskContainer { node_id: task.node_id.clone(), container_id: container.container_id.clone() })
+    let (_, task) = found.max_by_key(|(is_running, task)| (*is_running, task.meta().created_ns))?;
+    Some(TaskContainer { node_id: task.node_id.clone(), container_id: task_container_id(&task.id) })
 }
 
 /// Opens a connection to the Engine API of another node.
-pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<DuplexStream, ApiError> {
+pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<NodeConnection, ApiError> {
     let EngineNode { id, name, address, .. } = other;
     let unreachable = |why: &str| ApiError::unavailable(format!("node {name} ({address}) can't be reached: {why}"));
     let member = node.member().ok_or_else(|| unreachable("this node is in no swarm"))?;
@@ -71,24 +103,24 @@ pub(crate) async fn connect(node: &Node, other: &EngineNode) -> Result<DuplexStr
     let proofs = member.manager().map(|manager| manager.proofs()).unwrap_or_default();
     engine_server::connect(channel, proofs).await.map_err(|status| {
         let cause = identity::connection_error(&status).or_else(|| identity::explain(&status));
-        unreachable(cause.as_deref().unwrap_or(status.message()))
+        unreachable(&text::message(cause.as_deref().unwrap_or(status.message()), MAX_ERROR_CHARS))
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::v1::{ContainerStatus, TaskStatus};
+    use skep_proto::v1::{ContainerStatus, Meta, TaskStatus};
 
     use super::*;
 
     #[test]
     fn tasks_are_found_by_names_and_ids() {
-        let task = |slot: u64, id: &str, at_ns, state: TaskState| Task {
+        let task = |slot: u64, id: &str, created_ns, state: TaskState| Task {
             id: id.repeat(25),
             name: format!("web.{slot}.{}", id.repeat(25)),
             node_id: format!("node-{id}"),
+            meta: Some(Meta { created_ns, ..Meta::default() }),
             status: Some(TaskStatus {
-                at_ns,
                 state: state.into(),
                 container: Some(ContainerStatus { container_id: id.repeat(64), ..ContainerStatus::default() }),
                 ..TaskStatus::default()
@@ -100,6 +132,7 @@ mod tests {
             task(2, "b", 5, TaskState::Failed),
             task(2, "c", 3, TaskState::Running),
             task(2, "d", 4, TaskState::Running),
+            Task { desired_state: TaskState::Shutdown.into(), ..task(3, "e", 9, TaskState::Running) },
         ];
         for (reference, expected) in [
             ("web.1", Some("node-a")),

@@ -1,5 +1,6 @@
 //! Finds the program or container that uses a port which a service wants to publish on every node.
 
+use skep_plan::untrusted::{self, Checked};
 use skep_proto::v1::{ImageHolder, NodeState, PortConfig};
 
 use crate::node::Node;
@@ -20,7 +21,8 @@ pub(crate) async fn owner(node: &Node, ports: Vec<PortConfig>) -> Option<(u32, S
         let address = other.description.as_ref()?.data_path_address.clone();
         Some(ImageHolder { node_id: other.id.clone(), address })
     });
-    let (node_id, found) = worker.port_owner_on(others.collect(), &ports).await?;
+    let pick = |answer, asked: &[PortConfig]| untrusted::port_owner(answer, asked).map(Checked::into_inner);
+    let (node_id, found) = worker.port_owner_on(others.collect(), &ports, pick).await?;
     let name = state.node(&node_id).and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
     Some((found.port, format!("{} on node {}", found.owner, name.unwrap_or(node_id))))
 }

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use skep_proto::v1::{Node, Placement, Platform, Role};
+use skep_proto::v1::{Node, NodeState, Placement, Platform, Role};
 use skep_state::subnet::{parse_address, parse_subnet};
 
 /// The node property that a constraint compares.
@@ -73,6 +73,16 @@ impl Constraint {
             _ => return None,
         };
         Some(ParseError { text: text.to_owned(), why })
+    }
+
+    /// The ids of the nodes that `node.hostname==NAME` selects. Nodes that are down do not count: their machines often have joined
+    /// again. Empty for other constraints.
+    pub(crate) fn named_nodes<'a>(&self, state: &'a skep_state::State) -> Vec<&'a str> {
+        if self.key != NodeProperty::Hostname || !self.equal {
+            return Vec::new();
+        }
+        let named = state.nodes().filter(|node| self.matches(node) && node.status().state() != NodeState::Down);
+        named.map(|node| node.id.as_str()).collect()
     }
 
     fn is_address(&self) -> bool {

@@ -5,7 +5,7 @@
 //! which the leader proposes to the managers' log. A new leader continues from the state, because the planner needs no other
 //! memory.
 //!
-//! [`assignment`] computes what each node receives, and [`validate`] checks requests of clients.
+//! [`assignment`] computes what each node receives, [`validate`] checks requests of clients, and [`untrusted`] the messages of nodes.
 #![forbid(unsafe_code)]
 
 mod allocate;
@@ -30,6 +30,7 @@ pub mod rotation;
 pub mod runs;
 mod schedule;
 mod slots;
+pub mod untrusted;
 pub mod update;
 pub mod validate;
 pub mod versions;

@@ -22,8 +22,6 @@ use super::token::{JoinToken, Validity};
 use crate::clocks;
 use crate::peer::{self, Address, Peer};
 
-/// Longest host name on Linux.
-const MAX_HOSTNAME_CHARS: usize = 64;
 /// The number of subnets of a new node that are checked.
 const MAX_NETWORKS: usize = 32;
 /// Metadata key of [`Reason`].
@@ -185,7 +183,7 @@ impl CaService {
             role,
             availability: request.availability(),
             address,
-            hostname: request.hostname.chars().take(MAX_HOSTNAME_CHARS).collect(),
+            hostname: skep_plan::untrusted::hostname(&request.hostname),
             networks: request.networks.iter().take(MAX_NETWORKS).cloned().collect(),
         };
         self.registry.register(node).await?;

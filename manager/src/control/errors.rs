@@ -95,7 +95,11 @@ pub(crate) fn find(kind: ObjectKind, reference: &str, error: &FindError) -> Stat
         }
         FindError::Ambiguous { candidates } => {
             let text = format!("{kind_name} {reference} is ambiguous: it matches {}", candidates.join(", "));
-            Status::invalid_argument(Hinted::new(text, "use more characters of the id"))
+            let hint = match kind {
+                ObjectKind::Node => "use the node's id; `skep node rm ID` removes a node that is gone",
+                _ => "use more characters of the id",
+            };
+            Status::invalid_argument(Hinted::new(text, hint))
         }
     }
 }

@@ -1,9 +1,8 @@
 //! Attaches containers that users run (`docker run`) to attachable overlay networks. Each attachment is a hidden service with
 //! one task on the container's node, so that it gets an address and all nodes learn it, as for other tasks.
 
-use prost::Message as _;
 use skep_common::Hinted;
-use skep_proto::id;
+use skep_plan::untrusted::Checked;
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{
     Annotations, AttachContainerRequest, AttachContainerResponse, CreateServiceRequest, EndpointSpec, GetRequest,
@@ -12,9 +11,6 @@ use skep_proto::v1::{
 use tonic::{Request, Status};
 
 use crate::control::{Control, InProcess};
-
-/// Size limit for the names and labels of an attached container.
-const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 /// A request with this manager's own permissions. Workers may not call the cluster's API.
 fn as_manager<T>(message: T) -> Request<T> {
@@ -27,19 +23,9 @@ fn as_manager<T>(message: T) -> Request<T> {
 pub(super) async fn attach(
     control: &Control,
     node_id: &str,
-    request: AttachContainerRequest,
+    request: Checked<AttachContainerRequest>,
 ) -> Result<AttachContainerResponse, Status> {
-    if !id::is_id(&request.service_id) {
-        return Err(Status::invalid_argument("the attachment of a container to a network needs a new id"));
-    }
-    if request.encoded_len() > MAX_REQUEST_BYTES {
-        let text = format!("the names and labels of a container on a network have more than {MAX_REQUEST_BYTES} bytes");
-        return Err(Status::invalid_argument(text));
-    }
-    let container = &request.container_id;
-    if container.len() != 64 || !container.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err(Status::invalid_argument("a container's id has 64 hexadecimal digits"));
-    }
+    let request = request.into_inner();
     let network =
         control.get_network(as_manager(GetRequest { reference: request.network.clone() })).await?.into_inner();
     if !network.spec().attachable {

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_plan::untrusted;
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, TaskLogsRequest};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
 
 use super::Dispatcher;
@@ -15,6 +17,9 @@ use crate::log_queue::{self, Receiver, Sender, WeakSender};
 
 /// How long a worker may take until its stream begins.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a worker may send no line of a log that is not followed. It may have to search a large file.
+const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often an open subscription is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,6 +34,8 @@ const MAX_OPEN: usize = 256;
 #[derive(Debug)]
 struct Subscription {
     reader: Sender,
+    /// The reader waits for future lines, so a stream may be silent.
+    follow: bool,
     /// Nodes whose streams have not ended, with their requested tasks.
     pending: BTreeMap<String, BTreeSet<String>>,
     /// The nodes among them whose streams have begun.
@@ -42,40 +49,58 @@ pub(crate) struct Subscriptions(Arc<Mutex<HashMap<String, Subscription>>>);
 impl Subscriptions {
     /// Forwards the stream of a worker to the reader of the subscription.
     pub(super) async fn publish(&self, node_id: &str, mut stream: Streaming<PublishLogsRequest>) -> Result<(), Status> {
-        let mut subscription = None;
+        let closed = || Status::not_found("this log subscription is closed");
+        let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.message()).await.map_err(|_| closed())?;
+        let Some(mut message) = first? else { return Ok(()) };
+        let id = message.subscription_id.clone();
+        let (follow, mut asked) = self.begin(&id, node_id).ok_or_else(closed)?;
+        let mut deadline = Instant::now() + LINE_TIMEOUT;
         let outcome = loop {
-            let message = match stream.message().await {
-                Ok(Some(message)) => message,
-                Ok(None) => break Ok(()),
-                Err(status) => break Err(status),
+            let batch = match untrusted::log_batch(message, node_id, &mut asked) {
+                Ok(batch) => batch.into_inner(),
+                Err(error) => break Err(super::refused(error)),
             };
-            subscription.get_or_insert_with(|| message.subscription_id.clone());
-            let mut batch = message.batch;
-            let Some(reader) = self.accept(&message.subscription_id, node_id, batch.as_mut()) else {
-                break Err(Status::not_found("this log subscription is closed"));
-            };
-            let Some(batch) = batch else { continue };
-            match tokio::time::timeout(READER_TIMEOUT, reader.send(batch)).await {
-                Ok(Ok(())) => {}
-                _ => break Err(Status::cancelled("the reader has closed this log subscription")),
+            let Some(reader) = self.reader(&id, node_id) else { break Err(closed()) };
+            if !batch.lines.is_empty() || !batch.failures.is_empty() {
+                if !matches!(tokio::time::timeout(READER_TIMEOUT, reader.send(batch)).await, Ok(Ok(()))) {
+                    break Err(Status::cancelled("the reader has closed this log subscription"));
+                }
+                deadline = Instant::now() + LINE_TIMEOUT;
             }
+            // The reader's stream must be able to end while this node is silent.
+            drop(reader);
+            let next = if follow { Ok(stream.message().await) } else { timeout_at(deadline, stream.message()).await };
+            message = match next {
+                Ok(Ok(None)) => break Ok(()),
+                Ok(Err(status)) => break Err(status),
+                Ok(Ok(Some(message))) if follow || Instant::now() < deadline => message,
+                Ok(Ok(Some(_))) | Err(_) => {
+                    let message = format!("the node sent no line for {LINE_TIMEOUT:?}");
+                    self.fail(
+                        |this, pending, _| (this == id && pending.contains_key(node_id)).then(|| node_id.to_owned()),
+                        &message,
+                    );
+                    break Err(Status::deadline_exceeded(message));
+                }
+            };
         };
-        if let Some(id) = subscription {
-            self.finish(&id, node_id);
-        }
+        self.finish(&id, node_id);
         outcome
     }
 
-    /// The reader for a batch of a node. Removes everything from the batch that the node was not asked for.
-    fn accept(&self, id: &str, node_id: &str, batch: Option<&mut LogBatch>) -> Option<Sender> {
+    /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's tasks.
+    fn begin(&self, id: &str, node_id: &str) -> Option<(bool, BTreeSet<String>)> {
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let subscription = open.get_mut(id)?;
-        let asked = subscription.pending.get(node_id)?;
-        if let Some(batch) = batch {
-            restrict(batch, node_id, asked);
-        }
-        subscription.begun.insert(node_id.to_owned());
-        Some(subscription.reader.clone())
+        let asked = subscription.pending.get(node_id)?.clone();
+        let is_first = subscription.begun.insert(node_id.to_owned());
+        is_first.then_some((subscription.follow, asked))
+    }
+
+    /// The reader of a subscription, while it waits for the node.
+    fn reader(&self, id: &str, node_id: &str) -> Option<Sender> {
+        let open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        open.get(id).filter(|found| found.pending.contains_key(node_id)).map(|found| found.reader.clone())
     }
 
     /// The stream of a node has ended. The last one ends the subscription.
@@ -119,15 +144,6 @@ impl Subscriptions {
     }
 }
 
-/// Removes lines of tasks that the node was not asked for, and sets the node's id from its certificate.
-fn restrict(batch: &mut LogBatch, node_id: &str, asked: &BTreeSet<String>) {
-    batch.covered_task_ids.clear();
-    batch.lines.retain(|line| asked.contains(&line.task_id));
-    batch.failures.retain(|failure| asked.contains(&failure.task_id));
-    batch.lines.iter_mut().for_each(|line| node_id.clone_into(&mut line.node_id));
-    batch.failures.iter_mut().for_each(|failure| node_id.clone_into(&mut failure.node_id));
-}
-
 impl Dispatcher {
     /// Reads the logs of those of the given tasks whose nodes are connected to this manager.
     ///
@@ -158,7 +174,15 @@ impl Dispatcher {
                 )));
             }
             let (reader, pending) = (reader.clone(), by_node.clone());
-            open.insert(id.clone(), Subscription { reader, pending, begun: BTreeSet::new() });
+            open.insert(
+                id.clone(),
+                Subscription {
+                    reader,
+                    follow: request.options.is_some_and(|options| options.follow),
+                    pending,
+                    begun: BTreeSet::new(),
+                },
+            );
         }
         for (node_id, tasks) in &by_node {
             let subscription =
@@ -179,7 +203,7 @@ impl Dispatcher {
     /// Reports failures for workers whose stream does not begin, and closes the subscription at all workers when the reader
     /// closes the stream. Has only a weak sender, so that the stream ends together with the last worker's.
     async fn watch_subscription(&self, id: &str, nodes: &[String], reader: WeakSender) {
-        let begin_until = tokio::time::Instant::now() + FIRST_BATCH_TIMEOUT;
+        let begin_until = Instant::now() + FIRST_BATCH_TIMEOUT;
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         loop {
             tokio::select! {
@@ -192,12 +216,12 @@ impl Dispatcher {
             if reader.is_closed() {
                 break;
             }
-            if tokio::time::Instant::now() > begin_until {
+            if Instant::now() > begin_until {
                 self.subscriptions.fail(
                     |this, pending, begun| {
                         (this == id).then(|| pending.keys().find(|n| !begun.contains(*n)).cloned()).flatten()
                     },
-                    "the node did not answer within 5 s",
+                    "the node did not answer within 20 s",
                 );
             }
         }
@@ -208,37 +232,5 @@ impl Dispatcher {
                 let _ = session.to_worker.try_send(Ok(close));
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use skep_proto::v1::LogLine;
-
-    use super::*;
-
-    #[test]
-    fn a_node_can_send_only_lines_of_its_requested_tasks() {
-        let subscriptions = Subscriptions::default();
-        let (reader, _lines) = log_queue::queue();
-        let pending = [("n".to_owned(), BTreeSet::from(["own".to_owned()]))].into();
-        let subscription = Subscription { reader, pending, begun: BTreeSet::new() };
-        subscriptions.0.lock().unwrap_or_else(PoisonError::into_inner).insert("s".into(), subscription);
-        let line = |task: &str| LogLine { task_id: task.into(), node_id: "else".into(), ..LogLine::default() };
-        let failure = |task: &str| LogFailure { task_id: task.into(), node_id: "else".into(), ..LogFailure::default() };
-        let mut batch = LogBatch {
-            lines: vec![line("other"), line("own")],
-            failures: vec![failure("own"), failure("other")],
-            covered_task_ids: vec!["other".into()],
-        };
-        assert!(subscriptions.accept("s", "n", Some(&mut batch)).is_some());
-        let own = LogBatch {
-            lines: vec![LogLine { node_id: "n".into(), ..line("own") }],
-            failures: vec![LogFailure { node_id: "n".into(), ..failure("own") }],
-            covered_task_ids: Vec::new(),
-        };
-        assert_eq!(batch, own);
-        assert!(subscriptions.accept("s", "else", Some(&mut batch)).is_none(), "this node was not asked");
-        assert!(subscriptions.accept("t", "n", None).is_none());
     }
 }

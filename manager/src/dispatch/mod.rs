@@ -2,28 +2,29 @@
 //! from its own applied state (`skep_plan::assignment`), and forwards the worker's reports to the leader.
 //!
 //! Managers have a worker too. The node id is taken from the caller's certificate, so that a node can report only about
-//! itself.
+//! itself. Each message passes [`skep_plan::untrusted`] before it is used.
 
 mod attachments;
 mod feed;
 pub(crate) mod generations;
 pub(crate) mod heartbeat;
 mod logs;
+mod quota;
 pub(crate) mod relay;
 mod session;
 
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use prost::Message;
+use skep_plan::untrusted::{self, Checked, Registration, Source, Untrusted};
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
-    DetachContainerRequest, DetachContainerResponse, LocateImageRequest, LocateImageResponse, NodeBeat, NodeChange,
-    NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest, ReportImageResponse,
-    ReportRequest, ReportResponse, SessionMessage, SessionRequest, TaskStatusReport, dispatcher_server,
-    session_message,
+    DetachContainerRequest, DetachContainerResponse, LocateImageRequest, LocateImageResponse, Node, NodeBeat,
+    NodeChange, NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest,
+    ReportImageResponse, ReportRequest, ReportResponse, SessionMessage, SessionRequest, TaskStatus, TaskStatusReport,
+    dispatcher_server, session_message,
 };
 use skep_state::State;
 use tokio::sync::mpsc;
@@ -43,18 +44,10 @@ use generations::GenerationTracker;
 use relay::{Item, Relay};
 
 pub(crate) use logs::Subscriptions;
+use quota::{CallPermit, Quotas};
 
 /// The number of messages that can wait for a slow worker.
 const SESSION_QUEUE_SIZE: usize = 64;
-
-/// The number of task statuses in one report.
-const MAX_STATUSES: usize = 10_000;
-
-/// Size limit for a node's description: host name, labels, addresses.
-const MAX_DESCRIPTION_BYTES: usize = 64 * 1024;
-
-/// Size limit for the status of a task. Its largest part is the error text.
-const MAX_STATUS_BYTES: usize = 8 * 1024;
 
 /// How long to wait for a new node that this manager does not know yet. Shorter than workers wait for a session, so that they
 /// receive the error.
@@ -81,6 +74,7 @@ pub struct Dispatcher {
     sessions: Mutex<HashMap<String, Arc<WorkerSession>>>,
     feed: Arc<Feed>,
     pub(crate) subscriptions: Subscriptions,
+    quotas: Quotas,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -97,7 +91,23 @@ impl Dispatcher {
         let (feed, tasks) = (Arc::new(Feed::new(Arc::clone(&store))), TaskTracker::new());
         tasks.spawn(Arc::clone(&feed).run(liveness, stop.clone()));
         let (sessions, subscriptions) = (Mutex::default(), Subscriptions::default());
-        Self { raft, store, relay, sessions, feed, subscriptions, tasks, stop }
+        Self { raft, store, relay, sessions, feed, subscriptions, quotas: Quotas::default(), tasks, stop }
+    }
+
+    /// Counts a call of a node while its message is read. Refuses it if the node has too many unfinished calls.
+    pub(crate) fn admit(&self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let permit = self.quotas.begin_call(&require_node(&request)?.node_id, Instant::now())?;
+        request.extensions_mut().insert(permit);
+        Ok(request)
+    }
+
+    /// The id of the caller, and its validated message.
+    fn receive<T: Untrusted>(&self, request: Request<T>) -> Result<(String, Checked<T::Content>), Status> {
+        let node_id = require_node(&request)?.node_id;
+        let (state, address) = (&self.store.view().state, source_address(&request));
+        let source = Source { state, node_id: &node_id, address, now_ns: crate::control::now_ns() };
+        let message = request.into_inner().check(&source).map_err(refused)?;
+        Ok((node_id, message))
     }
 
     /// Ends all sessions and waits for their tasks.
@@ -168,25 +178,28 @@ impl dispatcher_server::Dispatcher for DispatcherService {
 
     async fn session(&self, request: Request<SessionRequest>) -> Result<Response<Self::SessionStream>, Status> {
         let peer = require_node(&request)?;
-        let address = request.extensions().get::<crate::peer::Address>().map(|a| a.0.ip().to_string());
+        let address = source_address(&request).map(|address| address.to_string());
         let this = &self.dispatcher;
+        untrusted::require_small(request.get_ref()).map_err(refused)?;
         // A manager that has just started may have an old state, and would send an old assignment.
         this.raft.read_barrier(READ_BARRIER_TIMEOUT).await.map_err(crate::control::raft_error)?;
         wait_for_node(&this.store, &peer.node_id).await?;
-        let message = request.into_inner();
-        if message.description.as_ref().is_some_and(|d| d.encoded_len() > MAX_DESCRIPTION_BYTES) {
-            let text =
-                format!("the description of the node (host name, labels) has more than {MAX_DESCRIPTION_BYTES} bytes");
-            return Err(Status::invalid_argument(text));
-        }
+        let Registration { description, message } = this.receive(request)?.1.into_inner();
         let view = this.store.view();
         let known = view.state.node(&peer.node_id);
+        let is_stored = |node: &Arc<Node>| {
+            let status = node.status();
+            *node.description() == description && status.message == message && Some(&status.address) == address.as_ref()
+        };
+        let cost = if known.as_ref().is_some_and(is_stored) { quota::KNOWN_REGISTRATION } else { quota::REGISTRATION };
+        this.quotas.spend(&peer.node_id, cost, Instant::now())?;
         let known = known.as_ref().map(|node| node.status()).filter(|status| status.state() == NodeState::Ready);
         let change = NodeChange {
             id: peer.node_id.clone(),
-            description: message.description,
+            description: Some(description),
             status: Some(NodeStatus {
                 state: NodeState::Ready.into(),
+                message,
                 address: address.unwrap_or_default(),
                 since_ns: known.map_or_else(crate::control::now_ns, |status| status.since_ns),
                 ..NodeStatus::default()
@@ -210,21 +223,13 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let peer = require_node(&request)?;
-        let message = request.into_inner();
         let this = &self.dispatcher;
+        let (node_id, message) = this.receive(request)?;
+        let message = message.into_inner();
         let session = this
-            .session_of(&peer.node_id)
+            .session_of(&node_id)
             .filter(|s| s.id == message.session_id)
             .ok_or_else(|| Status::not_found("this session has ended; open a new one"))?;
-        if message.statuses.len() > MAX_STATUSES {
-            return Err(Status::invalid_argument(format!("a report may have at most {MAX_STATUSES} task statuses")));
-        }
-        if message.statuses.iter().any(|s| s.encoded_len() > MAX_STATUS_BYTES) {
-            return Err(Status::invalid_argument(format!(
-                "the status of a task may have at most {MAX_STATUS_BYTES} bytes"
-            )));
-        }
         let acknowledged = session
             .generations
             .lock()
@@ -232,17 +237,18 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             .record_applied(message.applied_generation.saturating_sub(generation_base(&this.store.view().state)));
         if !message.leaving {
             // A report counts as a heartbeat, even if it can't be forwarded.
-            this.relay.heartbeats.record(&peer.node_id);
+            this.relay.heartbeats.record(&node_id);
         }
+        this.quotas.spend(&node_id, cost_of(&this.store.view().state, &message), Instant::now())?;
         // The statuses first, because decisions that depend on the acknowledgement need them.
         for report in message.statuses {
-            this.relay.send(Item::Status(TaskStatusReport { node_id: peer.node_id.clone(), ..report })).await?;
+            this.relay.send(Item::Status(report)).await?;
         }
         let left = message.leaving;
-        if !left && this.relay.heartbeats.is_reported(&peer.node_id, acknowledged) {
+        if !left && this.relay.heartbeats.is_reported(&node_id, acknowledged) {
             this.relay.check_leader()?;
         } else {
-            let beat = NodeBeat { node_id: peer.node_id, applied_generation: acknowledged, heard: !left, left };
+            let beat = NodeBeat { node_id, applied_generation: acknowledged, heard: !left, left };
             this.relay.send(Item::Beat(beat)).await?;
         }
         Ok(Response::new(ReportResponse {}))
@@ -252,43 +258,42 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         &self,
         request: Request<LocateImageRequest>,
     ) -> Result<Response<LocateImageResponse>, Status> {
-        let node_id = require_node(&request)?.node_id;
-        let request = LocateImageRequest { node_id: node_id.clone(), ..request.into_inner() };
+        let (node_id, request) = self.dispatcher.receive(request)?;
         self.images.authorize(&AuthorizeImageRequest { node_id, digest: request.digest.clone() }).await?;
-        self.images.locate(request).await.map(Response::new)
+        self.images.locate(request.into_inner()).await.map(Response::new)
     }
 
     async fn report_image(
         &self,
         request: Request<ReportImageRequest>,
     ) -> Result<Response<ReportImageResponse>, Status> {
-        let node_id = require_node(&request)?.node_id;
-        let request = ReportImageRequest { node_id, ..request.into_inner() };
-        self.images.report(request).await.map(|()| Response::new(ReportImageResponse {}))
+        let (_, request) = self.dispatcher.receive(request)?;
+        self.images.report(request.into_inner()).await.map(|()| Response::new(ReportImageResponse {}))
     }
 
     async fn authorize_image(
         &self,
         request: Request<AuthorizeImageRequest>,
     ) -> Result<Response<AuthorizeImageResponse>, Status> {
-        require_node(&request)?;
-        self.images.authorize(request.get_ref()).await.map(|()| Response::new(AuthorizeImageResponse {}))
+        let (_, request) = self.dispatcher.receive(request)?;
+        self.images.authorize(&request).await.map(|()| Response::new(AuthorizeImageResponse {}))
     }
 
     async fn attach_container(
         &self,
         request: Request<AttachContainerRequest>,
     ) -> Result<Response<AttachContainerResponse>, Status> {
-        let peer = require_node(&request)?;
-        attachments::attach(&self.control, &peer.node_id, request.into_inner()).await.map(Response::new)
+        let (node_id, request) = self.dispatcher.receive(request)?;
+        self.dispatcher.quotas.spend(&node_id, quota::ATTACHMENT, Instant::now())?;
+        attachments::attach(&self.control, &node_id, request).await.map(Response::new)
     }
 
     async fn detach_container(
         &self,
         request: Request<DetachContainerRequest>,
     ) -> Result<Response<DetachContainerResponse>, Status> {
-        let peer = require_node(&request)?;
-        attachments::detach(&self.control, &peer.node_id, request.into_inner().service_id).await?;
+        let (node_id, request) = self.dispatcher.receive(request)?;
+        attachments::detach(&self.control, &node_id, request.into_inner().service_id).await?;
         Ok(Response::new(DetachContainerResponse {}))
     }
 
@@ -297,9 +302,29 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         request: Request<Streaming<PublishLogsRequest>>,
     ) -> Result<Response<PublishLogsResponse>, Status> {
         let peer = require_node(&request)?;
+        let _permit = request.extensions().get::<CallPermit>().cloned();
         self.dispatcher.subscriptions.publish(&peer.node_id, request.into_inner()).await?;
         Ok(Response::new(PublishLogsResponse {}))
     }
+}
+
+fn source_address<T>(request: &Request<T>) -> Option<std::net::IpAddr> {
+    request.extensions().get::<crate::peer::Address>().map(|address| address.0.ip())
+}
+
+fn refused(error: untrusted::Error) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+/// What a report costs of its node's quota.
+fn cost_of(state: &State, report: &ReportRequest) -> Duration {
+    let is_stored = |report: &TaskStatusReport| {
+        let (Some(task), Some(new)) = (state.task(&report.task_id), &report.status) else { return false };
+        task.observed().is_terminal() || *task.status() == TaskStatus { at_ns: task.status().at_ns, ..new.clone() }
+    };
+    let cost = |report| if is_stored(report) { quota::KNOWN_STATUS } else { quota::STATUS };
+    let leaving = if report.leaving { quota::REGISTRATION } else { Duration::ZERO };
+    report.statuses.iter().map(cost).sum::<Duration>() + leaving
 }
 
 /// The difference between a log index and the generation that is sent to nodes. Greater than 0 after `--force-new-cluster`.

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// A node that pulls an image repeats its request within this time. Otherwise another node may pull the image.
 const PULL_LEASE: Duration = Duration::from_secs(15);
+/// For this long, other nodes wait for a node that pulls an image. It may never finish.
+const PULL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Nodes that have not answered are asked again after this time, because messages may be lost.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that did not have an image is asked again after this time.
@@ -49,6 +51,8 @@ struct ImageLocation {
     holders: Vec<String>,
     /// The node that pulls the image from the registry, and when its lease ends.
     puller: Option<(String, Instant)>,
+    /// When each node began its first pull.
+    first_pulls: BTreeMap<String, Instant>,
     /// When all nodes were asked for the image. Only nodes that have it answer.
     asked: Option<Instant>,
     /// When all nodes were asked to answer even if they do not have the image.
@@ -58,14 +62,20 @@ struct ImageLocation {
     last_used: Instant,
 }
 
+impl ImageLocation {
+    /// The holders that `node` can try. They stay holders for other nodes, because `failed` may be a lie.
+    fn holders_for(&self, node: &str, failed: &[String]) -> Vec<String> {
+        let usable = self.holders.iter().filter(|holder| *holder != node && !failed.contains(holder));
+        usable.take(HOLDERS_RETURNED).cloned().collect()
+    }
+}
+
 impl ImageLocator {
     /// Where `node` can get an image. `failed`: the nodes from which it could not copy the image.
     pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &str, failed: &[String]) -> LocatorReply {
         let image = self.image(now, digest);
-        image.holders.retain(|holder| !failed.contains(holder));
-        let mut holders: Vec<String> = image.holders.iter().filter(|holder| *holder != node).cloned().collect();
+        let holders = image.holders_for(node, failed);
         if !holders.is_empty() {
-            holders.truncate(HOLDERS_RETURNED);
             // Distribute the load: the next node gets another first holder.
             image.holders.rotate_left(1);
             return LocatorReply::Holders(holders);
@@ -78,9 +88,13 @@ impl ImageLocator {
             Some(at) if now.duration_since(at) < ANSWER_TIMEOUT => return LocatorReply::Wait,
             Some(_) => {}
         }
+        if image.first_pulls.get(node).is_some_and(|began| now.duration_since(*began) > PULL_TIMEOUT) {
+            return LocatorReply::Fetch;
+        }
         if image.puller.as_ref().is_some_and(|(puller, until)| puller != node && *until > now) {
             return LocatorReply::Wait;
         }
+        image.first_pulls.entry(node.to_owned()).or_insert(now);
         image.puller = Some((node.to_owned(), now + PULL_LEASE));
         LocatorReply::Fetch
     }
@@ -96,20 +110,21 @@ impl ImageLocator {
     ) -> LocatorReply {
         let image = self.image(now, digest);
         image.puller.take_if(|(puller, _)| puller == node);
-        image.holders.retain(|holder| !failed.contains(holder));
-        let mut holders: Vec<String> = image.holders.iter().filter(|holder| *holder != node).cloned().collect();
+        let ready: Vec<&str> = ready.collect();
+        image.holders.retain(|holder| ready.contains(&holder.as_str()));
+        let holders = image.holders_for(node, failed);
         if !holders.is_empty() {
-            holders.truncate(HOLDERS_RETURNED);
             return LocatorReply::Holders(holders);
         }
         image.missing.retain(|_, at| now.duration_since(*at) < MISSING_TTL);
         let may_have_it =
             |id: &&str| *id != node && !image.missing.contains_key(*id) && !failed.iter().any(|failed| failed == id);
-        let nodes: Vec<String> = ready.filter(may_have_it).map(str::to_owned).collect();
-        if nodes.is_empty() {
+        let nodes: Vec<String> = ready.into_iter().filter(may_have_it).map(str::to_owned).collect();
+        let ask = image.asked_for_answer.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
+        // Holders that have failed are asked too: they may not have the image any more.
+        if nodes.is_empty() && (failed.is_empty() || !ask) {
             return LocatorReply::NotFound;
         }
-        let ask = image.asked_for_answer.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
         if ask {
             image.asked_for_answer = Some(now);
         }
@@ -118,6 +133,10 @@ impl ImageLocator {
 
     /// Records that a node has an image, or that it does not have it and could not pull it.
     pub(super) fn report(&mut self, now: Instant, digest: &str, node: &str, present: bool) {
+        // Reports about images that no node needs would displace the others.
+        if !self.images.contains_key(digest) {
+            return;
+        }
         let image = self.image(now, digest);
         image.puller.take_if(|(puller, _)| puller == node);
         image.holders.retain(|holder| holder != node);
@@ -138,6 +157,7 @@ impl ImageLocator {
         let new = || ImageLocation {
             holders: Vec::new(),
             puller: None,
+            first_pulls: BTreeMap::new(),
             asked: None,
             asked_for_answer: None,
             missing: BTreeMap::new(),
@@ -210,11 +230,28 @@ mod tests {
     }
 
     #[test]
+    fn a_node_can_not_keep_an_image_from_the_others() {
+        let (mut locator, start) = (ImageLocator::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for seconds in 0..140 {
+            locator.locate(at(seconds), "x", "hostile", &[]);
+        }
+        assert_eq!(locator.locate(at(140), "x", "a", &[]), LocatorReply::Fetch, "the endless pull does not count");
+        locator.report(at(141), "x", "a", true);
+        locator.locate(at(142), "x", "hostile", &["a".to_owned()]);
+        for n in 0..2 * MAX_IMAGES {
+            locator.report(at(143), &n.to_string(), "hostile", true);
+        }
+        assert_eq!(locator.locate(at(144), "x", "b", &[]), LocatorReply::Holders(vec!["a".to_owned()]));
+    }
+
+    #[test]
     fn the_numbers_of_images_and_holders_are_limited() {
         let (mut locator, now) = (ImageLocator::default(), Instant::now());
         for n in 0..2 * MAX_IMAGES {
-            locator.report(now + Duration::from_millis(n as u64), &n.to_string(), "a", true);
+            locator.locate(now + Duration::from_millis(n as u64), &n.to_string(), "a", &[]);
         }
+        locator.locate(now, "x", "a", &[]);
         for n in 0..2 * MAX_HOLDERS {
             locator.report(now, "x", &n.to_string(), true);
         }

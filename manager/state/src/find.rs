@@ -10,6 +10,10 @@ use crate::tables::{Id, Named, State};
 /// Maximum number of ids in the error for an ambiguous reference.
 const MAX_CANDIDATES: usize = 10;
 
+/// A host name of this length is ambiguous if it is also the start of another node's id. Shorter ones, such as `n1`, would often be
+/// so by chance.
+const MIN_CONFLICTING_NAME: usize = 4;
+
 /// Why a reference does not identify one object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FindError {
@@ -25,15 +29,16 @@ pub enum FindError {
 }
 
 impl State {
-    /// A node by id, host name or unambiguous prefix of the id.
+    /// A node by id, host name or prefix of the id. Nodes choose their host names, so a name has no precedence over a prefix.
     pub fn find_node(&self, reference: &str) -> Result<Arc<Node>, FindError> {
         if let Some(node) = self.nodes.get(reference) {
             return Ok(Arc::clone(node));
         }
+        let is_prefix = |node: &Node| reference.len() >= MIN_CONFLICTING_NAME && node.id.starts_with(reference);
         let named: Vec<_> = self
             .nodes
             .values()
-            .filter(|n| !reference.is_empty() && n.description().hostname == reference)
+            .filter(|n| (!reference.is_empty() && n.description().hostname == reference) || is_prefix(n))
             .take(MAX_CANDIDATES)
             .collect();
         match named.as_slice() {

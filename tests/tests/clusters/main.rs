@@ -18,6 +18,7 @@ mod docker;
 mod dockerfiles;
 mod foreign_input;
 mod health;
+mod hostile_worker;
 mod install;
 mod lab;
 mod logs_and_events;

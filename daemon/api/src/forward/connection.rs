@@ -1,4 +1,4 @@
-//! Sends requests to the Engine API of another node, and passes on its responses, streams included.
+//! Sends requests to the Engine API of another node, and passes on its validated responses, streams included.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,24 +8,35 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use http::{StatusCode, Uri};
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
 use super::Forwarder;
+use super::answer::{self, Expected};
 use crate::attach::copy_streams;
 use crate::facilities::EngineNode;
 use crate::{ApiError, ApiVersion};
 
-/// How long a node may take to answer one of the requests that find or list containers. It may be starved of CPU time.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The headers of a client that another node gets. Others may have credentials for the manager, or for a proxy before it.
+const REQUEST_HEADERS: [&str; 9] = [
+    "connection",
+    "content-length",
+    "content-type",
+    "host",
+    "sec-websocket-key",
+    "sec-websocket-version",
+    "transfer-encoding",
+    "upgrade",
+    "user-agent",
+];
+/// Size limit for the headers of a node's response, and for its buffered data, in bytes.
+const MAX_BUFFERED: usize = 64 << 10;
 /// Time limit for discarding the body of a request that can't be forwarded, so that a large upload does not delay the
 /// error.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest JSON document that this node reads from another one, in bytes.
-const MAX_DOCUMENT: usize = 64 << 20;
 /// If a connection attempt took longer than this to fail, its error is cached for the same duration.
 const SILENCE: Duration = Duration::from_millis(250);
 
@@ -48,13 +59,31 @@ impl SilentNodes {
     }
 }
 
-/// Sends a request to a node. The response is passed on as it arrives, in both directions after an upgrade.
+/// Sends a request to a node. A stream is passed on as it arrives, in both directions after an upgrade.
+///
+/// # Errors
+/// The node answers with an error, too late, or with something invalid.
 pub(super) async fn forward(
     forwarder: &Forwarder,
     node: &EngineNode,
     version: ApiVersion,
     uri: &Uri,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let expected = Expected::of(request.method(), uri, request.extensions().get::<OnUpgrade>().is_some());
+    let timeout = expected.timeout;
+    let late = |_| ApiError::unavailable(format!("node {} did not answer within {timeout:?}", node.name));
+    let answer = Box::pin(exchange(forwarder, node, version, uri, request, &expected));
+    tokio::time::timeout(timeout, answer).await.map_err(late)?
+}
+
+async fn exchange(
+    forwarder: &Forwarder,
+    node: &EngineNode,
+    version: ApiVersion,
+    uri: &Uri,
     mut request: Request,
+    expected: &Expected,
 ) -> Result<Response, ApiError> {
     let client = request.extensions_mut().remove::<OnUpgrade>();
     let connecting = async {
@@ -71,22 +100,27 @@ pub(super) async fn forward(
     }
     let connection = connection?;
     let failed = |error: hyper::Error| ApiError::unavailable(format!("node {} did not answer: {error}", node.name));
-    let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.map_err(failed)?;
+    let handshake = http1::Builder::new().max_buf_size(MAX_BUFFERED).handshake(TokioIo::new(connection));
+    let (mut sender, connection) = handshake.await.map_err(failed)?;
     tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(connection.with_upgrades()));
     let path = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
     *request.uri_mut() = format!("/v{version}{path}").parse().map_err(|_| ApiError::bad_request("invalid path"))?;
-    let mut response = sender.send_request(request).await.map_err(failed)?;
+    let headers = request.headers().iter().filter(|(name, _)| REQUEST_HEADERS.contains(&name.as_str()));
+    let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+    *request.headers_mut() = headers;
+    let mut answer = sender.send_request(request).await.map_err(failed)?;
+    let program = hyper::upgrade::on(&mut answer);
+    let response = answer::check(forwarder, node, expected, answer.map(Body::new)).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(client) = client
     {
-        let program = hyper::upgrade::on(&mut response);
         tokio::spawn(forwarder.ending.clone().run_until_cancelled_owned(async move {
             if let (Ok(client), Ok(program)) = tokio::join!(client, program) {
                 copy_streams(TokioIo::new(client), TokioIo::new(program), ()).await;
             }
         }));
     }
-    Ok(response.map(Body::new))
+    Ok(response)
 }
 
 /// The JSON document at this path of a node.
@@ -96,20 +130,13 @@ pub(super) async fn get(
     version: ApiVersion,
     uri: &Uri,
 ) -> Result<Value, ApiError> {
-    let answer = async {
-        let response = forward(forwarder, node, version, uri, Request::new(Body::empty())).await?;
-        document(response).await
-    };
-    let late = |_| ApiError::unavailable(format!("node {} did not answer within {ANSWER_TIMEOUT:?}", node.name));
-    tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(late)?
+    document(node, forward(forwarder, node, version, uri, Request::new(Body::empty())).await?).await
 }
 
-/// The JSON document of a successful response.
-pub(super) async fn document(response: Response) -> Result<Value, ApiError> {
+/// The JSON document of a successful response of this node, or of one that [`forward`] has limited.
+pub(super) async fn document(node: &EngineNode, response: Response) -> Result<Value, ApiError> {
     let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_DOCUMENT).collect().await;
-    let body = body.map_err(|error| ApiError::unavailable(error.to_string()))?.to_bytes();
-    let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let value = answer::parse(node, &answer::read(node, response.into_body(), usize::MAX).await?)?;
     if status.is_success() {
         return Ok(value);
     }

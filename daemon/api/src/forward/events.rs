@@ -8,24 +8,33 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, SelectAll, StreamExt};
 use http::{Uri, header};
-use serde_json::{Value, json};
-use tokio::time::Interval;
+use serde_json::json;
+use tokio::time::{Instant, Interval};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::Forwarder;
 use super::connection::forward;
-use super::lists::NODE_LABEL;
-use super::target::{change_filters, has_parameter, set_parameter, take_filter};
+use super::entries;
+use super::lists::{NODE_LABEL, failure};
+use super::target::{change_filters, has_parameter, parameter, set_parameter, take_filter};
 use crate::facilities::{BoxStream, EngineNode};
 use crate::warning::with_warning;
 use crate::{ApiError, ApiVersion, clock};
 
 /// The longest event, in bytes.
 const MAX_EVENT: usize = 1 << 20;
+/// How long the response waits for the nodes, so that its warning can name those that are missing. The events of slower nodes
+/// follow later.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node may take to end its stream after the time `until`.
+const END_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most events that a node can have stored or queued at that time.
+const MAX_LATE_EVENTS: usize = 2048;
 /// The interval between two attempts to reach a node again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between two searches for nodes that have joined.
@@ -58,27 +67,29 @@ pub(super) async fn events(
     let since_ns = clock::now_ns();
     let nodes = forwarder.others.nodes();
     let answers = join_all(nodes.iter().map(async |node| {
-        let mut request = Request::new(Body::empty());
-        if node.is_self {
-            *request.uri_mut() = uri.clone();
-            request.extensions_mut().insert(version);
-            return (node, Ok(forwarder.here(request).await));
+        let mut answer = open(forwarder.clone(), node.clone(), version, uri.clone());
+        match tokio::time::timeout(START_TIMEOUT, &mut answer).await {
+            Ok(Ok(lines)) => (node, Some(lines), None),
+            Ok(Err(error)) => (node, None, Some(failure(node, &error))),
+            Err(_) => {
+                let later = answer.map(|lines| lines.unwrap_or_else(|_| Box::pin(stream::empty()))).flatten_stream();
+                (
+                    node,
+                    Some(Box::pin(later) as BoxStream<String>),
+                    Some(format!("node {} has not answered yet", node.name)),
+                )
+            }
         }
-        (node, forward(forwarder, node, version, &uri, request).await)
     }));
     let mut sources = SelectAll::new();
     sources.push(Box::pin(swarm) as BoxStream<Bytes>);
     let mut missing = Vec::new();
-    for (node, answer) in answers.await {
-        let lines = answer.map(lines).map_err(|error| {
-            tracing::warn!(
-                node.name,
-                error = error.message,
-                "the events of a node are missing until it can be reached"
-            );
-            missing.push(error.message);
-        });
-        let node = NodeEvents { node: node.clone(), lines: lines.ok(), latest_ns: since_ns };
+    for (node, lines, problem) in answers.await {
+        if let Some(error) = problem {
+            tracing::warn!(node.name, error, "the events of a node are missing until it can be reached");
+            missing.push(error);
+        }
+        let node = NodeEvents { node: node.clone(), lines, latest_ns: since_ns };
         sources.push(node.stream(forwarder.clone(), version, uri.clone()));
     }
     let known = nodes.into_iter().map(|node| node.id).collect();
@@ -87,6 +98,37 @@ pub(super) async fn events(
     let all = stream::unfold(all, |mut all| async move { Some((Ok::<_, io::Error>(all.next().await?), all)) });
     let warning = format!("events are missing: {}", missing.join("; "));
     Ok(with_warning(stream_of(Body::from_stream(all)), (!missing.is_empty()).then_some(&warning)))
+}
+
+/// Requests the events of a node's containers.
+fn open(
+    forwarder: Forwarder,
+    node: EngineNode,
+    version: ApiVersion,
+    uri: Uri,
+) -> BoxFuture<'static, Result<BoxStream<String>, ApiError>> {
+    Box::pin(async move {
+        let mut request = Request::new(Body::empty());
+        if !node.is_self {
+            return forward(&forwarder, &node, version, &uri, request).await.map(lines);
+        }
+        *request.uri_mut() = uri;
+        request.extensions_mut().insert(version);
+        Ok(lines(forwarder.here(request).await))
+    })
+}
+
+/// Ends the events of a node soon after the time `until` of the request, whether the node is silent or never stops.
+fn until_end(events: BoxStream<Bytes>, uri: &Uri) -> BoxStream<Bytes> {
+    let until_ns = parameter(uri, "until").and_then(|until| clock::parse("until", &until).ok());
+    let Some(until_ns) = until_ns.filter(|until_ns| *until_ns != 0) else { return events };
+    let end = Instant::now() + skep_proto::time::duration(until_ns.saturating_sub(clock::now_ns()));
+    Box::pin(stream::unfold((events, 0), move |(mut events, late)| async move {
+        // Events that have arrived are returned after the deadline too, because the client may be slow.
+        let event = tokio::time::timeout_at(end + END_TIMEOUT, events.next()).await.ok()??;
+        let late = late + usize::from(Instant::now() > end);
+        (late <= MAX_LATE_EVENTS).then_some((event, (events, late)))
+    }))
 }
 
 fn stream_of(body: Body) -> Response {
@@ -149,32 +191,34 @@ struct NodeEvents {
 
 impl NodeEvents {
     fn stream(self, forwarder: Forwarder, version: ApiVersion, uri: Uri) -> BoxStream<Bytes> {
-        Box::pin(stream::unfold((self, forwarder, uri), move |(mut events, forwarder, uri)| async move {
-            let event = events.next(&forwarder, version, &uri).await?;
-            Some((event, (events, forwarder, uri)))
-        }))
+        let events =
+            Box::pin(stream::unfold((self, forwarder, uri.clone()), move |(mut events, forwarder, uri)| async move {
+                let event = events.next(&forwarder, version, &uri).await?;
+                Some((event, (events, forwarder, uri)))
+            }));
+        until_end(events, &uri)
     }
 
     /// The next event with the label of its node. `None`: there are no more, because the client gave an end or the node has left.
     async fn next(&mut self, forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Option<Bytes> {
         loop {
-            while let Some(lines) = &mut self.lines {
-                let Some(line) = lines.next().await else {
-                    self.lines = None;
-                    if self.node.is_self || has_parameter(uri, "until") {
-                        return None;
-                    }
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                    break;
-                };
-                let Ok(mut event) = serde_json::from_str::<Value>(&line) else { continue };
-                self.latest_ns = event["timeNano"].as_i64().unwrap_or(0).max(self.latest_ns);
-                event["Actor"]["Attributes"][NODE_LABEL] = json!(self.node.name);
-                return Some(Bytes::from(event.to_string() + "\n"));
+            if let Some(lines) = &mut self.lines {
+                // An invalid event closes the connection, so that a node can't keep the manager busy with them.
+                let next = lines.next().await.and_then(|line| entries::event(forwarder, &self.node, &line));
+                if let Some((mut event, at_ns)) = next {
+                    self.latest_ns = at_ns.max(self.latest_ns);
+                    event.attributes.insert(NODE_LABEL.to_owned(), self.node.name.clone());
+                    return Some(Bytes::from(crate::events::out(&event).to_string() + "\n"));
+                }
+                self.lines = None;
+                if self.node.is_self || has_parameter(uri, "until") {
+                    return None;
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             // The node may have another address now.
-            self.node = forwarder.others.nodes().into_iter().find(|node| node.id == self.node.id)?;
-            let since = set_parameter(uri, "since", &clock::rfc3339(self.latest_ns + 1))?;
+            self.node = forwarder.others.node(&self.node.id).ok()?;
+            let since = set_parameter(uri, "since", &clock::rfc3339(self.latest_ns.saturating_add(1)))?;
             match forward(forwarder, &self.node, version, &since, Request::new(Body::empty())).await {
                 Ok(answer) if answer.status().is_success() => self.lines = Some(lines(answer)),
                 _ if has_parameter(uri, "until") => return None,

@@ -1,5 +1,7 @@
 //! Lists the containers and volumes of several nodes.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::{FromRequestParts, Request};
 use axum::response::Response;
@@ -7,7 +9,9 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::Forwarder;
+use super::answer::invalid;
 use super::connection::{document, get};
+use super::entries::{self, MAX_ENTRIES, Owners};
 use crate::facilities::EngineNode;
 use crate::params::Params;
 use crate::warning::with_warning;
@@ -15,6 +19,16 @@ use crate::{ApiError, ApiVersion};
 
 /// Label in lists: the host name of the container's node.
 pub(super) const NODE_LABEL: &str = "skep.node";
+
+/// The most characters of a node's error in the warning of a list.
+const MAX_ERROR_CHARS: usize = 300;
+
+/// The node of some elements of a list.
+struct ListedNode {
+    node: EngineNode,
+    /// What names start with: the node's host name, or its id if that name is ambiguous.
+    prefix: String,
+}
 
 /// The containers of these nodes, the newest first.
 pub(super) async fn containers(
@@ -25,12 +39,14 @@ pub(super) async fn containers(
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let limit = Params::from_request_parts(&mut parts, &()).await?.text("limit").parse();
-    let gathered = gather(forwarder, version, nodes, Request::from_parts(parts, body), |answer| answer);
+    let owners = Owners::of(forwarder, "");
+    let check = |node: &EngineNode, entry| entries::container(&owners, node, entry);
+    let gathered = gather(forwarder, version, nodes, Request::from_parts(parts, body), "", &check);
     let (mut all, missing) = gathered.await?;
-    for (node, container) in &mut all {
+    for (listed, container) in &mut all {
         let names = container["Names"].as_array_mut().into_iter().flatten();
-        names.for_each(|name| *name = json!(format!("/{}", full_name(node, name).trim_start_matches('/'))));
-        container["Labels"][NODE_LABEL] = json!(node.name);
+        names.for_each(|name| *name = json!(format!("/{}", full_name(listed, name).trim_start_matches('/'))));
+        container["Labels"][NODE_LABEL] = json!(listed.node.name);
     }
     let mut all: Vec<Value> = all.into_iter().map(|(_, container)| container).collect();
     all.sort_by_key(|container| std::cmp::Reverse(container["Created"].as_i64()));
@@ -47,11 +63,11 @@ pub(super) async fn volumes(
     nodes: Vec<EngineNode>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let volumes = |mut answer: Value| answer["Volumes"].take();
-    let (all, missing) = gather(forwarder, version, nodes, request, volumes).await?;
-    let named = all.into_iter().map(|(node, mut volume)| {
-        volume["Name"] = json!(full_name(&node, &volume["Name"]));
-        volume["Labels"][NODE_LABEL] = json!(node.name);
+    let check = |_: &EngineNode, entry| entries::volume(entry);
+    let (all, missing) = gather(forwarder, version, nodes, request, "/Volumes", &check).await?;
+    let named = all.into_iter().map(|(listed, mut volume)| {
+        volume["Name"] = json!(full_name(&listed, &volume["Name"]));
+        volume["Labels"][NODE_LABEL] = json!(listed.node.name);
         volume
     });
     let all: Vec<Value> = named.collect();
@@ -61,34 +77,39 @@ pub(super) async fn volumes(
 /// The resource usage of the containers of all nodes.
 pub(super) async fn usage(forwarder: &Forwarder, version: ApiVersion, request: Request) -> Result<Response, ApiError> {
     let nodes = forwarder.others.nodes();
-    let (all, missing) = gather(forwarder, version, nodes, request, |answer| answer).await?;
-    let with_node = all.into_iter().map(|(node, mut entry)| {
-        entry["Node"] = json!(node.name);
+    let owners = Owners::of(forwarder, "");
+    let check = |node: &EngineNode, entry| entries::usage(&owners, node, entry);
+    let (all, missing) = gather(forwarder, version, nodes, request, "", &check).await?;
+    let with_node = all.into_iter().map(|(listed, mut entry)| {
+        entry["Node"] = json!(listed.prefix);
         entry
     });
     Ok(list(with_node.collect(), &missing))
 }
 
 /// The name of a container or volume in lists of several nodes: `n2/web.1.…`. Those of this node keep their names.
-fn full_name(node: &EngineNode, name: &Value) -> String {
+fn full_name(listed: &ListedNode, name: &Value) -> String {
     let name = name.as_str().unwrap_or_default();
-    if node.is_self { name.to_owned() } else { format!("{}/{}", node.name, name.trim_start_matches('/')) }
+    if listed.node.is_self { name.to_owned() } else { format!("{}/{}", listed.prefix, name.trim_start_matches('/')) }
 }
 
 /// Collects the elements of a list from these nodes. Also returns why nodes are missing. Fails if the only node can't answer.
+/// `pointer`: where the list is in an answer. `check` validates an element of another node.
 async fn gather(
     forwarder: &Forwarder,
     version: ApiVersion,
     nodes: Vec<EngineNode>,
     request: Request,
-    elements: impl Fn(Value) -> Value,
-) -> Result<(Vec<(EngineNode, Value)>, Vec<String>), ApiError> {
+    pointer: &str,
+    check: &(dyn Fn(&EngineNode, Value) -> Option<Value> + Sync),
+) -> Result<(Vec<(Arc<ListedNode>, Value)>, Vec<String>), ApiError> {
     let (uri, is_only) = (request.uri().clone(), nodes.len() == 1);
     let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.is_self);
     let mut answers = Vec::new();
     // An invalid request fails here, with an error.
     if let Some(node) = own.into_iter().next() {
-        answers.push((node, Ok(document(forwarder.here(request).await).await?)));
+        let answer = document(&node, forwarder.here(request).await).await?;
+        answers.push((node, Ok(answer)));
     }
     answers.extend(
         join_all(others.into_iter().map(async |node| {
@@ -99,14 +120,33 @@ async fn gather(
     );
     let (mut all, mut missing) = (Vec::new(), Vec::new());
     for (node, answer) in answers {
-        match answer.map(&elements) {
-            Ok(Value::Array(found)) => all.extend(found.into_iter().map(|element| (node.clone(), element))),
-            Ok(_) => missing.push(format!("node {} did not send a list", node.name)),
+        let found = match answer.map(|mut answer| answer.pointer_mut(pointer).map(Value::take)) {
+            Ok(Some(Value::Array(found))) if found.len() <= MAX_ENTRIES => Ok(found),
+            Ok(_) => Err(invalid(&node, format_args!("it is not a list of at most {MAX_ENTRIES} elements"))),
+            Err(error) => Err(error),
+        };
+        match found {
+            Ok(found) => {
+                let is_unique = forwarder.others.node(&node.name).is_ok_and(|named| named.id == node.id);
+                let prefix = if is_unique { node.name.clone() } else { node.id.clone() };
+                let (listed, expected) = (Arc::new(ListedNode { node, prefix }), all.len() + found.len());
+                let check = |entry| if listed.node.is_self { Some(entry) } else { check(&listed.node, entry) };
+                all.extend(found.into_iter().filter_map(check).map(|entry| (Arc::clone(&listed), entry)));
+                if all.len() < expected {
+                    missing.push(format!("node {} sent {} invalid elements", listed.node.name, expected - all.len()));
+                }
+            }
             Err(error) if is_only => return Err(error),
-            Err(error) => missing.push(error.message),
+            Err(error) => missing.push(failure(&node, &error)),
         }
     }
     Ok((all, missing))
+}
+
+/// Why a node is missing in a list or a stream. The text starts with the node's name, also if the node has written it.
+pub(super) fn failure(node: &EngineNode, error: &ApiError) -> String {
+    let (named, message) = (format!("node {} ", node.name), skep_common::text::line(&error.message, MAX_ERROR_CHARS));
+    if message.starts_with(&named) { message } else { format!("{named}answered: {message}") }
 }
 
 /// A response with a list, and a warning that names what is missing.

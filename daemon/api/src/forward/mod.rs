@@ -1,22 +1,23 @@
 //! On a manager, requests about a container or volume of another node go to that node.
 //!
-//! The manager finds the node, and passes the request and the response on. The node accepts such requests
+//! The manager finds the node, and passes the request and the validated response on. The node accepts such requests
 //! from managers only, and answers for its own containers.
 
+mod answer;
 mod connection;
+mod entries;
 mod events;
 mod lists;
+mod search;
 mod target;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::{Json, Router};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use http::{Method, StatusCode, Uri, header};
+use http::{Method, Uri, header};
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
@@ -26,7 +27,7 @@ use tower::ServiceExt;
 use crate::body::JsonBody;
 use crate::facilities::{EngineNode, OtherNodes};
 use crate::{ApiError, ApiVersion};
-use connection::{SilentNodes, document, forward, get};
+use connection::{SilentNodes, forward};
 use target::{
     ContainerPath, exec_id, is_id, is_network_change, parameter, set_parameter, split_node, take_filter, volume_path,
     with_path,
@@ -55,10 +56,15 @@ const MAX_EXECS: usize = 1000;
 struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
 
 impl ExecNodes {
-    fn insert(&self, exec_id: String, node_id: String) {
+    /// Returns `false` if another node has a process with this id.
+    fn insert(&self, exec_id: &str, node_id: &str) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.iter().any(|(id, owner)| id == exec_id && owner != node_id) {
+            return false;
+        }
         known.truncate(MAX_EXECS - 1);
-        known.push_front((exec_id, node_id));
+        known.push_front((exec_id.to_owned(), node_id.to_owned()));
+        true
     }
 
     fn get(&self, exec_id: &str) -> Option<String> {
@@ -144,7 +150,7 @@ async fn answer(
     let listed = match of_node {
         Some((names, uri)) => {
             *request.uri_mut() = uri;
-            names.iter().map(|name| node(forwarder, name)).collect::<Result<_, _>>()?
+            names.iter().map(|name| forwarder.others.node(name)).collect::<Result<_, _>>()?
         }
         None if is_list && all_nodes => nodes,
         None => Vec::new(),
@@ -165,18 +171,7 @@ async fn answer(
             }
             Ok(forwarder.here(request).await)
         }
-        Destination::Node(node, uri) => {
-            let creates_exec = request.method() == Method::POST && uri.path().ends_with("/exec");
-            let response = forward(forwarder, &node, version, &uri, request).await?;
-            if !creates_exec || response.status() != StatusCode::CREATED {
-                return Ok(response);
-            }
-            let created = document(response).await?;
-            if let Some(id) = created["Id"].as_str() {
-                forwarder.execs.insert(id.to_owned(), node.id);
-            }
-            Ok((StatusCode::CREATED, Json(created)).into_response())
-        }
+        Destination::Node(node, uri) => forward(forwarder, &node, version, &uri, request).await,
     }
 }
 
@@ -193,11 +188,11 @@ async fn place(
         let [name] = names.as_slice() else {
             return Err(ApiError::bad_request("invalid filter 'node': name one node"));
         };
-        let node = node(forwarder, name)?;
+        let node = forwarder.others.node(name)?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
     if let Some((name, path)) = volume_path(method, uri.path()) {
-        let node = node(forwarder, &name)?;
+        let node = forwarder.others.node(&name)?;
         let uri = with_path(uri, &path).ok_or_else(|| ApiError::bad_request("invalid volume name"))?;
         return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
     }
@@ -238,7 +233,7 @@ async fn locate(
     let other = |node: EngineNode| (!node.is_self).then_some(node);
     let task = forwarder.others.task_container(container);
     if let Some(name) = node_name {
-        let node = node(forwarder, name)?;
+        let node = forwarder.others.node(name)?;
         let task = task.filter(|task| task.node_id == node.id);
         return Ok((other(node), task.map_or_else(|| container.to_owned(), |task| task.container_id)));
     }
@@ -246,16 +241,13 @@ async fn locate(
         return Ok((None, container.to_owned()));
     }
     if let Some(task) = task {
-        return Ok((other(node(forwarder, &task.node_id)?), task.container_id));
+        return Ok((other(forwarder.others.node(&task.node_id)?), task.container_id));
     }
     if !is_id(container) {
         return Ok((None, container.to_owned()));
     }
     // A container that a user created on another node.
-    let known = search(forwarder, version, &format!("/containers/{container}/json")).await;
-    // 404, because clients try the ids of images as containers, too.
-    let known = known.map_err(|why| ApiError::not_found(format!("No such container: {container}; but {why}")))?;
-    Ok((known, container.to_owned()))
+    Ok((search::container(forwarder, version, container).await?, container.to_owned()))
 }
 
 /// Answers `network connect` and `disconnect` on the node of the container, which the request's body names.
@@ -296,10 +288,8 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {
-        Some(node_id) => Some(node(forwarder, &node_id)?),
-        None => search(forwarder, version, &format!("/exec/{id}/json"))
-            .await
-            .map_err(|why| ApiError::not_found(format!("No such exec instance: {id}; but {why}")))?,
+        Some(node_id) => Some(forwarder.others.node(&node_id)?),
+        None => search::exec(forwarder, version, id).await?,
     };
     Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
 }
@@ -311,32 +301,4 @@ fn named_with_node(method: &Method, uri: &Uri) -> Option<String> {
     }
     let ContainerPath { node, container, .. } = ContainerPath::parse(method, uri.path())?;
     node.map(|node| format!("container: {node}/{container}"))
-}
-
-/// The node with this id or host name.
-fn node(forwarder: &Forwarder, name: &str) -> Result<EngineNode, ApiError> {
-    let mut nodes = forwarder.others.nodes();
-    let found =
-        nodes.iter().position(|node| node.id == name).or_else(|| nodes.iter().position(|node| node.name == name));
-    found.map(|found| nodes.swap_remove(found)).ok_or_else(|| ApiError::not_found(format!("No such node: {name}")))
-}
-
-/// The first other node that has an object at this path.
-///
-/// # Errors
-/// No node that answered has it: why the others did not answer.
-async fn search(forwarder: &Forwarder, version: ApiVersion, path: &str) -> Result<Option<EngineNode>, String> {
-    let Ok(uri) = path.parse::<Uri>() else { return Ok(None) };
-    let others = forwarder.others.nodes().into_iter().filter(|node| !node.is_self);
-    let mut answers: FuturesUnordered<_> =
-        others.map(async |node| get(forwarder, &node, version, &uri).await.map(|_| node)).collect();
-    let mut missing = Vec::new();
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Ok(node) => return Ok(Some(node)),
-            Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => missing.push(error.message),
-            Err(_) => {}
-        }
-    }
-    if missing.is_empty() { Ok(None) } else { Err(missing.join("; ")) }
 }

@@ -29,7 +29,7 @@ const ACTIONS: [&str; 20] = [
 /// The path suffix of `docker top`, which is matched like those in `ACTIONS`.
 const TOP: &str = "top";
 /// The shortest prefix of an id that identifies a container of another node: lists show that many characters.
-const SHORT_ID: usize = 12;
+pub(super) const SHORT_ID: usize = 12;
 
 /// The container that a request is about.
 #[derive(Clone, Debug, PartialEq, Eq)]

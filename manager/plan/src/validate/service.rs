@@ -74,6 +74,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     }
     resolve_networks(state, task)?;
     check_task(task, global)?;
+    check_host_names(state, task, old)?;
     if spec.rollback.is_some_and(|r| r.failure_action() == FailureAction::Rollback) {
         return Err(invalid("RollbackConfig.FailureAction", "a rollback can't be rolled back: use pause or continue"));
     }
@@ -114,6 +115,19 @@ fn check_access_labels(spec: &ServiceSpec, on_host: bool) -> Result<(), Error> {
         }
         None => Ok(()),
     }
+}
+
+/// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the wrong machine.
+fn check_host_names(state: &State, task: &TaskSpec, old: Option<&Service>) -> Result<(), Error> {
+    let is_new = |text: &&String| old.is_none_or(|old| !old.spec().task().placement().constraints.contains(text));
+    for text in task.placement().constraints.iter().filter(is_new) {
+        let nodes = Constraint::parse(text).map(|constraint| constraint.named_nodes(state)).unwrap_or_default();
+        if nodes.len() > 1 {
+            let why = format!("{text} is ambiguous: it matches {}; use node.id or a label", nodes.join(", "));
+            return Err(invalid("TaskTemplate.Placement.Constraints", why));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the settings of a job. It has no rolling updates, and does not restart tasks that have succeeded.

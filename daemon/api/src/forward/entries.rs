@@ -1,0 +1,146 @@
+//! Validates the elements of other nodes' lists and streams of events, before they are merged with those of the swarm.
+//!
+//! Each element passes through a type, so that one node can't make the merged list unreadable for a client. Scripts pass the ids
+//! and names in lists to further commands, so these must not identify an object of another node.
+
+use std::collections::{BTreeMap, HashMap};
+
+use bollard_stubs::models::ContainerSummary;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use skep_proto::id::is_container_id;
+
+use super::Forwarder;
+use super::target::SHORT_ID;
+use crate::facilities::EngineNode;
+use crate::{Event, Scope, clock};
+
+/// The most elements of one node's list.
+pub(super) const MAX_ENTRIES: usize = 10_000;
+/// The longest name of a container or volume, in bytes.
+const MAX_NAME: usize = 255;
+/// The largest number of bytes or processes. Clients add up those of many containers.
+const MAX_AMOUNT: u64 = 1 << 48;
+/// Label of a task's container: the id of its node.
+const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
+
+/// The nodes of the containers that this manager knows without asking, by the short ids of the containers. `None`: this node.
+pub(super) struct Owners(HashMap<String, Option<String>>);
+
+impl Owners {
+    /// The owners of the containers with the same short id as `id`; of all containers if it is empty.
+    pub(super) fn of(forwarder: &Forwarder, id: &str) -> Self {
+        let prefix = short(id);
+        let tasks = forwarder.others.task_containers(prefix).into_iter();
+        let tasks = tasks.map(|task| (short(&task.container_id).to_owned(), Some(task.node_id)));
+        let own = forwarder.engine.list().into_iter().filter(|container| container.record.id.starts_with(prefix));
+        Self(tasks.chain(own.map(|container| (short(&container.record.id).to_owned(), None))).collect())
+    }
+
+    /// Whether another node can have a container with this id.
+    pub(super) fn allows(&self, node: &EngineNode, id: &str) -> bool {
+        is_container_id(id) && self.0.get(short(id)).is_none_or(|owner| owner.as_ref() == Some(&node.id))
+    }
+}
+
+fn short(id: &str) -> &str {
+    id.get(..SHORT_ID).unwrap_or(id)
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+}
+
+/// An element of `GET /containers/json`.
+pub(super) fn container(owners: &Owners, node: &EngineNode, entry: Value) -> Option<Value> {
+    let mut container: ContainerSummary = serde_json::from_value(entry).ok()?;
+    let [name] = container.names.as_deref()? else { return None };
+    if !is_name(name.strip_prefix('/')?) || !owners.allows(node, container.id.as_ref()?) {
+        return None;
+    }
+    if let Some(node_id) = container.labels.as_mut().and_then(|labels| labels.get_mut(NODE_ID_LABEL)) {
+        node_id.clone_from(&node.id);
+    }
+    serde_json::to_value(container).ok()
+}
+
+/// An element of `GET /volumes`.
+pub(super) fn volume(entry: Value) -> Option<Value> {
+    #[derive(Deserialize, Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct ListedVolume {
+        name: String,
+        driver: String,
+        mountpoint: String,
+        scope: String,
+        created_at: String,
+        labels: Option<BTreeMap<String, String>>,
+        options: Option<BTreeMap<String, String>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        status: Option<Map<String, Value>>,
+    }
+    let volume: ListedVolume = serde_json::from_value(entry).ok()?;
+    is_name(&volume.name).then(|| serde_json::to_value(volume).ok())?
+}
+
+/// An element of `GET /usage`.
+pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<Value> {
+    #[derive(Deserialize, Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct ListedUsage {
+        id: String,
+        name: String,
+        image: String,
+        service: Option<String>,
+        #[serde(rename = "CPUPercent")]
+        cpu_percent: f64,
+        memory: u64,
+        memory_limit: u64,
+        #[serde(rename = "PIDs")]
+        pids: u64,
+        received: u64,
+        sent: u64,
+        /// Unix seconds, and four counters.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        history: Option<Vec<(u32, u64, u64, u64, u64)>>,
+    }
+    let mut usage: ListedUsage = serde_json::from_value(entry).ok()?;
+    for amount in [&mut usage.memory, &mut usage.memory_limit, &mut usage.pids, &mut usage.received, &mut usage.sent] {
+        *amount = MAX_AMOUNT.min(*amount);
+    }
+    usage.cpu_percent = usage.cpu_percent.clamp(0.0, f64::from(u32::MAX));
+    usage.service = usage.service.map(|name| skep_common::text::line(&name, MAX_NAME));
+    (is_name(&usage.name) && owners.allows(node, &usage.id)).then(|| serde_json::to_value(usage).ok())?
+}
+
+/// An event of one of the node's containers, and its time by the node's clock in Unix nanoseconds.
+pub(super) fn event(forwarder: &Forwarder, node: &EngineNode, line: &str) -> Option<(Event, i64)> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct SentEvent {
+        r#type: String,
+        action: String,
+        actor: Actor,
+        #[serde(rename = "timeNano")]
+        at_ns: i64,
+    }
+    #[derive(Deserialize)]
+    struct Actor {
+        #[serde(rename = "ID")]
+        id: String,
+        #[serde(rename = "Attributes")]
+        attributes: BTreeMap<String, String>,
+    }
+    let SentEvent { r#type: kind, action, actor: Actor { id, mut attributes }, at_ns } =
+        serde_json::from_str(line).ok()?;
+    // The event `prune` has no id.
+    if kind != "container" || !(node.is_self || id.is_empty() || Owners::of(forwarder, &id).allows(node, &id)) {
+        return None;
+    }
+    if let Some(node_id) = attributes.get_mut(NODE_ID_LABEL) {
+        node_id.clone_from(&node.id);
+    }
+    // A client that connects again continues after the newest time that it has seen.
+    let shown_ns = at_ns.min(clock::now_ns()).max(0);
+    Some((Event { at_ns: shown_ns, kind, action, id, attributes, scope: Scope::Local }, at_ns))
+}

@@ -1,0 +1,278 @@
+//! Validates the messages that nodes send to managers, before anything uses them. The files of a worker's identity must give
+//! power over that worker's own tasks, and nothing else.
+//!
+//! Each message is destructured without `..`, so a new field does not compile until it has a rule here. Texts are cut and made
+//! printable instead of being refused, because an honest node must not lose its session over an unusual one. The answers of a
+//! node's Engine API are validated in `skep-api`, in `forward/answer.rs`.
+
+mod description;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Deref;
+
+use prost::Message;
+use skep_common::{callers, text};
+use skep_proto::id;
+use skep_proto::v1::{
+    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, FindPortOwnersResponse,
+    LocateImageRequest, LogBatch, LogFailure, LogLine, PortConfig, PortOwner, PublishLogsRequest, ReportImageRequest,
+    ReportRequest, Task, TaskState, TaskStatus, TaskStatusReport,
+};
+use skep_state::{FindError, State};
+
+pub use description::{Registration, hostname, require_small};
+
+/// Size limit of a node's message in bytes. A decoded message can take 80 times as much memory.
+pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// The most task statuses in one report.
+const MAX_STATUSES: usize = 10_000;
+/// The most characters of a task's message, and of a name.
+const MAX_NAME_CHARS: usize = 255;
+/// The most characters of an error.
+const MAX_ERROR_CHARS: usize = 2048;
+/// Size limit for the names and labels of an attached container, in bytes.
+const MAX_ATTACHMENT_BYTES: usize = 16 << 10;
+/// The most attachments of one node's containers: more than a machine can run.
+const MAX_ATTACHMENTS: usize = 4096;
+/// The most nodes that a node can name as having failed to send an image.
+const MAX_FAILED_NODES: usize = 1000;
+/// The most lines and failures of a batch of logs. Workers send 32.
+const MAX_LOG_ENTRIES: usize = 4096;
+/// The length of ids in lists.
+const SHORT_ID: usize = 12;
+
+/// Why a node's message is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// A field has a value that no node sends.
+    #[error("the node sent an invalid {0}")]
+    Invalid(&'static str),
+    /// A field exceeds its limit.
+    #[error("the node sent more than {limit} {what}")]
+    TooMany {
+        /// The unit and the field.
+        what: &'static str,
+        /// The largest allowed number.
+        limit: usize,
+    },
+    /// Another node has the address.
+    #[error(
+        "the data path address {address} belongs to node {owner}: give this node another one, or remove that node if it is gone"
+    )]
+    AddressInUse {
+        /// The address that the node reported.
+        address: IpAddr,
+        /// The id of the other node.
+        owner: String,
+    },
+}
+
+/// A validated message. Only this module creates one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Checked<T>(T);
+
+impl<T> Checked<T> {
+    /// The message.
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
+impl<T> Deref for Checked<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// What a manager knows about the sender of a message, without believing the message.
+#[derive(Debug, Clone, Copy)]
+pub struct Source<'a> {
+    /// The manager's state.
+    pub state: &'a State,
+    /// The id in the sender's certificate.
+    pub node_id: &'a str,
+    /// The source address of the connection.
+    pub address: Option<IpAddr>,
+    /// The manager's clock, Unix nanoseconds.
+    pub now_ns: i64,
+}
+
+/// A message of a node.
+pub trait Untrusted {
+    /// The validated content.
+    type Content;
+
+    /// Validates the message.
+    ///
+    /// # Errors
+    /// The message can't be used.
+    fn check(self, source: &Source<'_>) -> Result<Checked<Self::Content>, Error>;
+}
+
+fn at_most(count: usize, limit: usize, what: &'static str) -> Result<(), Error> {
+    if count > limit { Err(Error::TooMany { what, limit }) } else { Ok(()) }
+}
+
+fn checked_id(text: String, field: &'static str) -> Result<String, Error> {
+    let is_valid = (1..=id::LENGTH).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    if is_valid { Ok(text) } else { Err(Error::Invalid(field)) }
+}
+
+fn checked_digest(digest: String) -> Result<String, Error> {
+    let is_valid = digest.strip_prefix("sha256:").is_some_and(id::is_container_id);
+    if is_valid { Ok(digest) } else { Err(Error::Invalid("digest: it is sha256: and 64 hexadecimal digits")) }
+}
+
+impl Untrusted for ReportRequest {
+    type Content = Self;
+
+    /// Keeps the last status of each task of the node. The session limits `applied_generation` to what it has sent.
+    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+        let Self { session_id, statuses, applied_generation, leaving } = self;
+        at_most(statuses.len(), MAX_STATUSES, "task statuses in one report")?;
+        let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status }| {
+            let task = source.state.task(&task_id).filter(|task| task.node_id == source.node_id)?;
+            Some((task_id, task_status(status?, &task, source.now_ns)?))
+        });
+        let report =
+            |(task_id, status)| TaskStatusReport { node_id: source.node_id.to_owned(), task_id, status: Some(status) };
+        let statuses = own.collect::<BTreeMap<_, _>>().into_iter().map(report).collect();
+        Ok(Checked(Self { session_id: checked_id(session_id, "session id")?, statuses, applied_generation, leaving }))
+    }
+}
+
+/// `None`: only managers give a task this state.
+fn task_status(status: TaskStatus, task: &Task, now_ns: i64) -> Option<TaskStatus> {
+    let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy } = status;
+    let known = TaskState::try_from(state).ok()?;
+    let container = container.map(|ContainerStatus { container_id: _, pid, exit_code, oom_killed }| ContainerStatus {
+        container_id: id::task_container_id(&task.id),
+        pid: pid.max(0),
+        exit_code,
+        oom_killed,
+    });
+    (TaskState::Assigned..TaskState::Orphaned).contains(&known).then(|| TaskStatus {
+        // The newest status decides which error a service shows.
+        at_ns: at_ns.min(now_ns).max(0),
+        state,
+        message: text::line(&message, MAX_NAME_CHARS),
+        error: text::message(&error, MAX_ERROR_CHARS),
+        container,
+        unready,
+        lost,
+        unhealthy,
+    })
+}
+
+impl Untrusted for LocateImageRequest {
+    type Content = Self;
+
+    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+        let Self { digest, failed_node_ids, node_id: _, not_in_registry } = self;
+        at_most(failed_node_ids.len(), MAX_FAILED_NODES, "nodes that failed to send an image")?;
+        let failed_node_ids = failed_node_ids.into_iter().filter(|id| source.state.node(id).is_some()).collect();
+        let (digest, node_id) = (checked_digest(digest)?, source.node_id.to_owned());
+        Ok(Checked(Self { digest, failed_node_ids, node_id, not_in_registry }))
+    }
+}
+
+impl Untrusted for ReportImageRequest {
+    type Content = Self;
+
+    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+        let Self { digest, present, node_id: _ } = self;
+        Ok(Checked(Self { digest: checked_digest(digest)?, present, node_id: source.node_id.to_owned() }))
+    }
+}
+
+impl Untrusted for AuthorizeImageRequest {
+    type Content = Self;
+
+    fn check(self, _: &Source<'_>) -> Result<Checked<Self>, Error> {
+        let Self { digest, node_id } = self;
+        Ok(Checked(Self { digest: checked_digest(digest)?, node_id: checked_id(node_id, "node id")? }))
+    }
+}
+
+impl Untrusted for AttachContainerRequest {
+    type Content = Self;
+
+    /// The aliases, the addresses and the values of labels are validated later, like those of a service.
+    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+        at_most(self.encoded_len(), MAX_ATTACHMENT_BYTES, "bytes of names and labels for a container on a network")?;
+        let Self { service_id, container_id, network, aliases, address, ipv6_address, mut labels } = self;
+        let state = source.state;
+        at_most(state.attachments_of_node(source.node_id).count() + 1, MAX_ATTACHMENTS, "attachments to networks")?;
+        // An id has precedence over a name, and lists show its start: a chosen id could attract the commands for a service.
+        let is_free = |reference: &str| match state.find_service(reference) {
+            Ok(service) => service.id == service_id && service.attached_node() == Some(source.node_id),
+            Err(error) => error == FindError::NotFound,
+        };
+        if !(id::is_id(&service_id) && is_free(&service_id) && is_free(&service_id[..SHORT_ID])) {
+            return Err(Error::Invalid("id of an attachment: it must be a new one"));
+        }
+        if !id::is_container_id(&container_id) {
+            return Err(Error::Invalid("container id: it has 64 hexadecimal digits"));
+        }
+        // Other labels would make the attachment a part of a stack, or give it a schedule.
+        labels.retain(|label, _| callers::is_label(label));
+        let network = text::line(&network, MAX_NAME_CHARS);
+        Ok(Checked(Self { service_id, container_id, network, aliases, address, ipv6_address, labels }))
+    }
+}
+
+impl Untrusted for DetachContainerRequest {
+    type Content = Self;
+
+    fn check(self, _: &Source<'_>) -> Result<Checked<Self>, Error> {
+        let Self { service_id } = self;
+        Ok(Checked(Self { service_id: checked_id(service_id, "id of an attachment")? }))
+    }
+}
+
+/// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task with a
+/// failure is removed from them, so that a node reports one failure for each.
+///
+/// # Errors
+/// The batch is too large.
+pub fn log_batch(
+    message: PublishLogsRequest,
+    node_id: &str,
+    asked: &mut BTreeSet<String>,
+) -> Result<Checked<LogBatch>, Error> {
+    // The caller has found `asked` by the id of the subscription.
+    let PublishLogsRequest { subscription_id: _, batch } = message;
+    let LogBatch { lines, failures, covered_task_ids: _ } = batch.unwrap_or_default();
+    at_most(lines.len() + failures.len(), MAX_LOG_ENTRIES, "lines in a batch of logs")?;
+    let lines = lines.into_iter().filter_map(|LogLine { task_id, node_id: _, at_ns, stderr, mut data }| {
+        // Clients print the name of the task before each line. A further line could start with the name of another task.
+        let last = data.len().saturating_sub(1);
+        if data[..last].contains(&b'\n') {
+            let one_line = |(at, byte): (usize, &u8)| if *byte == b'\n' && at < last { b' ' } else { *byte };
+            data = data.iter().enumerate().map(one_line).collect();
+        }
+        // Readers continue one nanosecond after the last line.
+        let at_ns = at_ns.clamp(0, i64::MAX - 1);
+        asked.contains(&task_id).then(|| LogLine { task_id, node_id: node_id.to_owned(), at_ns, stderr, data })
+    });
+    let lines = lines.collect();
+    let failures = failures.into_iter().filter_map(|LogFailure { task_id, node_id: _, message }| {
+        let message = text::line(&message, MAX_ERROR_CHARS);
+        asked.remove(&task_id).then(|| LogFailure { task_id, node_id: node_id.to_owned(), message })
+    });
+    Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
+}
+
+/// The first owner of one of the `asked` ports in a node's answer.
+pub fn port_owner(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Option<Checked<PortOwner>> {
+    let FindPortOwnersResponse { owners } = answer;
+    owners.into_iter().find_map(|PortOwner { port, owner }| {
+        let is_asked = asked.iter().any(|asked| asked.published_port == port);
+        is_asked.then(|| Checked(PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) }))
+    })
+}

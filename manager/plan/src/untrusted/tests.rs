@@ -1,0 +1,113 @@
+//! The rules that depend on other nodes. The cluster test `hostile_worker` sends every field to a real manager.
+#![allow(clippy::unwrap_used)]
+
+use skep_proto::v1::{
+    Action, Command, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Object, SessionRequest, action, object,
+};
+
+use super::*;
+
+/// The worker with the number `n`, as it describes itself.
+fn described(n: u8) -> NodeDescription {
+    NodeDescription {
+        hostname: format!("host{n}"),
+        data_path_address: format!("192.0.2.{n}"),
+        tunnel_key: vec![n; 32].into(),
+        ..NodeDescription::default()
+    }
+}
+
+/// The workers 1 and 2 are ready, 3 is down, and 4 has just joined.
+fn cluster() -> State {
+    let node = |n: u8| {
+        let state = if n == 3 { NodeState::Down } else { NodeState::Ready };
+        let joined = NodeDescription { hostname: "host3".into(), ..NodeDescription::default() };
+        let node = Node {
+            id: format!("id{n}x"),
+            spec: Some(NodeSpec::default()),
+            description: Some(if n == 4 { joined } else { described(n) }),
+            status: Some(NodeStatus { state: state.into(), address: format!("192.0.2.{n}"), ..NodeStatus::default() }),
+            ..Node::default()
+        };
+        Action { kind: Some(action::Kind::Put(Object { kind: Some(object::Kind::Node(node)) })) }
+    };
+    let mut state = State::default();
+    let (reply, _) = state.apply(1, &Command { actions: (1..=4).map(node).collect(), ..Command::default() });
+    assert_eq!(reply.refusal, None);
+    state
+}
+
+/// Node `n` opens a session from the address of node `from`.
+fn register(n: u8, from: u8, description: NodeDescription) -> Result<NodeDescription, Error> {
+    let (state, node_id) = (cluster(), format!("id{n}x"));
+    let source = Source { state: &state, node_id: &node_id, address: Some([192, 0, 2, from].into()), now_ns: 0 };
+    let request = SessionRequest { description: Some(description), generation: 0 };
+    Ok(request.check(&source)?.into_inner().description)
+}
+
+#[test]
+fn a_node_can_not_take_the_name_of_another_one() {
+    for (reported, expected) in [
+        ("renamed.example", "renamed.example"),
+        ("host2", "host1"),
+        ("HOST2", "host1"),
+        ("host3", "host1"),
+        ("id2x", "host1"),
+        ("id2", "host1"),
+        ("", "host1"),
+        ("-a/b $(c)\x1b", "_a_b___c__"),
+    ] {
+        let stored = register(1, 1, NodeDescription { hostname: reported.into(), ..described(1) });
+        assert_eq!(stored.unwrap().hostname, expected, "{reported}");
+    }
+}
+
+#[test]
+fn only_its_machine_gets_the_address_and_key_of_a_node() {
+    for (n, from, owner, has_address, has_key) in [
+        (1, 1, 2, false, false),
+        (1, 1, 3, false, false),
+        (4, 4, 2, false, false),
+        // The machine has joined again.
+        (4, 2, 2, true, true),
+        (4, 4, 3, true, true),
+    ] {
+        let NodeDescription { data_path_address, tunnel_key, .. } = described(owner);
+        let address = register(n, from, NodeDescription { data_path_address, ..described(n) });
+        let key = register(n, from, NodeDescription { tunnel_key, ..described(n) }).unwrap().tunnel_key;
+        assert_eq!((address.is_ok(), !key.is_empty()), (has_address, has_key), "{n} from {from} as {owner}");
+    }
+}
+
+#[test]
+fn a_node_sends_only_lines_of_its_requested_tasks_and_one_failure_for_each() {
+    let line = |task: &str, node: &str, data: &'static str| LogLine {
+        task_id: task.into(),
+        node_id: node.into(),
+        data: data.into(),
+        ..LogLine::default()
+    };
+    let failure =
+        |task: &str, node: &str| LogFailure { task_id: task.into(), node_id: node.into(), message: "x".into() };
+    let batch = LogBatch {
+        lines: vec![line("other", "else", "a\n"), line("own", "else", "a\nb\n"), line("own", "else", "")],
+        failures: vec![failure("own", "else"), failure("own", "else"), failure("other", "else")],
+        covered_task_ids: vec!["other".into()],
+    };
+    let message = PublishLogsRequest { subscription_id: "s".into(), batch: Some(batch) };
+    let expected = LogBatch {
+        lines: vec![line("own", "n", "a b\n"), line("own", "n", "")],
+        failures: vec![failure("own", "n")],
+        covered_task_ids: Vec::new(),
+    };
+    assert_eq!(*log_batch(message, "n", &mut ["own".to_owned()].into()).unwrap(), expected);
+}
+
+#[test]
+fn only_digests_are_accepted() {
+    let digest = format!("sha256:{:064x}", 15);
+    assert!(checked_digest(digest.clone()).is_ok());
+    for text in ["", "sha256:", &digest[7..], &digest[..70], &format!("{digest}0"), &digest.replace('f', "/")] {
+        assert!(checked_digest(text.to_owned()).is_err(), "{text}");
+    }
+}

@@ -1,0 +1,86 @@
+//! Limits how much of a manager one worker can use: its unfinished calls, and its entries in the managers' log. Without these
+//! limits, one worker could fill the manager's memory, or the queue that carries the reports of all nodes.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tonic::Status;
+
+/// The most calls of a node whose messages are being read. A worker has up to 128 streams of logs.
+const MAX_CALLS: usize = 256;
+/// What a change costs. A node can sustain 500 statuses, 20 attachments or 2 registrations per second.
+pub(super) const STATUS: Duration = Duration::from_millis(2);
+pub(super) const ATTACHMENT: Duration = Duration::from_millis(50);
+pub(super) const REGISTRATION: Duration = Duration::from_millis(500);
+/// What a message costs that changes nothing. Each new session repeats all statuses.
+pub(super) const KNOWN_STATUS: Duration = Duration::from_micros(100);
+pub(super) const KNOWN_REGISTRATION: Duration = Duration::from_millis(50);
+/// The cost of the changes that a node can make at once: 10,000 statuses.
+const BURST: Duration = Duration::from_secs(20);
+
+/// The usage of each node. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Quotas(Arc<Mutex<HashMap<String, Quota>>>);
+
+#[derive(Debug)]
+struct Quota {
+    /// Each unfinished call has a clone.
+    calls: Arc<()>,
+    /// When the cost of the node's changes so far has expired.
+    paid_at: Instant,
+}
+
+/// Counts as an unfinished call until it is dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct CallPermit {
+    _call: Arc<()>,
+}
+
+impl Quotas {
+    fn with<T>(&self, node_id: &str, now: Instant, change: impl FnOnce(&mut Quota) -> T) -> T {
+        let mut nodes = self.0.lock();
+        // Idle nodes are forgotten before the map grows.
+        if nodes.len() == nodes.capacity() && !nodes.contains_key(node_id) {
+            nodes.retain(|_, quota| quota.paid_at > now || Arc::strong_count(&quota.calls) > 1);
+        }
+        change(nodes.entry(node_id.to_owned()).or_insert_with(|| Quota { calls: Arc::default(), paid_at: now }))
+    }
+
+    /// Admits a call of a node.
+    pub(crate) fn begin_call(&self, node_id: &str, now: Instant) -> Result<CallPermit, Status> {
+        self.with(node_id, now, |quota| match Arc::strong_count(&quota.calls) {
+            ..=MAX_CALLS => Ok(CallPermit { _call: Arc::clone(&quota.calls) }),
+            _ => Err(Status::resource_exhausted(format!("node {node_id} has {MAX_CALLS} unfinished calls; try again"))),
+        })
+    }
+
+    /// Admits changes of a node. Refused changes cost nothing.
+    pub(super) fn spend(&self, node_id: &str, cost: Duration, now: Instant) -> Result<(), Status> {
+        self.with(node_id, now, |quota| {
+            let paid_at = quota.paid_at.max(now) + cost;
+            if paid_at > now + BURST {
+                return Err(Status::resource_exhausted(format!("node {node_id} sends changes too fast; try again")));
+            }
+            quota.paid_at = paid_at;
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_exceeds_its_quota_does_not_limit_another_one() {
+        let (quotas, now) = (Quotas::default(), Instant::now());
+        assert_eq!((0..100).filter(|_| quotas.spend("a", REGISTRATION, now).is_ok()).count(), 40);
+        let calls: Vec<_> = (0..1000).filter_map(|_| quotas.begin_call("a", now).ok()).collect();
+        assert_eq!(calls.len(), MAX_CALLS);
+        assert!(quotas.spend("b", REGISTRATION, now).is_ok() && quotas.begin_call("b", now).is_ok());
+        drop(calls);
+        assert!(quotas.spend("a", REGISTRATION, now + REGISTRATION).is_ok() && quotas.begin_call("a", now).is_ok());
+    }
+}
