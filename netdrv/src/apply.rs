@@ -399,6 +399,7 @@ fn route_of(key: RouteKey, route: &Route, device: u32) -> link::Route {
         table: key.table,
         onlink: route.onlink,
         source: route.source,
+        mtu: route.mtu,
         ..link::Route::to(key.destination)
     }
 }

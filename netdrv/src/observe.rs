@@ -111,7 +111,9 @@ fn add_routes(
             continue;
         }
         let key = RouteKey { table: route.table, destination: route.destination };
-        observed.routes.insert(key, Route { via, dev: dev.clone(), onlink: route.onlink, source: route.source });
+        observed
+            .routes
+            .insert(key, Route { via, dev: dev.clone(), onlink: route.onlink, source: route.source, mtu: route.mtu });
     }
     for rule in rules {
         if let (Some((mark, mask)), false) = (rule.mark, rule.invert) {

@@ -183,6 +183,8 @@ pub struct Route {
     pub onlink: bool,
     /// The preferred source address.
     pub source: Option<IpAddr>,
+    /// MTU in bytes; `None` = that of the link.
+    pub mtu: Option<u32>,
 }
 
 /// A policy rule: packets with a mark use a routing table.

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use skep_net_testkit::{has_sctp, http_get, udp_ask};
+use skep_net_testkit::{ANSWER_TIMEOUT, Server, eventually, has_sctp, http_get, udp_ask};
 use skep_netdrv::plan::BoundPort;
 use skep_netdrv::{HostPort, Protocol};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::*;
 
@@ -31,6 +33,13 @@ async fn clients_in_the_subnets_of_the_node_get_answers() -> Result<()> {
         machine.node.command("ip", &["route", "add", "default", "via", &router.address.to_string()])?;
         machine.node.sysctls(&[("net/ipv4/conf/all/rp_filter", "1")])?;
     }
+    let send_from = |client: &str| {
+        router.command("ip", &["address", "replace", &format!("{client}/32"), "dev", "eth0"])?;
+        let mut nodes = c.machines.iter().map(|machine| machine.node.address.to_string());
+        nodes.try_for_each(|node| {
+            router.command("ip", &["route", "replace", &node, "dev", "eth0", "src", client]).map(drop)
+        })
+    };
     let lease = c.gateway_address("t1")?.to_string();
     // The last column says whether a task sees the address of a TCP client.
     for (what, client, kept) in [
@@ -45,10 +54,7 @@ async fn clients_in_the_subnets_of_the_node_get_answers() -> Result<()> {
         ("the gateway", "172.19.0.1", false),
         ("the task's address on the gateway bridge", &lease, false),
     ] {
-        router.command("ip", &["address", "add", &format!("{client}/32"), "dev", "eth0"])?;
-        for host in 0..2 {
-            router.command("ip", &["route", "replace", &c.address(host).to_string(), "dev", "eth0", "src", client])?;
-        }
+        send_from(client)?;
         // SCTP announces all addresses of the client, so it is tried with the first one only.
         let with_sctp = has_sctp() && client == "10.0.0.77";
         for (protocol, ingress, _) in
@@ -64,6 +70,55 @@ async fn clients_in_the_subnets_of_the_node_get_answers() -> Result<()> {
             }
         }
     }
+    // Full-size packets in both directions, with and without a substitute address.
+    c.servers.clear();
+    let inside = c.inside("t1")?;
+    let listener =
+        eventually("the port is free", || async { Ok(inside.tcp_listener((Ipv4Addr::UNSPECIFIED, 80).into())?) })
+            .await?;
+    let listener = TcpListener::from_std(listener)?;
+    for client in ["10.0.0.77", "10.0.0.11", "10.0.0.3", "10.0.1.11", "172.19.0.77"] {
+        send_from(client)?;
+        let stream = router.namespace.tcp_connect((c.address(1), PORT).into(), ANSWER_TIMEOUT)?;
+        stream.set_nonblocking(true)?;
+        let transfer = async {
+            let (caller, (server, _)) = (TcpStream::from_std(stream)?, listener.accept().await?);
+            tokio::try_join!(exchange(caller), exchange(server))
+        };
+        tokio::time::timeout(ANSWER_TIMEOUT, transfer).await.with_context(|| format!("a transfer of {client}"))??;
+    }
+    Ok(())
+}
+
+/// Sends and receives more bytes than fit into one packet.
+async fn exchange(mut stream: TcpStream) -> std::io::Result<()> {
+    let mut bytes = vec![0; 10_000];
+    stream.write_all(&bytes).await?;
+    stream.read_exact(&mut bytes).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_task_without_a_default_route_answers_and_can_not_call_out() -> Result<()> {
+    if !privileged() {
+        return Ok(());
+    }
+    let mut c = Cluster::new(1, &[]).await?;
+    let task = Task { id: "t1".into(), host: 0, number: 11, ready: true, ingress: true };
+    c.serve(&task).await?;
+    c.tasks.push(task);
+    c.generation += 1;
+    let mut desired = c.desired(0);
+    desired.attachments.values_mut().for_each(|sandbox| Arc::make_mut(sandbox).gateway = false);
+    c.machines[0].desired.send_replace(Arc::new(desired));
+    c.settled().await?;
+    let client = &c.topology.client;
+    for (udp, port) in [(false, PORT), (true, UDP_PORT)] {
+        expect("from outside", &client.namespace, (c.address(0), port), udp, &[format!("t1 {}", client.address)])
+            .await?;
+    }
+    let _outside = Server::http(&client.namespace, 80, "outside")?;
+    let answer = http_get(&c.inside("t1")?, (client.address, 80).into(), ANSWER_TIMEOUT).await;
+    ensure!(format!("{answer:?}").contains("refused"), "{answer:?}");
     Ok(())
 }
 

@@ -79,11 +79,12 @@ fn services_publish_ports_on_one_address() -> Result<()> {
         docker(&cluster.lab, "n1", None, &words("service update --detach --publish-rm 80 --publish-add 6000:80 s_db"));
     ensure!(format!("{refused:?}").contains("names no published port"), "{refused:?}");
 
+    skep("network create --driver overlay --internal inner")?;
     docker(
         &cluster.lab,
         "n1",
         None,
-        &words("service create -d --name web -p 8080:80 -l skep.allow-on=127.0.0.1 whoami"),
+        &words("service create -d --name web --network inner -p 8080:80 -l skep.allow-on=127.0.0.1 whoami"),
     )?;
     answers(&cluster, "n1", "127.0.0.1:8080")?;
     is_closed(&cluster, OUTSIDE, &format!("{n1}:8080"))?;
@@ -155,8 +156,9 @@ fn users_choose_ipv6_addresses() -> Result<()> {
         let client = |script: &str| {
             docker(&cluster.lab, "n1", None, &["run", "--rm", "--network", name, "busybox", "sh", "-c", script])
         };
-        let script =
-            format!("nslookup {name}-a; wget -T 2 -qO- http://[{v6}::abcd:1]/ && wget -T 2 -qO- http://[{v6}::7:40]/");
+        let script = format!(
+            "nslookup {name}-a; timeout 5 wget -qO- http://[{v6}::abcd:1]/ && timeout 5 wget -qO- http://[{v6}::7:40]/"
+        );
         let check = || {
             let seen = client(&script)?;
             ensure!(

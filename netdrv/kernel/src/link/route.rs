@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteProtocol};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol};
 pub use netlink_packet_route::route::{RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -35,6 +35,8 @@ pub struct Route {
     pub kind: RouteType,
     /// Metric; among routes to the same destination, the lowest is used. `None` = the kernel's default.
     pub metric: Option<u32>,
+    /// MTU in bytes; `None` = that of the link.
+    pub mtu: Option<u32>,
 }
 
 impl Route {
@@ -50,6 +52,7 @@ impl Route {
             source: None,
             kind: RouteType::Unicast,
             metric: None,
+            mtu: None,
         }
     }
 }
@@ -157,6 +160,7 @@ fn route_message(route: &Route) -> RouteMessage {
         route.device.map(RouteAttribute::Oif),
         route.source.map(|a| RouteAttribute::PrefSource(a.into())),
         route.metric.map(RouteAttribute::Priority),
+        route.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])),
     ];
     message.attributes.extend(attributes.into_iter().flatten());
     message
@@ -187,6 +191,11 @@ fn pick_route(message: RouteNetlinkMessage) -> Option<Route> {
             RouteAttribute::Oif(index) => route.device = Some(*index),
             RouteAttribute::Table(table) => route.table = *table,
             RouteAttribute::Priority(metric) => route.metric = Some(*metric),
+            RouteAttribute::Metrics(metrics) => {
+                route.mtu = metrics
+                    .iter()
+                    .find_map(|metric| if let RouteMetric::Mtu(mtu) = metric { Some(*mtu) } else { None });
+            }
             _ => {}
         }
     }

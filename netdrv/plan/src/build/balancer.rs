@@ -105,7 +105,7 @@ fn links(topology: &Topology, network: &Overlay, namespace: &mut NamespaceState)
         namespace.links.insert(UPLINK.into(), end);
         for [own, balancer] in topology.uplink(&network.id) {
             namespace.addresses.insert((UPLINK.into(), balancer));
-            let route = Route { via: own.addr(), dev: UPLINK.into(), onlink: false, source: None };
+            let route = Route { via: own.addr(), dev: UPLINK.into(), onlink: false, source: None, mtu: None };
             namespace.routes.insert(RouteKey::default_route(254, own.addr().is_ipv6()), route);
         }
     }

@@ -2,6 +2,7 @@
 //! depend on services and do not change while the container exists.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, TableId, Type, Value};
@@ -87,7 +88,9 @@ pub(super) fn namespace(
     for family in [Family::Ip, Family::Ip6].into_iter().filter(|_| !sandbox.gateway) {
         if let Some(route) = bridge::default_route(bridges(topology, sandbox), family) {
             let key = RouteKey::default_route(MAIN, route.gateway.is_ipv6());
-            namespace.routes.insert(key, Route { via: route.gateway, dev: route.link, onlink: false, source: None });
+            namespace
+                .routes
+                .insert(key, Route { via: route.gateway, dev: route.link, onlink: false, source: None, mtu: None });
         }
     }
     let mut sources = Vec::new();
@@ -99,7 +102,32 @@ pub(super) fn namespace(
     }
     let ipv6 = overlays(topology, sandbox).any(|(network, _)| network.ipv6.is_some());
     tables(&mut namespace, &links, &sources, ipv6);
+    if !sandbox.gateway {
+        let ingress = overlays(topology, sandbox).filter(|(network, _)| network.ingress);
+        ingress.for_each(|(network, at)| route_replies_only(&mut namespace, network, at));
+    }
     namespace
+}
+
+/// Gives a container without a default route one through the ingress network, for replies only. The kernel needs a route to the
+/// client before a rule can mark the reply.
+fn route_replies_only(namespace: &mut NamespaceState, network: &Overlay, at: &Attachment) {
+    let dev = link_name(at);
+    for address in interfaces(network.subnet, at.address, network.ipv6.as_ref()) {
+        let (family, v6) = (Family::of(address.addr()), address.addr().is_ipv6());
+        let Entry::Vacant(default) = namespace.routes.entry(RouteKey::default_route(MAIN, v6)) else { continue };
+        default.insert(Route {
+            via: NEXT_HOP[usize::from(v6)],
+            dev: dev.clone(),
+            onlink: true,
+            source: None,
+            mtu: None,
+        });
+        if let Some(table) = namespace.tables.get_mut(&table_id(family)) {
+            let rules = rules::replies_only(&dev, address.trunc()).into();
+            table.chains.insert("replies-only", Chain::base(ChainType::Filter, Hook::Output, 0, rules));
+        }
+    }
 }
 
 /// IPv6 on the gateway bridge, if the container has IPv6 on any overlay network.
@@ -143,7 +171,7 @@ fn overlay_link(
     let own = network.range_of(attachment.address);
     // The balancer routes between the subnets of the network.
     for other in network.ranges().filter(|range| *range != own) {
-        let route = Route { via: own.addr().into(), dev: dev.into(), onlink: false, source: None };
+        let route = Route { via: own.addr().into(), dev: dev.into(), onlink: false, source: None, mtu: None };
         namespace.routes.insert(RouteKey { table: MAIN, destination: other.trunc().into() }, route);
     }
     // The mark is the address of a balancer in network byte order, so a policy rule can match the balancer's subnet by
@@ -157,7 +185,7 @@ fn overlay_link(
         let via = NEXT_HOP[usize::from(v6)];
         namespace.addresses.insert((dev.into(), address));
         namespace.rules.extend(marks.iter().map(|(mark, mask)| PolicyRule { v6, mark: *mark, mask: *mask, table }));
-        let route = Route { via, dev: dev.into(), onlink: true, source: None };
+        let route = Route { via, dev: dev.into(), onlink: true, source: None, mtu: None };
         namespace.routes.insert(RouteKey::default_route(table, v6), route);
         namespace.neighbours.insert((dev.into(), via), Mac::of(Ipv4Addr::UNSPECIFIED));
     }
@@ -190,7 +218,7 @@ fn direct_links(topology: &Topology, sandbox: &Sandbox, namespace: &mut Namespac
     let default = attached().filter(|(network, _)| !network.internal).min_by_key(|(network, _)| &network.name);
     if let Some((network, at)) = default.filter(|_| !sandbox.gateway) {
         for via in addresses(network.gateway.host(), network.ipv6.as_ref()) {
-            let route = Route { via, dev: link_name(at), onlink: false, source: None };
+            let route = Route { via, dev: link_name(at), onlink: false, source: None, mtu: None };
             namespace.routes.entry(RouteKey::default_route(MAIN, via.is_ipv6())).or_insert(route);
         }
     }
@@ -234,7 +262,7 @@ fn gateway_link(
         let (keep, via) = (address.addr(), gateway.addr());
         let source = from.iter().copied().find(|source| source.is_ipv6() == keep.is_ipv6());
         namespace.addresses.insert((dev.into(), address));
-        let route = Route { via, dev: dev.into(), onlink: false, source };
+        let route = Route { via, dev: dev.into(), onlink: false, source, mtu: None };
         namespace.routes.insert(RouteKey::default_route(MAIN, via.is_ipv6()), route);
         if let Some(to) = source {
             let source = Chain::base(ChainType::Nat, Hook::Postrouting, 100, vec![rules::source_of(dev, keep)]);

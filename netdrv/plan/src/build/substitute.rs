@@ -22,6 +22,8 @@ use crate::nft::{key, table_id};
 const IN_NODE: u8 = 253;
 const IN_BALANCER: u8 = 252;
 const IN_SANDBOX: u8 = 251;
+/// Contains all substitute addresses.
+const SUBSTITUTES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(248, 0, 0, 0), 5);
 /// Routing table that has only the default route of the main table.
 const OUTSIDE_TABLE: u32 = 99;
 /// Mark of replies that leave a balancer through its link to the node. IPVS uses no mark below 65536.
@@ -123,6 +125,16 @@ pub(super) fn in_sandbox(topology: &Topology, sandbox: &Sandbox, host_ports: boo
     let ingress = overlays.iter().filter(|(network, _)| network.ingress).map(|(_, at)| sandbox::link_name(at));
     let mut entries: Vec<String> = ingress.collect();
     let default = namespace.routes.get(&RouteKey::default_route(sandbox::MAIN, false)).cloned();
+    // ICMP errors do not find the connection of a substitute address, so its packets must fit into the overlay from the start.
+    let mtu = overlays
+        .iter()
+        .filter(|(network, _)| network.ingress)
+        .map(|(network, _)| topology.container_mtu(network))
+        .min();
+    if let Some(route) = default.clone().filter(|_| mtu.is_some()) {
+        let key = RouteKey { table: sandbox::MAIN, destination: SUBSTITUTES.into() };
+        namespace.routes.insert(key, Route { mtu, ..route });
+    }
     let on_default = namespace.addresses.iter().filter_map(|(link, address)| match address {
         IpNet::V4(subnet) if default.as_ref().is_some_and(|route| route.dev == *link) => Some((link.clone(), *subnet)),
         _ => None,

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use skep_common::Mac;
-use skep_nftables::{Base, CmpOp, CtDirection, CtKey, Expr, Family, Meta, Reg, Rule, Verdict, ct_state};
+use skep_nftables::{Base, CmpOp, CtDirection, CtKey, Expr, Family, Meta, Reg, Reject, Rule, Verdict, ct_state};
 
 use super::{ARP, ETHERTYPE, IPV4, IPV6};
 use crate::desired::Protocol;
@@ -135,6 +135,15 @@ pub(crate) fn served_at(link: &str, subnet: IpNet, to: IpAddr) -> Rule {
 /// Leaving through `link` with another source than the link's own address `keep`: masquerade.
 pub(crate) fn source_of(link: &str, keep: IpAddr) -> Rule {
     Rule::tagged(format!("source-of {link} {keep}")).oif_name(link).source_not_in(keep.into()).masquerade()
+}
+
+/// New connection through `link`, to an address outside of its `subnet`: reject.
+pub(crate) fn replies_only(link: &str, subnet: IpNet) -> [Rule; 2] {
+    [
+        Rule::tagged(format!("accept-subnet {subnet}")).destination_in(subnet).verdict(Verdict::Accept),
+        new_connection(Rule::tagged(format!("replies-only {link}")).oif_name(link))
+            .expr(Expr::Reject(Reject::PortUnreachable)),
+    ]
 }
 
 /// Matches the first packet of a connection.
