@@ -1,10 +1,21 @@
 //! Certificates that lose their rights, wrong clocks, and the first requests to a restarted manager.
 
-use std::io::Write as _;
-use std::process::{Child, Command, Stdio};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
-use skep_tests::{Cluster, clock, eventually};
+use futures::stream::{self, StreamExt as _};
+use skep_daemon::identity::{Clock, Dialer, Holder, Identity};
+use skep_net_kernel::ns::Namespace;
+use skep_proto::v1;
+use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
+use skep_proto::v1::control_client::ControlClient;
+use skep_proto::v1::node_api_client::NodeApiClient;
+use skep_tests::{Cluster, DEADLINE, clock, eventually};
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tonic::transport::Channel;
 
 fn skep(cluster: &Cluster, node: &str, line: &str) -> Result<String> {
     cluster.skep(node, &line.split_whitespace().collect::<Vec<_>>())
@@ -37,71 +48,81 @@ fn join(cluster: &Cluster, node: &str, manager: &str) -> Result<String> {
     skep(cluster, node, &format!("swarm join --token {token} {}", cluster.lab.address(manager)?))
 }
 
-/// A gRPC stream that curl has opened with a copy of a node's key. Unlike a node, it never closes the stream.
-struct CopiedKeyStream {
-    curl: Child,
-    call: &'static str,
+/// A program with a copy of a manager's key. It has one stream to each port: the events of the swarm on n1, and the Engine API of n3.
+struct CopiedKey {
+    /// Its thread is in the network namespace of the machine outside.
+    runtime: Runtime,
+    manager: Channel,
+    /// Each task ends with its stream.
+    streams: [JoinHandle<()>; 2],
 }
 
-impl CopiedKeyStream {
-    /// Opens the events of the swarm on n1, and the Engine API of n3.
-    fn open_both(cluster: &Cluster, owner: &str) -> Result<[Self; 2]> {
-        let request = b"GET /events HTTP/1.1\r\nHost: skep\r\n\r\n";
-        let data = [&[0x0a, u8::try_from(request.len())?], &request[..]].concat();
-        Ok([
-            Self::open(cluster, owner, ("n1", 2377), "Control/WatchEvents", &[])?,
-            Self::open(cluster, owner, ("n3", 7946), "NodeApi/OpenConnection", &data)?,
-        ])
+impl CopiedKey {
+    fn connect(cluster: &Cluster, owner: &str) -> Result<Self> {
+        let (lab, files) = (&cluster.lab, cluster.lab.data_dir(owner).join("identity"));
+        let identity = Identity::load(&files, &Clock::default())?.context("the node has no identity")?;
+        let dialer = Dialer::new(Holder::new(files, identity, Clock::default()));
+        let outside = Namespace::open(&PathBuf::from(format!("/proc/{}/ns/net", lab.init("outside")?.pid)))?;
+        let runtime =
+            outside.run(|| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build())??;
+        let worker_id = skep(cluster, "n3", "info --format {{.Swarm.NodeID}}")?;
+        let entered = runtime.enter();
+        let manager = dialer.channel(&lab.address("n1")?, DEADLINE)?;
+        let worker = dialer.node_channel(&format!("{}:7946", lab.address("n3")?), worker_id.trim(), DEADLINE)?;
+        drop(entered);
+        let mut control = ControlClient::new(manager.clone());
+        let opened = runtime.spawn(async move {
+            let events = control.watch_events(v1::WatchEventsRequest::default()).await?.into_inner();
+            let request = v1::ApiData { data: "GET /events HTTP/1.1\r\nHost: skep\r\n\r\n".into() };
+            let requests = stream::iter([request]).chain(stream::pending());
+            let api = NodeApiClient::new(worker).open_connection(requests).await?.into_inner();
+            anyhow::Ok([tokio::spawn(read_to_end(events)), tokio::spawn(read_to_end(api))])
+        });
+        let streams = runtime.block_on(opened)??;
+        Ok(Self { runtime, manager, streams })
     }
 
-    fn open(cluster: &Cluster, owner: &str, to: (&str, u16), call: &'static str, message: &[u8]) -> Result<Self> {
-        let (identity, headers) = (cluster.lab.data_dir(owner).join("identity"), tempfile::NamedTempFile::new()?);
-        let options = "--silent --insecure --http2 --noproxy * --max-time 300 --request POST --upload-file . \
-                       --header content-type:application/grpc";
-        let mut curl = cluster.lab.exec("outside", "curl")?;
-        curl.args(options.split_whitespace()).arg("--dump-header").arg(headers.path());
-        curl.arg("--cert").arg(identity.join("node.crt")).arg("--key").arg(identity.join("node.key"));
-        curl.arg(format!("https://{}:{}/skep.v1.{call}", cluster.lab.address(to.0)?, to.1));
-        let mut stream =
-            Self { curl: curl.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?, call };
-        let frame = [&[0, 0, 0, 0, u8::try_from(message.len())?], message].concat();
-        stream.curl.stdin.as_mut().context("no input")?.write_all(&frame)?;
-        if message.is_empty() {
-            // This call has only one message.
-            stream.curl.stdin = None;
-        }
-        eventually(call, || {
-            let headers = std::fs::read_to_string(headers.path())?;
-            ensure!(headers.contains(" 200") && !headers.contains("grpc-status"), "{headers}");
+    fn open_streams(&self) -> [bool; 2] {
+        self.streams.each_ref().map(|stream| !stream.is_finished())
+    }
+
+    fn wait_until_streams_end(&self) -> Result<()> {
+        eventually("the end of both streams", || {
+            ensure!(self.open_streams() == [false; 2], "open: {:?}", self.open_streams());
             Ok(())
-        })?;
-        Ok(stream)
+        })
     }
 
-    fn is_open(&mut self) -> Result<bool> {
-        Ok(self.curl.try_wait()?.is_none())
+    /// Whether the manager's connection returns the join tokens, and whether it issues a certificate.
+    fn rights(&self) -> Result<[bool; 2]> {
+        let (manager, csr) = (self.manager.clone(), skep_manager::ca::certificate::request()?.1.into());
+        Ok(self.runtime.block_on(self.runtime.spawn(async move {
+            let tokens = ControlClient::new(manager.clone()).get_cluster(v1::GetClusterRequest {}).await;
+            let now_ns = skep_proto::time::unix_ns(SystemTime::now());
+            let request = v1::IssueCertificateRequest { csr, now_ns, ..Default::default() };
+            [tokens.is_ok(), CertificateAuthorityClient::new(manager).issue_certificate(request).await.is_ok()]
+        }))?)
     }
+}
 
-    fn wait_until_closed(mut self) -> Result<()> {
-        eventually(&format!("the end of {}", self.call), || self.curl.try_wait()?.map(drop).context("it is open"))
-    }
+async fn read_to_end<T>(mut messages: tonic::Streaming<T>) {
+    while let Ok(Some(_)) = messages.message().await {}
 }
 
 #[test]
-fn open_streams_end_with_a_demotion_and_with_a_rotation() -> Result<()> {
+fn open_connections_lose_their_rights_with_a_demotion_and_with_a_rotation() -> Result<()> {
     let cluster = Cluster::up("streams", 3, 2)?;
-    let (mut of_n1, of_n2) = (CopiedKeyStream::open_both(&cluster, "n1")?, CopiedKeyStream::open_both(&cluster, "n2")?);
+    let (of_n1, of_n2) = (CopiedKey::connect(&cluster, "n1")?, CopiedKey::connect(&cluster, "n2")?);
     skep(&cluster, "n1", "node demote n2")?;
-    of_n2.into_iter().try_for_each(CopiedKeyStream::wait_until_closed)?;
-    for stream in &mut of_n1 {
-        ensure!(stream.is_open()?, "{} of another manager has ended", stream.call);
-    }
+    of_n2.wait_until_streams_end()?;
+    assert_eq!((of_n1.open_streams(), of_n1.rights()?), ([true; 2], [true; 2]));
     let dir = tempfile::tempdir()?;
     for line in ["ecparam -genkey -name prime256v1 -out key", "req -x509 -new -key key -subj /CN=root -out crt"] {
         ensure!(Command::new("openssl").args(line.split(' ')).current_dir(dir.path()).status()?.success(), "{line}");
     }
     rotate(&cluster, "n1", &format!("--ca-cert {0}/crt --ca-key {0}/key", dir.path().display()))?;
-    of_n1.into_iter().try_for_each(CopiedKeyStream::wait_until_closed)?;
+    assert_eq!(of_n1.rights()?, [false; 2]);
+    of_n1.wait_until_streams_end()?;
     cluster.down()
 }
 
