@@ -1,7 +1,7 @@
 //! TLS settings: version 1.3, HTTP/2, and certificates of the cluster's root on both sides. Session resumption is off, because a
 //! resumed session would continue with the old certificate after its renewal.
 //!
-//! Members accept a certificate before its validity begins. That only shows that the clock of this node or of the signing manager
+//! Nodes accept a certificate before its validity begins. That only shows that the clock of this node or of the signing manager
 //! was wrong, and a refusal would separate the nodes until that time.
 
 use std::sync::Arc;
@@ -48,8 +48,6 @@ pub(super) fn configs(
         .build()
         .map_err(|e| Error::Tls(e.to_string()))?;
     let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ExpiryOnly(verifier));
-    let managers = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
-    let managers = managers.map_err(|e| Error::Tls(e.to_string()))?;
     if let Some((leaf, rest)) = chain.split_first() {
         verifier.verify_client_cert(leaf, rest, UnixTime::since_unix_epoch(Duration::ZERO)).map_err(tls)?;
     }
@@ -66,7 +64,7 @@ pub(super) fn configs(
         .with_protocol_versions(&[&TLS13])
         .map_err(tls)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ExpiryOnly(managers)))
+        .with_custom_certificate_verifier(manager_verifier(roots)?)
         .with_client_auth_cert(chain, key(key_pem)?)
         .map_err(tls)?;
     Ok(Configs { server: Arc::new(server), client: client_defaults(client), verifier })
@@ -104,7 +102,8 @@ pub(super) fn joining_client(root_pem: &str, clock: &Clock) -> Result<Arc<Client
     let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
         .map_err(|e| Error::Tls(e.to_string()))?
-        .with_root_certificates(roots(root_pem)?)
+        .dangerous()
+        .with_custom_certificate_verifier(manager_verifier(Arc::new(roots(root_pem)?))?)
         .with_no_client_auth();
     Ok(client_defaults(config))
 }
@@ -119,6 +118,12 @@ pub(super) fn unauthenticated_client(clock: &Clock) -> Result<Arc<ClientConfig>,
         .with_custom_certificate_verifier(Arc::new(AcceptAny))
         .with_no_client_auth();
     Ok(client_defaults(config))
+}
+
+/// Accepts the certificates of managers.
+fn manager_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
+    Ok(Arc::new(ExpiryOnly(verifier.map_err(|e| Error::Tls(e.to_string()))?)))
 }
 
 fn client_defaults(mut config: ClientConfig) -> Arc<ClientConfig> {

@@ -17,6 +17,11 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
     let early = Identity::new(&made.root_pem, &made.chain_pem, &made.key_pem, &past).unwrap();
     assert_call_succeeds(&manager.node(early, past), &manager).await;
 
+    let made = state.identity(Role::Manager, DAY, &shifted(DAY * 3, true));
+    let early = Identity::new(&made.root_pem, &made.chain_pem, &made.key_pem, &Clock::default()).unwrap();
+    let early = Manager::start_as(Arc::clone(&state), early, Clock::default(), None).await;
+    early.join(&state.tokens().worker, &Clock::default()).await.unwrap();
+
     // The manager's own certificate has expired.
     let old = state.identity(Role::Manager, DAY, &shifted(DAY * 3, false));
     let expired = Manager::start_as(Arc::clone(&state), old, Clock::default(), None).await;
