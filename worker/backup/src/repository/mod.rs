@@ -1,7 +1,7 @@
 //! Repositories in restic's format: encrypted, deduplicated and compressed. `restic` can read, check and change them, too.
 //!
 //! `rustic_core` implements the format. This module adds what it lacks: restic's locks, limits for the content of a repository,
-//! and a reader and a writer that never leave a volume. `tests/library.rs` shows each of these gaps.
+//! and a reader and a writer that never leave a volume. `tests/library.rs` and `tests/hostile.rs` show why.
 //!
 //! All functions block. An error is an [`io::Error`] whose text says what failed.
 

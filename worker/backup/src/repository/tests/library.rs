@@ -70,23 +70,30 @@ fn the_library_removes_the_data_of_a_backup_that_has_the_lock() {
 
 #[test]
 fn the_library_loses_a_file_with_the_content_of_a_tree_and_we_keep_it() {
+    let (_, id) = Tree::default().serialize().unwrap();
+    let stored_copies = |repository: &Repository| {
+        let library = repository.library().unwrap().to_indexed().unwrap();
+        let data = rustic_core::DataId::from(*id);
+        usize::from(library.get_index_entry(&id).is_ok()) + usize::from(library.get_index_entry(&data).is_ok())
+    };
     for is_alone in [true, false] {
         let (temp, source, target) = directories();
         fs::create_dir(source.join("empty")).unwrap();
         let repository = open(&target, true).unwrap();
         back_up(&repository, &source);
         fs::write(source.join("graph.json"), EMPTY_TREE).unwrap();
-        let made = back_up(&repository, &source);
+        back_up(&repository, &source);
+        assert_eq!(stored_copies(&repository), 2);
         if is_alone {
             let (library, options) = (repository.library().unwrap(), prune::options().repack_all(true));
             library.prune(&options, library.prune_plan(&options).unwrap()).unwrap();
-            fs::create_dir(temp.path().join("copy")).unwrap();
-            repository.restore(&made, &temp.path().join("copy")).unwrap_err();
+            assert_eq!(stored_copies(&repository), 1);
             continue;
         }
         for round in 0..3 {
             fs::write(source.join("other"), "x".repeat(round)).unwrap();
             repository.keep_newest("data", 1, &back_up(&repository, &source)).unwrap();
+            assert_eq!(stored_copies(&repository), 2);
             assert_eq!(describe(&restore(&repository, temp.path(), &round.to_string())), describe(&source));
         }
         assert_restic_finds_no_error(&target);
