@@ -8,6 +8,7 @@
 //!
 //! This crate contains unsafe code, because namespaces, exec and signals need it. Each block has a reason.
 
+mod allocator;
 mod apparmor;
 mod caps;
 mod cdi;
@@ -28,6 +29,7 @@ mod state;
 mod usage;
 mod volume;
 
+pub use allocator::release_large_blocks;
 pub use apparmor::Error as AppArmorError;
 pub use caps::Error as CapabilityError;
 pub use cdi::{DIRECTORIES as DEVICE_DESCRIPTIONS, Error as DeviceError};

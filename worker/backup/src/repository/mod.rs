@@ -153,6 +153,8 @@ impl Repository {
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
         }
+        // The library passes chunks through many threads, whose heaps would keep hundreds of megabytes after the work.
+        skep_runtime::release_large_blocks();
         let stop = context.stop.clone();
         let store: Box<dyn FileStore> = match target.strip_prefix("s3://") {
             Some(name) => Box::new(Bucket::new(name, settings, Handle::current(), stop)?),
