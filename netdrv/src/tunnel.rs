@@ -1,6 +1,7 @@
 //! The encrypted tunnel of a node with encrypted networks: its namespace, and the settings of its process.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +80,15 @@ fn encrypted(desired: &Desired) -> impl Iterator<Item = &Overlay> {
 
 /// The tunnel's settings.
 fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
-    let peers = encrypted(desired).flat_map(|network| network.peers.values());
-    let peers: BTreeSet<Peer> =
-        peers.filter_map(|peer| Some(Peer { key: peer.tunnel_key?, address: peer.underlay })).collect();
+    let mut peers: BTreeMap<IpAddr, (&str, Peer)> = BTreeMap::new();
+    for (id, node) in encrypted(desired).flat_map(|network| &network.peers) {
+        let Some(key) = node.tunnel_key else { continue };
+        // The tunnel chooses the key by the address. A node may have got the address of one that is down.
+        let replaces = |(other, _): &(&str, Peer)| *other != id.as_str() && has_ready_task(desired, id);
+        if peers.get(&node.underlay).is_none_or(replaces) {
+            peers.insert(node.underlay, (id.as_str(), Peer { key, address: node.underlay }));
+        }
+    }
     let own = Own {
         key,
         address: desired.underlay.address,
@@ -89,7 +96,12 @@ fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
         port: desired.underlay.port.saturating_add(1),
         mtu: u16::try_from(tunnel_mtu(mtu, desired.underlay.address)).unwrap_or(u16::MAX),
     };
-    Settings { own, peers: peers.into_iter().collect() }
+    Settings { own, peers: peers.into_values().map(|(_, peer)| peer).collect() }
+}
+
+fn has_ready_task(desired: &Desired, node_id: &str) -> bool {
+    let mut endpoints = desired.services.values().flat_map(|service| &service.endpoints);
+    endpoints.any(|endpoint| endpoint.ready && endpoint.node_id == node_id)
 }
 
 impl Reconciler {
@@ -120,9 +132,7 @@ impl Reconciler {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::Ipv4Addr;
-    use std::sync::Arc;
 
     use skep_net_plan::{Ipv4Net, Network, Peer as Node, Underlay};
 

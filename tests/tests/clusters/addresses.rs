@@ -179,6 +179,20 @@ fn workers_and_the_only_manager_go_on_with_other_addresses() -> Result<()> {
     cluster.lab.restart("n2")?;
     addresses[1] = cluster.lab.address("n2")?;
     all_paths_work(&cluster, &addresses)?;
+
+    // n2 gets the address of a node that is off.
+    cluster.lab.kill("n3")?;
+    ip(&cluster, "n2", &format!("address del {}/24 dev eth0", addresses[1]))?;
+    ip(&cluster, "n2", &format!("address add {}/24 dev eth0", addresses[2]))?;
+    ip(&cluster, "n1", "neighbour flush dev eth0")?;
+    wait_for(&cluster, "n1", "node inspect --format {{.Status.Addr}} n2", &addresses[2])?;
+    wait_for(&cluster, "n1", "node inspect --format {{.Status.State}} n3", "down")?;
+    eventually("an answer of n2 on the encrypted network", || {
+        let [own, other] = ["n1", "n2"].map(|node| skep(&cluster, node, "ps --quiet --filter name=sealed"));
+        let format = "{{.NetworkSettings.Networks.sealed.IPAddress}}";
+        let address = skep(&cluster, "n2", &format!("container inspect --format {format} {}", other?))?;
+        skep(&cluster, "n1", &format!("exec {} /whoami get http://{address}/ --timeout 3s", own?))
+    })?;
     cluster.down()
 }
 
