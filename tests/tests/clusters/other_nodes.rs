@@ -159,6 +159,9 @@ fn ids_of_tasks_and_names_of_their_images_mean_what_they_mean_in_docker() -> Res
     for name in ["busybox".to_owned(), format!("busybox@{digest}"), format!("second@{digest}")] {
         on_n2(&format!("run --rm --pull never --network none {name} true"))?;
     }
+    let context = tempfile::tempdir()?;
+    std::fs::write(context.path().join("Dockerfile"), "FROM busybox\nENV A=1\n")?;
+    skep("n2", &format!("build --quiet {}", context.path().display()))?;
     for line in ["rmi --force @", "image inspect @", "tag @ other", "save @", "run --pull never @ true", "history @"] {
         let result = run(&cluster, &line.replace('@', &format!("nosuch@{digest}")));
         // With `--force`, the command hides this error.

@@ -105,6 +105,9 @@ pub trait Facilities: Send + Sync + 'static {
     fn run<'a>(&'a self, command: Execution, changes: &'a Path, printer: Printer)
     -> BoxFuture<'a, Result<i32, String>>;
 
+    /// The id of an image that the node lists under this name, although its store does not have the name.
+    fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>>;
+
     /// Pulls an image. `always`: also if the node has it, because the registry can have a newer one. `platform`: for
     /// example `linux/arm64`; empty = that of this machine.
     fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>>;

@@ -302,7 +302,12 @@ impl Context {
             })
         };
         let find = async || -> Result<Option<(Image, Snapshot)>, Error> {
-            let found = find(name.to_owned()).await.map_err(Error::Invalid)?;
+            let mut found = find(name.to_owned()).await.map_err(Error::Invalid)?;
+            if found.is_none()
+                && let Some(id) = self.facilities.listed_image(name).await
+            {
+                found = find(id).await.map_err(Error::Invalid)?;
+            }
             let Some((files, document)) = found else { return Ok(None) };
             let malformed = |error| Error::Invalid(format!("image {name} is malformed: {error}"));
             let image = Image::parse(&document).map_err(malformed)?;

@@ -25,10 +25,16 @@ const CHUNK: usize = 64 << 10;
 const QUEUE: usize = 16;
 
 impl Registries {
-    /// Pushes an image to the registry in its name. Returns the digest of the manifest.
-    pub async fn push(&self, name: &Reference, credentials: &Credentials, progress: &Progress) -> Result<Digest> {
+    /// Pushes the image `source`, a name or an id, to the registry in `name`. Returns the digest of the manifest.
+    pub async fn push(
+        &self,
+        source: &str,
+        name: &Reference,
+        credentials: &Credentials,
+        progress: &Progress,
+    ) -> Result<Digest> {
         let name = name.clone().without_digest().or_latest();
-        let (store, wanted) = (shared(self), name.to_string());
+        let (store, wanted) = (shared(self), source.to_owned());
         let image = spawn_blocking(move || store.portable(&wanted)).await??;
         for layer in &image.layers {
             progress.status(short(&layer.digest), "Preparing").await;

@@ -253,6 +253,10 @@ impl Facilities for Sandbox {
         })
     }
 
+    fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move { self.images.engine.image_of_task(name).await.map(|image| image.id) })
+    }
+
     /// Pulls an image from its registry, or else from a manager. Uses the local image if the registry can't be asked
     /// for a newer version.
     fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>> {
@@ -269,7 +273,7 @@ impl Facilities for Sandbox {
             };
             match pulled.await {
                 // The user has requested the registry's version of the image.
-                Err(error) if always && registries.store().resolve(name).is_ok() => {
+                Err(error) if always && self.images.inspect(name).await.is_ok() => {
                     Err(format!("{error}; this node has {name}: build without --pull to use it"))
                 }
                 Err(error) => match self.images.nodes.find_image(name).await {

@@ -76,7 +76,7 @@ impl Images {
     }
 
     /// The name, or the id of the image if the store does not have the name: see [`Engine::image_names_of_tasks`].
-    async fn stored(&self, name: &str) -> Result<String, ApiError> {
+    pub(super) async fn stored(&self, name: &str) -> Result<String, ApiError> {
         let (image, wanted) = (self.inspect(name).await?, name.to_owned());
         let is_stored = self.blocking(move |store| Ok(store.resolve(&wanted).is_ok())).await?;
         Ok(if is_stored { name.to_owned() } else { image.id })

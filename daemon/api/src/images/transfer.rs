@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use skep_image::reference::by_content;
-use skep_image::{Digest, Platform, Reference, Store};
+use skep_image::{Digest, Platform, Reference};
 use skep_registry::{Credentials, Distribution, Error, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -89,7 +89,8 @@ impl Images {
         Ok(streamed(updates, async move {
             progress.line(format!("The push refers to repository [{}]", name.repository())).await;
             for name in &names {
-                this.registries.push(name, &credentials, &progress).await?;
+                let source = this.stored(&name.familiar()).await?;
+                this.registries.push(&source, name, &credentials, &progress).await?;
                 this.emit("push", &name.familiar(), &name.familiar_repository()).await;
             }
             Ok(())
@@ -165,7 +166,7 @@ impl Images {
 
     /// All names of a repository that this node has an image for.
     async fn tagged(&self, repository: &Reference) -> Result<Vec<Reference>, ApiError> {
-        let images = self.blocking(Store::list).await?;
+        let images = self.list().await?;
         let names = images.iter().flat_map(|image| &image.references).filter_map(|name| Reference::parse(name).ok());
         Ok(names.filter(|name| name.repository() == repository.repository()).collect())
     }

@@ -52,7 +52,8 @@ impl Engine {
             };
             let Some(at) = other.networks.iter().find(of_both) else {
                 let why = "it does not run, or has no network in common with this container";
-                return Err(Error::Conflict(format!("Cannot link to {name}: {why}")));
+                let text = format!("Cannot link to {name}: {why}");
+                return Err(if runs { Error::Conflict(text) } else { self.not_running(name, text) });
             };
             let names = [alias, &other.id[..12], &other.name];
             let mut names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
