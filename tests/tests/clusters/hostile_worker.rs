@@ -64,7 +64,9 @@ impl Scene {
         let cluster = Cluster::up("hostile", 3, 1)?;
         skep_ok(&cluster, "network create --driver overlay --attachable open")?;
         let service = |name: &str, node: &str, port: u16| {
-            let place = format!("--constraint node.hostname=={node} --network open --publish {port}:80");
+            // By id, because n3 changes its name.
+            let id = skep_ok(&cluster, &format!("node inspect --format {{{{.ID}}}} {node}"))?;
+            let place = format!("--constraint node.id=={id} --network open --publish {port}:80");
             skep_ok(&cluster, &format!("service create -d --name {name} {place} whoami"))?;
             let task = cluster.wait_for_tasks("n1", name, 1)?.into_keys().next().context("no task")?;
             anyhow::Ok(Ids { container: skep_proto::id::task_container_id(&task), task })
@@ -341,8 +343,17 @@ fn the_terminal_gets_no_control_characters(scene: &Scene) -> Result<()> {
         // The call fails with a gRPC error.
         (None, &["kill own.1"]),
     ] {
-        scene.impostor.script.send_modify(|script| script.reply = reply);
-        lines.iter().try_for_each(|line| scene.shown(line).map(drop))?;
+        for line in lines {
+            scene
+                .impostor
+                .script
+                .send_modify(|script| (script.reply, script.received) = (reply.clone(), String::new()));
+            let output = scene.shown(line)?;
+            ensure!(
+                reply.is_none() || !scene.impostor.script.borrow().received.is_empty(),
+                "{line} did not ask n3: {output}"
+            );
+        }
     }
     Ok(())
 }
