@@ -137,12 +137,13 @@ pub(crate) fn source_of(link: &str, keep: IpAddr) -> Rule {
     Rule::tagged(format!("source-of {link} {keep}")).oif_name(link).source_not_in(keep.into()).masquerade()
 }
 
-/// New connection through `link`, to an address outside of its `subnet`: reject.
-pub(crate) fn replies_only(link: &str, subnet: IpNet) -> [Rule; 2] {
+/// New connection through `link`, to an address outside of its `subnet`: reset TCP, and drop the other protocols.
+pub(crate) fn replies_only(link: &str, subnet: IpNet) -> [Rule; 3] {
+    let outgoing = |name: &str| new_connection(Rule::tagged(format!("{name} {link}")).oif_name(link));
     [
         Rule::tagged(format!("accept-subnet {subnet}")).destination_in(subnet).verdict(Verdict::Accept),
-        new_connection(Rule::tagged(format!("replies-only {link}")).oif_name(link))
-            .expr(Expr::Reject(Reject::PortUnreachable)),
+        outgoing("reset-outgoing").l4proto(Protocol::Tcp.number()).expr(Expr::Reject(Reject::TcpReset)),
+        outgoing("drop-outgoing").verdict(Verdict::Drop),
     ]
 }
 
