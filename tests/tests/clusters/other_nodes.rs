@@ -243,7 +243,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     });
     request(UnixStream::connect(cluster.lab.socket("n1"))?, "POST", "/services/create", Some(&service), DEADLINE)?;
     for (id, _) in cluster.wait_for_tasks("n1", "db", 2)? {
-        let names = run(&cluster, &format!("container inspect --format {{{{.Id}}}}{{{{.Name}}}} {id}"))?;
+        let names = run(&cluster, &format!("container inspect --format {{{{.Id}}}}{{{{.Name}}}} n3/{id}"))?;
         for name in names.split('/') {
             eventually("the server", || run(&cluster, &format!("exec {name} pidof httpd sleep")))?;
         }
