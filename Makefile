@@ -66,8 +66,9 @@ FROM ?= $(shell git describe --tags --abbrev=0 2>/dev/null)
 # The sources of that version. They are outside of this directory, because cargo would apply both configurations.
 EARLIER := $(or $(TMPDIR),/tmp)/skep-earlier
 
-# How long `make fuzz` tries each target, and the coverage flags for libFuzzer.
+# How long `make fuzz` tries each target, its targets, and the coverage flags for libFuzzer.
 SECONDS ?= 300
+TARGETS ?= specification frames archive dockerfile reference manifest registry compose dns docker_state node_report
 FUZZED  := --cfg fuzzing -L native=/usr/lib/$(ARCH)-linux-gnu -C passes=sancov-module -C llvm-args=-sanitizer-coverage-level=4 \
 	-C llvm-args=-sanitizer-coverage-inline-8bit-counters -C llvm-args=-sanitizer-coverage-pc-table \
 	-C llvm-args=-sanitizer-coverage-trace-compares
@@ -279,11 +280,11 @@ test-programs: setup-test compile-tests ## run Ansible, testcontainers, buildx a
 	$(call fetch-client,traefik,$(TRAEFIK),micromamba create -y -p "$$PWD/all" -c conda-forge traefik=$(TRAEFIK) && mkdir bin && mv all/bin/traefik bin/ && rm -rf all)
 	"$(CARGO)" test --locked -p skep-tests --test clusters tools:: -- --include-ignored --nocapture
 
-fuzz: setup-build ## feed damaged and hostile input to parsers, each for SECONDS=300
+fuzz: setup-build ## feed damaged and hostile input to parsers, each for SECONDS=300; TARGETS="dns compose" selects some
 	$(call install-missing,g++)
 	@# Build scripts take no part: the target is named.
 	RUSTFLAGS="$(FUZZED)" "$(CARGO)" build --manifest-path fuzz/Cargo.toml --locked --target-dir "$(OUT)/fuzz"
-	@for target in specification frames archive dockerfile reference manifest registry; do \
+	@for target in $(TARGETS); do \
 		found="$(OUT)/fuzz/found/$$target"; mkdir -p "$$found"; \
 		seeds=$$([ ! -d "fuzz/seeds/$$target" ] || echo "fuzz/seeds/$$target"); \
 		"$(OUT)/fuzz/$(ARCH)-unknown-linux-gnu/debug/$$target" -max_total_time=$(SECONDS) -timeout=10 -verbosity=0 -print_final_stats=1 \

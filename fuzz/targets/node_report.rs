@@ -1,0 +1,77 @@
+//! The messages of a hostile node. Each input is tried as each message. What passes the validation is applied to a simulated
+//! cluster: it has no control characters for terminals, changes no task of another node, and lets the planner go on.
+#![no_main]
+
+#[path = "../../manager/plan/tests/world/mod.rs"]
+mod world;
+
+use std::collections::BTreeSet;
+
+use libfuzzer_sys::fuzz_target;
+use prost::Message;
+use skep_plan::untrusted::{self, Source, Untrusted};
+use skep_proto::v1::*;
+use world::{World, put, spec};
+
+const HOSTILE: &str = "node0";
+const OTHER: &str = "node1";
+
+fn check<T: Untrusted + Message + Default>(input: &[u8], world: &World) -> Option<T::Content> {
+    let source =
+        Source { state: &world.state, node_id: HOSTILE, address: Some([192, 0, 2, 1].into()), now_ns: world.now };
+    T::decode(input).ok()?.check(&source).ok().map(untrusted::Checked::into_inner)
+}
+
+fn assert_printable(text: &str) {
+    assert!(!text.contains(|c: char| c.is_control() && !"\n\t".contains(c)), "{text:?}");
+}
+
+fuzz_target!(|input: &[u8]| {
+    let mut world = World::new(2);
+    world.create("web-id", spec("web", 2)).unwrap();
+    world.turn(100, 5);
+    let tasks_of_other =
+        |world: &World| world.state.tasks_of_node(OTHER).map(|task| Task::clone(&task)).collect::<Vec<_>>();
+    let before = tasks_of_other(&world);
+
+    if let Some(report) = check::<ReportRequest>(input, &world) {
+        for status in report.statuses.iter().filter_map(|report| report.status.as_ref()) {
+            assert!(status.at_ns <= world.now);
+            [&status.message, &status.error].into_iter().for_each(|text| assert_printable(text));
+        }
+        let action = |TaskStatusReport { node_id, task_id, status }| {
+            let change = TaskChange { id: task_id, status, reporter_node_id: node_id, ..TaskChange::default() };
+            Action { kind: Some(action::Kind::Task(change)) }
+        };
+        world.apply(report.statuses.into_iter().map(action).collect(), true);
+    }
+    if let Some(registration) = check::<SessionRequest>(input, &world) {
+        let (own, other) = (registration.description, world.state.node(OTHER).unwrap());
+        assert!(own.hostname != other.description().hostname && own.hostname != OTHER);
+        assert_ne!(own.data_path_address, other.description().data_path_address);
+        let texts = [&own.hostname, &own.engine_version, &own.certificate_subject, &registration.message];
+        texts.into_iter().chain(own.engine_labels.values()).for_each(|text| assert_printable(text));
+        let node = Node { description: Some(own), ..Node::clone(&world.state.node(HOSTILE).unwrap()) };
+        world.must(vec![put(object::Kind::Node(node))]);
+    }
+    assert_eq!(tasks_of_other(&world), before);
+    world.settle();
+    skep_plan::assignment::for_node(&world.state, OTHER);
+
+    check::<AttachContainerRequest>(input, &world);
+    check::<DetachContainerRequest>(input, &world);
+    check::<LocateImageRequest>(input, &world);
+    check::<ReportImageRequest>(input, &world);
+    check::<AuthorizeImageRequest>(input, &world);
+    if let Ok(message) = PublishLogsRequest::decode(input)
+        && let Ok(batch) = untrusted::log_batch(message, HOSTILE, &mut BTreeSet::from(["t000001".to_owned()]))
+    {
+        assert!(batch.lines.iter().all(|line| line.task_id == "t000001" && line.node_id == HOSTILE));
+    }
+    if let Ok(answer) = FindPortOwnersResponse::decode(input)
+        && let Some(found) =
+            untrusted::port_owner(answer, &[PortConfig { published_port: 80, ..PortConfig::default() }])
+    {
+        assert_printable(&found.owner);
+    }
+});
