@@ -207,7 +207,8 @@ fn a_worker_with_an_expired_certificate_is_down_and_says_how_it_comes_back() -> 
     wait_for_output(&cluster, "n1", "service inspect --format {{.UpdateStatus.State}} agent", &["completed"])?;
     skep(&cluster, "n2", "swarm leave --force")?;
     skep(&cluster, "n1", "node rm n2")?;
-    join(&cluster, "n2", "n1")?;
+    // The manager's certificate has expired too. It signs a new one some seconds after the jump of its clock.
+    eventually("a join", || join(&cluster, "n2", "n1"))?;
     cluster.wait_for_tasks("n1", "agent", 2)?;
     cluster.down()
 }
