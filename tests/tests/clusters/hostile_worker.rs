@@ -145,7 +145,8 @@ fn report(task_id: &str, status: TaskStatus) -> TaskStatusReport {
 }
 
 fn running(message: &str) -> TaskStatus {
-    TaskStatus { state: TaskState::Running.into(), message: message.to_owned(), ..TaskStatus::default() }
+    let container = Some(v1::ContainerStatus::default());
+    TaskStatus { state: TaskState::Running.into(), message: message.to_owned(), container, ..TaskStatus::default() }
 }
 
 fn clients_get_only_allowed_statuses_and_headers(scene: &Scene) -> Result<()> {
