@@ -77,15 +77,20 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
 /// that its former task runs for ever, with any time, and older managers stored any id of a container.
 fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<TaskContainer> {
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
-    let found = tasks.filter_map(|task| {
+    let in_slot =
+        |task: &Task| task.name.strip_suffix(&task.id).and_then(|name| name.strip_suffix('.')) == Some(reference);
+    let is_wanted = |task: &Task| task.desired_state() <= TaskState::Running;
+    let tasks: Vec<&Task> = tasks.collect();
+    // Until a node has its successor, the name of the slot still means the former task.
+    let has_successor = tasks.iter().any(|&task| in_slot(task) && is_wanted(task) && !task.node_id.is_empty());
+    let found = tasks.into_iter().filter_map(|task| {
         let status = task.status.as_ref()?;
         let container = status.container.as_ref().filter(|container| !container.container_id.is_empty())?;
-        let is_running = status.state() == TaskState::Running && task.desired_state() <= TaskState::Running;
-        let in_slot = || task.name.strip_suffix(&task.id).and_then(|name| name.strip_suffix('.')) == Some(reference);
+        let is_running = status.state() == TaskState::Running && (is_wanted(task) || !has_successor);
         let is_named = task.name == reference
             || is_short(&task.id)
             || (is_short(&container.container_id) && is_short(&task_container_id(&task.id)));
-        (is_named || is_running && in_slot()).then_some((is_running, task))
+        (is_named || is_running && in_slot(task)).then_some((is_running, task))
     });
     let (_, task) = found.max_by_key(|(is_running, task)| (*is_running, task.meta().created_ns))?;
     Some(TaskContainer { node_id: task.node_id.clone(), container_id: task_container_id(&task.id) })
@@ -133,11 +138,14 @@ mod tests {
             task(2, "c", 3, TaskState::Running),
             task(2, "d", 4, TaskState::Running),
             Task { desired_state: TaskState::Shutdown.into(), ..task(3, "e", 9, TaskState::Running) },
+            task(3, "f", 10, TaskState::Starting),
+            Task { desired_state: TaskState::Shutdown.into(), ..task(4, "g", 11, TaskState::Running) },
         ];
         for (reference, expected) in [
             ("web.1", Some("node-a")),
             ("web.2", Some("node-d")),
             ("web.3", None),
+            ("web.4", Some("node-g")),
             ("web", None),
             (tasks[1].name.as_str(), Some("node-b")),
             ("bbbbbbbbbbbb", Some("node-b")),
