@@ -85,6 +85,8 @@ pub(super) fn volume(entry: Value) -> Option<Value> {
 
 /// An element of `GET /usage`.
 pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<Value> {
+    /// Unix seconds, and four counters.
+    type HistoryPoint = (u32, u64, u64, u64, u64);
     #[derive(Deserialize, Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct ListedUsage {
@@ -100,9 +102,8 @@ pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<
         pids: u64,
         received: u64,
         sent: u64,
-        /// Unix seconds, and four counters.
         #[serde(skip_serializing_if = "Option::is_none")]
-        history: Option<Vec<(u32, u64, u64, u64, u64)>>,
+        history: Option<Vec<HistoryPoint>>,
     }
     let mut usage: ListedUsage = serde_json::from_value(entry).ok()?;
     for amount in [&mut usage.memory, &mut usage.memory_limit, &mut usage.pids, &mut usage.received, &mut usage.sent] {

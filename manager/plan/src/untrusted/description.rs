@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use ipnet::Ipv4Net;
 use prost::Message;
 use skep_common::text;
-use skep_proto::v1::{CertificateIssuer, Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
+use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
 
 use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Source, Untrusted, at_most};
 
@@ -118,8 +118,7 @@ impl Untrusted for SessionRequest {
             wire_version,
             path_mtu: if path_mtu == 0 { 0 } else { path_mtu.clamp(*PATH_MTUS.start(), *PATH_MTUS.end()) },
             // These bytes are only compared, and shown in Base64.
-            certificate_issuer: certificate_issuer
-                .map(|CertificateIssuer { subject, public_key }| CertificateIssuer { subject, public_key }),
+            certificate_issuer,
         };
         Ok(Checked(Registration { description, message: notes.join("; ") }))
     }
