@@ -36,6 +36,9 @@ const MAX_IN_FLIGHT: usize = 128;
 const LINK_READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most connections that are deleted at once, and how often that is repeated.
 const FLUSH: (usize, usize) = (4096, 64);
+/// Protocol numbers of ICMP and ICMPv6. Their entries have no ports, so the kernel refuses the request that deletes other
+/// connections. They expire after 30 seconds.
+const ICMP: [u8; 2] = [1, 58];
 
 /// A step that failed.
 #[derive(Debug)]
@@ -454,6 +457,9 @@ async fn flush_in(netns: &OpenNamespace, flushes: &[Flush]) -> Result<()> {
         let mut socket = conntrack::Socket::open(&namespace)?;
         let called = |to: IpAddr| to.is_loopback() || own.contains(&to);
         let any = |e: &Entry| {
+            if ICMP.contains(&e.protocol) {
+                return false;
+            }
             wanted.iter().any(|(filter, own, unanswered)| {
                 filter.matches(e) && (!own || called(e.original.destination.ip())) && (!unanswered || !e.is_answered())
             })
