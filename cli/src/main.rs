@@ -239,9 +239,6 @@ enum Command {
     /// Supervise one container; used by the daemon
     #[command(hide = true)]
     Shim,
-    /// Answer the DNS queries of containers; used by the daemon
-    #[command(hide = true)]
-    Resolver,
     /// Encrypt what nodes send to each other; used by the daemon
     #[command(hide = true)]
     Tunnel {
@@ -259,8 +256,11 @@ fn main() -> ExitCode {
     // The resolver and the port proxy must be single-threaded, too, and their start delays a container.
     if let [_, verb, directory] = &std::env::args_os().collect::<Vec<_>>()[..]
         && let Some(role) = skep_resolver::Role::ALL.into_iter().find(|role| verb == role.command())
-        && directory != "--help"
     {
+        // A daemon asks with `--help` whether another version of the program has this process.
+        if directory == "--help" {
+            return ExitCode::SUCCESS;
+        }
         return skep_resolver::run(role, directory.as_ref()).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     // Commands that enter namespaces also need a single-threaded process.
@@ -329,7 +329,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Doctor(args) => doctor::run(args),
         Command::Halt(args) => daemon::halt(args).map(|()| ExitCode::SUCCESS),
         Command::Context(command) => context::run(command).map(|()| ExitCode::SUCCESS),
-        Command::Shim | Command::Resolver => Ok(ExitCode::FAILURE),
+        Command::Shim => Ok(ExitCode::FAILURE),
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         command => {
             let client = Client::new(cli.node.address()?);
@@ -376,7 +376,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Search(args) => registry::search(client, args).await?,
         Command::Daemon(_) | Command::Doctor(_) | Command::Halt(_) | Command::Lab(_) | Command::Context(_) => {}
         Command::Completion { .. } | Command::Manual { .. } => {}
-        Command::Shim | Command::Resolver | Command::Tunnel { .. } => {}
+        Command::Shim | Command::Tunnel { .. } => {}
     }
     Ok(ExitCode::SUCCESS)
 }
