@@ -276,7 +276,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     for args in [
         &["volume", "ls", "--filter", "scope=swarm", "--format", "{{.Name}}"][..],
         &["volume", "ls", "--filter", "node=n2", "--format", "{{.Name}}"],
-        &["volume", "inspect", "--format", "n2/{{.Name}}", "n2/data"],
+        &["volume", "inspect", "--format", "{{.Name}}", "n2/data"],
     ] {
         let listed = docker(&cluster.lab, "n1", None, args)?;
         ensure!(listed.lines().any(|name| name == "n2/data"), "{args:?}: {listed}");

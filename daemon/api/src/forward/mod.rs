@@ -171,7 +171,19 @@ async fn answer(
             }
             Ok(forwarder.here(request).await)
         }
-        Destination::Node(node, uri) => forward(forwarder, &node, version, &uri, request).await,
+        Destination::Node(node, renamed) => {
+            let named = volume_path(request.method(), uri.path()).filter(|_| request.method() == Method::GET);
+            let response = forward(forwarder, &node, version, &renamed, request).await?;
+            let Some((node_name, path)) = named else { return Ok(response) };
+            let Some(name) = path.strip_prefix("/volumes/").filter(|name| !name.contains('/')) else {
+                return Ok(response);
+            };
+            // SDKs use the name in the answer for their next request. Without the node, it would select a volume of this node.
+            let mut volume = connection::document(&node, response).await?;
+            debug_assert!(volume.is_object(), "`answer::check` has validated the volume");
+            volume["Name"] = format!("{node_name}/{name}").into();
+            Ok(axum::Json(volume).into_response())
+        }
     }
 }
 
