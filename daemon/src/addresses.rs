@@ -4,7 +4,7 @@ mod origins;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-pub(crate) use origins::{Origins, Settings};
+pub(crate) use origins::{AddressSettings, Origins};
 
 /// The default port of managers.
 pub(crate) const PORT: u16 = 2377;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-use skep_plan::untrusted::{self, Source, Untrusted};
+use skep_plan::untrusted::{self, Reporter, Untrusted};
 use skep_proto::v1::*;
 use world::{World, put, spec};
 
@@ -18,7 +18,7 @@ const OTHER: &str = "node1";
 
 fn check<T: Untrusted + Message + Default>(input: &[u8], world: &World) -> Option<T::Content> {
     let source =
-        Source { state: &world.state, node_id: HOSTILE, address: Some([192, 0, 2, 1].into()), now_ns: world.now };
+        Reporter { state: &world.state, node_id: HOSTILE, address: Some([192, 0, 2, 1].into()), now_ns: world.now };
     T::decode(input).ok()?.check(&source).ok().map(untrusted::Checked::into_inner)
 }
 

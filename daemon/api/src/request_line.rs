@@ -70,7 +70,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Escaping<T> {
 
 /// The part of a request that the next line belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Part {
+enum RequestPart {
     #[default]
     RequestLine,
     Headers {
@@ -88,7 +88,7 @@ enum Part {
 struct Scanner {
     /// The bytes of a body or chunk that come before the next line.
     skip: u64,
-    part: Part,
+    part: RequestPart,
     /// The beginning of the current line.
     line: Vec<u8>,
 }
@@ -97,7 +97,7 @@ impl Scanner {
     /// Takes the next bytes of the connection. Returns their replacement; `None`: they need no change.
     fn escape(&mut self, input: &[u8]) -> Option<Vec<u8>> {
         let (mut output, mut copied, mut at) = (Vec::new(), 0, 0);
-        while at < input.len() && self.part != Part::Opaque {
+        while at < input.len() && self.part != RequestPart::Opaque {
             if self.skip > 0 {
                 let length = usize::try_from(self.skip).unwrap_or(usize::MAX).min(input.len() - at);
                 self.skip -= length as u64;
@@ -106,7 +106,7 @@ impl Scanner {
             }
             let byte = input[at];
             // Docker's server does not treat `#` as the start of a fragment, and accepts text that is not UTF-8.
-            if self.part == Part::RequestLine && matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..) {
+            if self.part == RequestPart::RequestLine && matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..) {
                 output.extend_from_slice(&input[copied..at]);
                 output.extend_from_slice(format!("%{byte:02X}").as_bytes());
                 copied = at + 1;
@@ -114,10 +114,10 @@ impl Scanner {
             at += 1;
             match byte {
                 b'\n' => {
-                    self.part = self.after_line().unwrap_or(Part::Opaque);
+                    self.part = self.after_line().unwrap_or(RequestPart::Opaque);
                     self.line.clear();
                 }
-                _ if self.line.len() >= MAX_BUFFERED => self.part = Part::Opaque,
+                _ if self.line.len() >= MAX_BUFFERED => self.part = RequestPart::Opaque,
                 _ => self.line.push(byte),
             }
         }
@@ -125,34 +125,34 @@ impl Scanner {
     }
 
     /// The part that follows the current line; `None`: the line is malformed.
-    fn after_line(&mut self) -> Option<Part> {
+    fn after_line(&mut self) -> Option<RequestPart> {
         let line = String::from_utf8_lossy(self.line.trim_ascii());
         Some(match self.part {
-            Part::RequestLine | Part::Trailers if line.is_empty() => Part::RequestLine,
-            Part::RequestLine => Part::Headers { length: 0, is_chunked: false },
-            Part::Headers { is_chunked: true, .. } if line.is_empty() => Part::ChunkSize,
-            Part::Headers { length, .. } if line.is_empty() => {
+            RequestPart::RequestLine | RequestPart::Trailers if line.is_empty() => RequestPart::RequestLine,
+            RequestPart::RequestLine => RequestPart::Headers { length: 0, is_chunked: false },
+            RequestPart::Headers { is_chunked: true, .. } if line.is_empty() => RequestPart::ChunkSize,
+            RequestPart::Headers { length, .. } if line.is_empty() => {
                 self.skip = length;
-                Part::RequestLine
+                RequestPart::RequestLine
             }
-            Part::Headers { length, is_chunked } => {
+            RequestPart::Headers { length, is_chunked } => {
                 let (name, value) = line.split_once(':')?;
                 match name.to_ascii_lowercase().as_str() {
-                    "content-length" => Part::Headers { length: value.trim().parse().ok()?, is_chunked },
-                    "transfer-encoding" => Part::Headers { length, is_chunked: true },
+                    "content-length" => RequestPart::Headers { length: value.trim().parse().ok()?, is_chunked },
+                    "transfer-encoding" => RequestPart::Headers { length, is_chunked: true },
                     // The client may send the bytes of the other protocol before it has the response.
-                    "upgrade" => Part::Opaque,
+                    "upgrade" => RequestPart::Opaque,
                     _ => self.part,
                 }
             }
-            Part::ChunkSize => match u64::from_str_radix(line.split(';').next()?.trim(), 16).ok()? {
-                0 => Part::Trailers,
+            RequestPart::ChunkSize => match u64::from_str_radix(line.split(';').next()?.trim(), 16).ok()? {
+                0 => RequestPart::Trailers,
                 size => {
                     self.skip = size.checked_add("\r\n".len() as u64)?;
-                    Part::ChunkSize
+                    RequestPart::ChunkSize
                 }
             },
-            Part::Trailers | Part::Opaque => self.part,
+            RequestPart::Trailers | RequestPart::Opaque => self.part,
         })
     }
 }

@@ -15,7 +15,7 @@ use futures::stream;
 use http::{StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_backup::{BackupPlan, Backups, Choice, Progress, Run, Secrets, Snapshot, Summary, Work};
+use skep_backup::{BackupPlan, BackupProgress, Backups, Choice, Run, Secrets, Snapshot, Summary, Work};
 use skep_engine::{Engine, Error};
 use skep_proto::v1::LocalVolume;
 
@@ -166,7 +166,7 @@ fn respond<T: Send + 'static>(work: Work<T>, result: fn(T) -> Value) -> Response
                 Err(error) => json!({ "error": format!("a background task panicked or was cancelled: {error}") }),
             }, None),
             () = tokio::time::sleep(PROGRESS_PERIOD) => {
-                let Progress { summary: Summary { files, size, added }, waiting } = work.progress.borrow().clone();
+                let BackupProgress { summary: Summary { files, size, added }, waiting } = work.progress.borrow().clone();
                 (json!({ "Progress": { "Files": files, "Size": size, "Added": added, "Waiting": waiting } }), Some(work))
             }
         };

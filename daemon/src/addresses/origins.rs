@@ -14,31 +14,31 @@ use super::{Addresses, Error, Interface, change};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Origins {
-    listen: Option<Origin>,
-    advertise: Option<Origin>,
-    data_path: Option<Origin>,
+    listen: Option<AddressOrigin>,
+    advertise: Option<AddressOrigin>,
+    data_path: Option<AddressOrigin>,
     /// The daemon's settings when the addresses were chosen. `swarm init` and `swarm join` may override the settings, so
     /// only a change of them has an effect.
-    settings: Option<Settings>,
+    settings: Option<AddressSettings>,
 }
 
 /// The settings `advertise-addr` and `data-path-addr`. Empty: not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Settings {
+pub(crate) struct AddressSettings {
     pub(crate) advertise: String,
     pub(crate) data_path: String,
 }
 
 /// An address as it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Origin {
+struct AddressOrigin {
     address: IpAddr,
     interface: String,
     /// The machine's other addresses at that time. They never replace this one: they were not chosen, and may be public.
     others: Vec<IpAddr>,
 }
 
-impl Origin {
+impl AddressOrigin {
     fn find(address: IpAddr, interfaces: &[Interface]) -> Option<Self> {
         let interface = interfaces.iter().find(|interface| interface.address == address)?.name.clone();
         let others = usable_like(address, interfaces).map(|other| other.address).filter(|other| *other != address);
@@ -64,8 +64,8 @@ impl Origin {
 impl Origins {
     /// The addresses that the member must use now. Records the origins that are not known yet.
     pub(crate) fn follow(&mut self, current: &Addresses, interfaces: &[Interface]) -> Addresses {
-        let follow = |origin: &mut Option<Origin>, address: IpAddr| {
-            *origin = origin.take().or_else(|| Origin::find(address, interfaces));
+        let follow = |origin: &mut Option<AddressOrigin>, address: IpAddr| {
+            *origin = origin.take().or_else(|| AddressOrigin::find(address, interfaces));
             origin.as_ref().map_or(address, |origin| origin.successor(address, interfaces))
         };
         let mut next = current.clone();
@@ -82,7 +82,7 @@ impl Origins {
     pub(crate) fn apply_settings(
         &mut self,
         current: &Addresses,
-        settings: &Settings,
+        settings: &AddressSettings,
         interfaces: &[Interface],
     ) -> Result<Addresses, Error> {
         let before = self.settings.as_ref().unwrap_or(settings);
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn only_a_changed_setting_changes_an_address() -> Result<(), Error> {
         let own = machine("eth0=10.0.0.1 eth1=10.1.0.1");
-        let settings = |(advertise, data_path): (&str, &str)| Settings {
+        let settings = |(advertise, data_path): (&str, &str)| AddressSettings {
             advertise: advertise.to_owned(),
             data_path: data_path.to_owned(),
         };

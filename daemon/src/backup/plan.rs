@@ -40,7 +40,7 @@ pub(crate) struct Chosen {
 pub(crate) type Survey = BTreeMap<String, BTreeSet<String>>;
 
 /// The state of the restored swarm, and what its user has to know.
-pub(crate) struct Plan {
+pub(crate) struct RestorePlan {
     pub(crate) backup: Backup,
     pub(crate) warnings: Vec<String>,
 }
@@ -74,7 +74,12 @@ pub(crate) fn invalid(error: impl std::fmt::Display) -> ApiError {
 }
 
 /// Makes `own` the only manager of the swarm in the backup.
-pub(crate) fn plan(backup: Backup, own: &NewManager, chosen: &Chosen, survey: &Survey) -> Result<Plan, ApiError> {
+pub(crate) fn plan(
+    backup: Backup,
+    own: &NewManager,
+    chosen: &Chosen,
+    survey: &Survey,
+) -> Result<RestorePlan, ApiError> {
     let state = backup.state.clone();
     validate::joining(&state, &own.description.networks).map_err(invalid)?;
     let namesakes: Vec<&Arc<Node>> =
@@ -102,7 +107,7 @@ pub(crate) fn plan(backup: Backup, own: &NewManager, chosen: &Chosen, survey: &S
         backup.remove_node(&node.id).map_err(invalid)?;
     }
     debug_assert_eq!(backup.state.node_count(), kept.len() + 1, "the kept nodes and the new manager remain");
-    Ok(Plan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
+    Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
 }
 
 /// Whether a node with the new manager's host name ran on the new manager's machine. A host name alone does not show that: the

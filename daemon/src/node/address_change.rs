@@ -80,7 +80,8 @@ impl Node {
         let mut next = record.clone();
         let Ok(interfaces) = addresses::interfaces() else { return next };
         let swarm = &self.config.swarm;
-        let settings = addresses::Settings { advertise: swarm.advertise.clone(), data_path: swarm.data_path.clone() };
+        let settings =
+            addresses::AddressSettings { advertise: swarm.advertise.clone(), data_path: swarm.data_path.clone() };
         match next.origins.apply_settings(&record.addresses, &settings, &interfaces) {
             Ok(addresses) => next.addresses = addresses,
             Err(error) => tracing::warn!(%error, "a changed setting can't be used, so this node keeps its address"),

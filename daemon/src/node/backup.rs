@@ -20,7 +20,7 @@ use skep_state::State;
 use skep_worker::images::PORT;
 
 use super::{Node, internal};
-use crate::backup::plan::{self, Chosen, NewManager, Plan, Survey};
+use crate::backup::plan::{self, Chosen, NewManager, RestorePlan, Survey};
 use crate::identity::{Clock, Dialer, Identity};
 use crate::member::{self, ManagerStart};
 use crate::swarm_record::{self, SwarmRecord};
@@ -83,7 +83,7 @@ impl Node {
         let others = former_managers().map(|manager| manager.address.clone()).filter(|address| *address != own.address);
         require_lost_managers(&dialer, others.collect()).await?;
         let survey = ask_nodes(&dialer, &state, &chosen).await?;
-        let Plan { backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
+        let RestorePlan { backup, warnings } = plan::plan(backup, &own, &chosen, &survey)?;
         let (identity, raft_id) = (issue(&state, &own.node_id)?, own.raft_id);
         let former_ids: Vec<u64> =
             former_managers().map(|manager| manager.raft_id).take(swarm_record::MAX_FORMER_IDS).collect();

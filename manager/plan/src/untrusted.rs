@@ -91,7 +91,7 @@ impl<T> Deref for Checked<T> {
 
 /// What a manager knows about the sender of a message, without believing the message.
 #[derive(Debug, Clone, Copy)]
-pub struct Source<'a> {
+pub struct Reporter<'a> {
     /// The manager's state.
     pub state: &'a State,
     /// The id in the sender's certificate.
@@ -111,7 +111,7 @@ pub trait Untrusted {
     ///
     /// # Errors
     /// The message can't be used.
-    fn check(self, source: &Source<'_>) -> Result<Checked<Self::Content>, Error>;
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self::Content>, Error>;
 }
 
 fn at_most(count: usize, limit: usize, what: &'static str) -> Result<(), Error> {
@@ -132,7 +132,7 @@ impl Untrusted for ReportRequest {
     type Content = Self;
 
     /// Keeps the last status of each task of the node. The session limits `applied_generation` to what it has sent.
-    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { session_id, statuses, applied_generation, leaving } = self;
         at_most(statuses.len(), MAX_STATUSES, "task statuses in one report")?;
         let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status }| {
@@ -172,7 +172,7 @@ fn task_status(status: TaskStatus, task: &Task, now_ns: i64) -> Option<TaskStatu
 impl Untrusted for LocateImageRequest {
     type Content = Self;
 
-    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, failed_node_ids, node_id: _, not_in_registry } = self;
         at_most(failed_node_ids.len(), MAX_FAILED_NODES, "nodes that failed to send an image")?;
         let failed_node_ids = failed_node_ids.into_iter().filter(|id| source.state.node(id).is_some()).collect();
@@ -184,7 +184,7 @@ impl Untrusted for LocateImageRequest {
 impl Untrusted for ReportImageRequest {
     type Content = Self;
 
-    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, present, node_id: _ } = self;
         Ok(Checked(Self { digest: checked_digest(digest)?, present, node_id: source.node_id.to_owned() }))
     }
@@ -193,7 +193,7 @@ impl Untrusted for ReportImageRequest {
 impl Untrusted for AuthorizeImageRequest {
     type Content = Self;
 
-    fn check(self, _: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, _: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, node_id } = self;
         Ok(Checked(Self { digest: checked_digest(digest)?, node_id: checked_id(node_id, "node id")? }))
     }
@@ -203,7 +203,7 @@ impl Untrusted for AttachContainerRequest {
     type Content = Self;
 
     /// The aliases, the addresses and the values of labels are validated later, like those of a service.
-    fn check(self, source: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         at_most(self.encoded_len(), MAX_ATTACHMENT_BYTES, "bytes of names and labels for a container on a network")?;
         let Self { service_id, container_id, network, aliases, address, ipv6_address, mut labels } = self;
         let state = source.state;
@@ -229,7 +229,7 @@ impl Untrusted for AttachContainerRequest {
 impl Untrusted for DetachContainerRequest {
     type Content = Self;
 
-    fn check(self, _: &Source<'_>) -> Result<Checked<Self>, Error> {
+    fn check(self, _: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { service_id } = self;
         Ok(Checked(Self { service_id: checked_id(service_id, "id of an attachment")? }))
     }

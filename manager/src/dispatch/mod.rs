@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use skep_plan::untrusted::{self, Checked, Registration, Source, Untrusted};
+use skep_plan::untrusted::{self, Checked, Registration, Reporter, Untrusted};
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
     DetachContainerRequest, DetachContainerResponse, LocateImageRequest, LocateImageResponse, Node, NodeBeat,
@@ -105,7 +105,7 @@ impl Dispatcher {
     fn receive<T: Untrusted>(&self, request: Request<T>) -> Result<(String, Checked<T::Content>), Status> {
         let node_id = require_node(&request)?.node_id;
         let (state, address) = (&self.store.view().state, source_address(&request));
-        let source = Source { state, node_id: &node_id, address, now_ns: crate::control::now_ns() };
+        let source = Reporter { state, node_id: &node_id, address, now_ns: crate::control::now_ns() };
         let message = request.into_inner().check(&source).map_err(refused)?;
         Ok((node_id, message))
     }

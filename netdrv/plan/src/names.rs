@@ -100,7 +100,7 @@ impl NameChanges {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct ZoneChanges {
     rank: Rank,
-    forward: KeyChanges<String, Record>,
+    forward: KeyChanges<String, NameRecord>,
     reverse: KeyChanges<IpAddr, String>,
 }
 
@@ -126,13 +126,13 @@ struct Zone {
     /// IPv6 addresses of the network. Only needed to add names.
     ipv6: Option<Ipv6>,
     /// Addresses by lower-case name.
-    forward: OrdMap<String, BTreeMap<OwnerId, Record>>,
+    forward: OrdMap<String, BTreeMap<OwnerId, NameRecord>>,
     reverse: OrdMap<IpAddr, BTreeMap<OwnerId, String>>,
 }
 
 /// The addresses that one owner has under one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct NameRecord {
     /// Lower-case name of the owner's service, with its stack: `shop_db`. Empty if it has no service.
     service: String,
     addresses: BTreeSet<IpAddr>,
@@ -141,10 +141,10 @@ struct Record {
 /// The names that one service or sandbox has on one network.
 #[derive(Debug, Default)]
 struct Entries {
-    /// See [`Record::service`].
+    /// See [`NameRecord::service`].
     service: String,
     ipv6: Option<Ipv6>,
-    forward: BTreeMap<String, Record>,
+    forward: BTreeMap<String, NameRecord>,
     reverse: BTreeMap<IpAddr, String>,
 }
 
@@ -263,7 +263,7 @@ fn choose<'a>(scope: &Scope, candidates: impl Iterator<Item = (&'a Zone, &'a str
     let found = candidates.filter_map(|(zone, name)| {
         let records = zone.forward.get(name)?.values();
         let service = name.strip_prefix(TASKS).unwrap_or(name);
-        let own: Vec<&Record> = records.clone().filter(|r| scope.in_stack(&r.service) == Some(service)).collect();
+        let own: Vec<&NameRecord> = records.clone().filter(|r| scope.in_stack(&r.service) == Some(service)).collect();
         let has_member = records.clone().any(|record| scope.in_stack(&record.service).is_some());
         let order = (own.is_empty(), scope.in_stack(&zone.network).is_none(), !has_member, &zone.rank);
         Some((order, if own.is_empty() { records.collect() } else { own }))

@@ -25,7 +25,7 @@ use skep_net_plan::{DNS_ADDRESS, DNS_PORT, NameTable, Scope};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::control::{Connection, Key, MAX_RESPONSE, Request, Response, Sockets, Work};
+use crate::control::{Connection, ControlRequest, Key, MAX_RESPONSE, Response, Sockets, Work};
 use crate::process::{self, NOBODY, Role};
 use crate::proxy;
 
@@ -224,7 +224,7 @@ impl Client {
         for mut process in self.outdated.drain(..).chain(self.current.take()) {
             // A thread can't be killed.
             if process.pidfd.is_none() && process.close_except(&BTreeMap::new()).await.is_ok() {
-                let _ = process.ask(&Request::Stop, None).await;
+                let _ = process.ask(&ControlRequest::Stop, None).await;
             }
             process.kill().await;
         }
@@ -281,7 +281,7 @@ impl Client {
             result => result?,
         }
         for mut process in std::mem::take(&mut self.outdated) {
-            if process.ask(&Request::Stop, None).await.is_err() {
+            if process.ask(&ControlRequest::Stop, None).await.is_err() {
                 process.kill().await;
             }
             let _ = fs::remove_file(self.directory.join(&process.name));
@@ -349,7 +349,7 @@ impl Process {
     }
 
     /// Sends a request. Returns the listeners in the answer.
-    async fn ask(&mut self, request: &Request, sockets: Option<&Sockets>) -> Result<Vec<Listener>, Error> {
+    async fn ask(&mut self, request: &ControlRequest, sockets: Option<&Sockets>) -> Result<Vec<Listener>, Error> {
         let connection = &mut self.connection;
         let exchange = async {
             connection.send(request, sockets).await.map_err(Error::Silent)?;
@@ -369,7 +369,7 @@ impl Process {
     }
 
     async fn list(&mut self) -> Result<Vec<Listener>, Error> {
-        let listed = self.ask(&Request::List, None).await?;
+        let listed = self.ask(&ControlRequest::List, None).await?;
         self.listeners = listed.iter().map(|listener| (listener.key.id.clone(), None)).collect();
         Ok(listed)
     }
@@ -383,13 +383,13 @@ impl Process {
         let replace = self.names.is_none();
         let changes = names.changes_since(&self.names.take().unwrap_or_default());
         if replace || !changes.is_empty() {
-            self.ask(&Request::Names { replace, changes }, None).await?;
+            self.ask(&ControlRequest::Names { replace, changes }, None).await?;
         }
         self.names = Some(names.clone());
         for (id, Listener { key, sockets, work }) in listeners {
             let confirmed = self.listeners.get(id).and_then(Option::as_ref);
             if confirmed.is_none_or(|(namespace, known)| *namespace != key.namespace || known != work) {
-                self.ask(&Request::Serve { key: key.clone(), work: work.clone() }, Some(sockets)).await?;
+                self.ask(&ControlRequest::Serve { key: key.clone(), work: work.clone() }, Some(sockets)).await?;
                 self.listeners.insert(id.clone(), Some((key.namespace, work.clone())));
             }
         }
@@ -400,7 +400,7 @@ impl Process {
         let closed: BTreeSet<String> = self.listeners.keys().filter(|id| !kept.contains_key(*id)).cloned().collect();
         for id in closed {
             self.listeners.remove(&id);
-            self.ask(&Request::Close { id }, None).await?;
+            self.ask(&ControlRequest::Close { id }, None).await?;
         }
         Ok(())
     }

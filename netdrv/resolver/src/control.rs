@@ -26,7 +26,7 @@ pub(crate) const MAX_RESPONSE: u32 = 4096;
 
 /// A message to the process.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+pub(crate) enum ControlRequest {
     /// Send a [`Response::Listener`] for each listener.
     List,
     /// Change the names. `replace`: the changes start from an empty table.

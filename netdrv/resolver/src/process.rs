@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::control::{Connection, Key, MAX_REQUEST, Request, Response, Sockets, Work};
+use crate::control::{Connection, ControlRequest, Key, MAX_REQUEST, Response, Sockets, Work};
 use crate::{proxy, serve};
 
 /// The id of the process's user and group.
@@ -110,7 +110,7 @@ fn runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Tells the daemon why this process can't work.
 async fn refuse(listener: StdListener, why: String) -> io::Result<()> {
     let mut connection = Connection(UnixListener::from_std(listener)?.accept().await?.0);
-    connection.receive::<Request>(MAX_REQUEST).await?;
+    connection.receive::<ControlRequest>(MAX_REQUEST).await?;
     connection.send(&Response::Failed(why), None).await
 }
 
@@ -164,11 +164,11 @@ struct Server {
 struct Listener {
     key: Key,
     sockets: Sockets,
-    state: State,
+    state: ListenerState,
     task: AbortOnDropHandle<()>,
 }
 
-enum State {
+enum ListenerState {
     Resolves(watch::Sender<Scope>),
     Forwards { to: SocketAddr, withdrawn: DropGuard },
 }
@@ -194,35 +194,35 @@ impl Server {
         loop {
             let (request, sockets) = tokio::select! {
                 biased;
-                received = connection.receive::<Request>(MAX_REQUEST) => received?,
+                received = connection.receive::<ControlRequest>(MAX_REQUEST) => received?,
                 () = self.unused() => return Ok(()),
             };
             let mut response = Response::Done;
             match request {
-                Request::List => {
+                ControlRequest::List => {
                     for listener in self.listeners.values() {
                         connection.send(&Response::Listener(listener.key.clone()), Some(&listener.sockets)).await?;
                     }
                 }
-                Request::Names { replace, changes } => self.names.send_modify(|names| {
+                ControlRequest::Names { replace, changes } => self.names.send_modify(|names| {
                     if replace {
                         *names = NameTable::default();
                     }
                     names.apply(changes);
                 }),
-                Request::Serve { key, work } => {
+                ControlRequest::Serve { key, work } => {
                     if let Err(error) = self.serve(key, work, sockets) {
                         response = Response::Failed(error.to_string());
                     }
                 }
-                Request::Close { id } => {
+                ControlRequest::Close { id } => {
                     if let Some(Listener { task, .. }) = self.listeners.remove(&id) {
                         // The daemon may bind the address again as soon as it has the response.
                         task.abort();
                         let _ = task.await;
                     }
                 }
-                Request::Stop => {
+                ControlRequest::Stop => {
                     self.stop.cancel();
                     let _ = connection.send(&response, None).await;
                     return Ok(());
@@ -235,11 +235,11 @@ impl Server {
     fn serve(&mut self, key: Key, work: Work, sockets: Option<Sockets>) -> io::Result<()> {
         let known = self.listeners.get(&key.id).filter(|known| known.key == key).map(|known| &known.state);
         match (known, &work) {
-            (Some(State::Resolves(known)), Work::Resolve(scope)) => {
+            (Some(ListenerState::Resolves(known)), Work::Resolve(scope)) => {
                 known.send_replace(scope.clone());
                 return Ok(());
             }
-            (Some(State::Forwards { to: known, .. }), Work::Forward(to)) if known == to => return Ok(()),
+            (Some(ListenerState::Forwards { to: known, .. }), Work::Forward(to)) if known == to => return Ok(()),
             _ => {}
         }
         // The kernel drops the descriptors of a message if the receiver has too many.
@@ -248,12 +248,15 @@ impl Server {
         let (task, state) = match work {
             Work::Resolve(scope) => {
                 let scope = watch::Sender::new(scope);
-                (serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), stop)?, State::Resolves(scope))
+                (
+                    serve::spawn(&sockets, self.names.subscribe(), scope.subscribe(), stop)?,
+                    ListenerState::Resolves(scope),
+                )
             }
             Work::Forward(to) => {
                 let withdrawn = CancellationToken::new();
                 let task = proxy::spawn(&sockets.tcp, to, self.clients.clone(), stop, withdrawn.clone())?;
-                (task, State::Forwards { to, withdrawn: withdrawn.drop_guard() })
+                (task, ListenerState::Forwards { to, withdrawn: withdrawn.drop_guard() })
             }
         };
         self.listeners.insert(key.id.clone(), Listener { key, sockets, state, task });
@@ -266,7 +269,7 @@ impl Server {
         self.stop.cancel();
         let mut tasks = Vec::new();
         for Listener { state, task, .. } in self.listeners.into_values() {
-            if let State::Forwards { withdrawn, .. } = state {
+            if let ListenerState::Forwards { withdrawn, .. } = state {
                 withdrawn.disarm();
             }
             tasks.push(task);

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 use crate::command;
 use crate::history::{Histories, History, PendingCommand, Run};
 use crate::plan::{BackupPlan, DEFAULT_ENV_FILE, parse_env};
-use crate::repository::{Context, Location, Progress, Repository, Snapshot, Summary, read_file};
+use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, Summary, read_file};
 
 /// Maximum time between two checks of the schedules. New volumes are found within this time.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ impl std::fmt::Debug for Secrets {
 #[derive(Debug)]
 pub struct Work<T> {
     /// The progress so far.
-    pub progress: watch::Receiver<Progress>,
+    pub progress: watch::Receiver<BackupProgress>,
     /// The result.
     pub result: JoinHandle<Result<T>>,
     _cancel: DropGuard,

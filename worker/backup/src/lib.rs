@@ -13,4 +13,4 @@ mod repository;
 pub use backups::{Backups, Choice, Restored, Secrets, Work};
 pub use history::{History, Run};
 pub use plan::{BackupPlan, DEFAULT_ENV_FILE};
-pub use repository::{Progress, Snapshot, Summary};
+pub use repository::{BackupProgress, Snapshot, Summary};

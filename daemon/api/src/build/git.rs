@@ -20,7 +20,7 @@ use skep_registry::redirect::is_same_server;
 use tokio_util::sync::CancellationToken;
 
 use super::download::client;
-use http::Backend;
+use http::HttpBackend;
 use pack::Pack;
 use remote::Remote;
 
@@ -126,7 +126,7 @@ impl Fetch {
         })?;
         let is_own = Url::parse(&self.root.url).is_ok_and(|root| is_same_server(&root, &url));
         let token = self.token.as_deref().filter(|_| is_own);
-        let backend = Backend::new(client().map_err(io::Error::other)?, url.clone(), token, self.stop.clone());
+        let backend = HttpBackend::new(client().map_err(io::Error::other)?, url.clone(), token, self.stop.clone());
         let mut remote = Remote::open(url, backend)?;
         let commit = remote.resolve(&repository.reference)?;
         remote.fetch(commit, &File::create_new(&self.pack)?)?;

@@ -9,7 +9,7 @@ use prost::Message;
 use skep_common::text;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
 
-use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Source, Untrusted, at_most};
+use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most};
 
 /// Size limit of a description in bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -54,7 +54,7 @@ pub fn require_small(request: &SessionRequest) -> Result<(), Error> {
 impl Untrusted for SessionRequest {
     type Content = Registration;
 
-    fn check(self, source: &Source<'_>) -> Result<Checked<Registration>, Error> {
+    fn check(self, source: &Reporter<'_>) -> Result<Checked<Registration>, Error> {
         require_small(&self)?;
         // The first assignment of a session is complete, whatever generation the node has.
         let Self { description, generation: _ } = self;
@@ -128,7 +128,7 @@ impl Untrusted for SessionRequest {
 struct Claimant<'a> {
     /// The node as the managers know it.
     node: &'a Node,
-    source: &'a Source<'a>,
+    source: &'a Reporter<'a>,
 }
 
 impl Claimant<'_> {

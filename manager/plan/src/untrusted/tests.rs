@@ -40,7 +40,7 @@ fn cluster() -> State {
 /// Node `n` opens a session from the address of node `from`.
 fn register(n: u8, from: u8, description: NodeDescription) -> Result<NodeDescription, Error> {
     let (state, node_id) = (cluster(), format!("id{n}x"));
-    let source = Source { state: &state, node_id: &node_id, address: Some([192, 0, 2, from].into()), now_ns: 0 };
+    let source = Reporter { state: &state, node_id: &node_id, address: Some([192, 0, 2, from].into()), now_ns: 0 };
     let request = SessionRequest { description: Some(description), generation: 0 };
     Ok(request.check(&source)?.into_inner().description)
 }

@@ -90,7 +90,7 @@ pub struct Summary {
 
 /// The state of a backup or restore that runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct BackupProgress {
     /// The work that is done.
     pub summary: Summary,
     /// Describes the lock of another program for which the work waits.
@@ -102,12 +102,12 @@ pub struct Progress {
 pub(crate) struct Context {
     /// Ends all work with an error.
     pub stop: CancellationToken,
-    pub progress: watch::Sender<Progress>,
+    pub progress: watch::Sender<BackupProgress>,
 }
 
 impl Context {
     pub(crate) fn new(stop: CancellationToken) -> Self {
-        Self { stop, progress: watch::Sender::new(Progress::default()) }
+        Self { stop, progress: watch::Sender::new(BackupProgress::default()) }
     }
 
     fn summary(&self) -> Summary {

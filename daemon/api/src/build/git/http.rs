@@ -22,9 +22,9 @@ const FIRST_REQUEST: &str = "/info/refs";
 
 /// The requests for one repository. Blocks; clones share their state.
 #[derive(Clone)]
-pub(super) struct Backend(Rc<Shared>);
+pub(super) struct HttpBackend(Rc<Inner>);
 
-struct Shared {
+struct Inner {
     client: Client,
     /// The address that the user gave. Only its server gets the token.
     server: Url,
@@ -36,7 +36,7 @@ struct Shared {
     allowance: Cell<u64>,
 }
 
-impl Backend {
+impl HttpBackend {
     pub(super) fn new(client: Client, mut server: Url, token: Option<&str>, stop: CancellationToken) -> Self {
         if token.is_some() {
             // A request has only one login. Fails only for addresses without a host.
@@ -44,7 +44,7 @@ impl Backend {
         }
         let (token, runtime) = (token.map(|token| token.trim().to_owned()), Handle::current());
         let (moved_to, allowance) = (RefCell::default(), Cell::new(MAX_BEFORE_PACK));
-        Self(Rc::new(Shared { client, server, token, runtime, stop, moved_to, allowance }))
+        Self(Rc::new(Inner { client, server, token, runtime, stop, moved_to, allowance }))
     }
 
     /// Sets how many more bytes the server may send.
@@ -74,7 +74,7 @@ impl Backend {
 
 /// A request and its answer. It is sent when `gix` has written its body and starts to read the answer.
 struct Exchange {
-    backend: Backend,
+    backend: HttpBackend,
     method: Method,
     url: String,
     /// `Name: value`.
@@ -164,7 +164,7 @@ fn readers(exchange: &SharedExchange) -> (BufReader<ResponseHeaders>, BufReader<
     (BufReader::new(headers), BufReader::new(ResponseBody(Rc::clone(exchange), Bytes::new())))
 }
 
-impl Http for Backend {
+impl Http for HttpBackend {
     type Headers = BufReader<ResponseHeaders>;
     type ResponseBody = BufReader<ResponseBody>;
     type PostBody = RequestBody;

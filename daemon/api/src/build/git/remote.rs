@@ -17,7 +17,7 @@ use gix::protocol::transport::{Protocol, Service};
 use gix::protocol::{Command, Handshake, LsRefsCommand, command};
 use reqwest::Url;
 
-use super::http::Backend;
+use super::http::HttpBackend;
 use super::{failed, invalid};
 
 /// Maximum size of the compressed files of a commit. They are written to disk.
@@ -25,8 +25,8 @@ const MAX_PACK: u64 = 4 << 30;
 
 /// A repository whose server has answered.
 pub(super) struct Remote {
-    backend: Backend,
-    transport: Transport<Backend>,
+    backend: HttpBackend,
+    transport: Transport<HttpBackend>,
     handshake: Handshake,
 }
 
@@ -44,7 +44,7 @@ fn candidates(reference: &str) -> Vec<String> {
 }
 
 impl Remote {
-    pub(super) fn open(mut url: Url, backend: Backend) -> io::Result<Self> {
+    pub(super) fn open(mut url: Url, backend: HttpBackend) -> io::Result<Self> {
         // The backend adds the login. Fails only for addresses without a host.
         let _ = (url.set_username(""), url.set_password(None));
         let url = gix::Url::try_from(url.as_str()).map_err(failed)?;
