@@ -52,6 +52,9 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     let restore = |volume: &str, flags: &[&str]| {
         cluster.skep("n1", &[&["volume", "restore", volume, &target], &secret[..], flags].concat())
     };
+    cluster.skep("n2", &["volume", "create", "--opt", "type=tmpfs", "--opt", "device=tmpfs", "memory"])?;
+    let error = restore("memory", &["--from", "data"]).unwrap_err();
+    ensure!(format!("{error:#}").contains("is in memory"), "{error:#}");
     restore("copy", &["--from", "data"])?;
     let copy = content(&cluster, "n2", "copy")?;
     assert_eq!(fs::read_to_string(copy.join("dump"))?, "all rows\n", "the command before the backup did not run");

@@ -29,6 +29,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(300);
 const MAX_PARALLEL: usize = 3;
 /// Maximum time that the daemon's stop waits for backups.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a cancelled backup waits for the command before it. The volume is busy in this time.
+const BEFORE_GRACE: Duration = Duration::from_secs(120);
 /// Variable with the password of a repository, as restic has it.
 const PASSWORD: &str = "RESTIC_PASSWORD";
 /// Maximum size of a file with variables in bytes.
@@ -163,6 +165,11 @@ impl Backups {
         force: bool,
     ) -> Result<Work<Restored>> {
         let location = location(plan, secrets)?;
+        let is_tmpfs = |kind: &String| ["tmpfs", "ramfs"].contains(&kind.as_str());
+        if self.0.engine.volume(volume).is_ok_and(|known| known.options.get("type").is_some_and(is_tmpfs)) {
+            let message = format!("volume {volume} is in memory, and loses its content when no container uses it");
+            return Err(Error::Conflict(Hinted::new(message, "restore into another volume").into()));
+        }
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
@@ -386,7 +393,15 @@ impl Backups {
             }
         };
         let interrupted = || Err("it was interrupted".to_owned());
-        let before = context.stop.run_until_cancelled(before).await;
+        // The command goes on in its container, and the second command must not overtake it.
+        let abandoned = async {
+            context.stop.cancelled().await;
+            self.0.stop.run_until_cancelled(tokio::time::sleep(BEFORE_GRACE)).await;
+        };
+        let before = tokio::select! {
+            result = before => Some(result).filter(|_| !context.stop.is_cancelled()),
+            () = abandoned => None,
+        };
         let result = match before.unwrap_or_else(interrupted) {
             Ok(()) => self.read_volume(volume, location, context).await,
             Err(error) => Err(Error::Conflict(format!(
@@ -404,7 +419,9 @@ impl Backups {
         };
         let (id, name) = (snapshot.id(), volume.to_owned());
         if let Some(keep) = plan.keep {
-            let removed = spawn_blocking(move || repository.keep_newest(&name, keep, &snapshot)).await;
+            let created_ns = self.0.engine.volume(volume)?.created_ns;
+            let created = rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).unwrap_or_default();
+            let removed = spawn_blocking(move || repository.keep_newest(&name, keep, &snapshot, created)).await;
             let removed = removed.unwrap_or_else(|error| Err(error.into()));
             errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
         }

@@ -1,14 +1,15 @@
 //! Backs up a directory. A snapshot is written only after it was verified that the repository has all its data.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustic_core::jiff::Timestamp;
 use rustic_core::jiff::tz::TimeZone;
-use rustic_core::repofile::{PackId, SnapshotFile};
+use rustic_core::repofile::{IndexFile, PackId, SnapshotFile};
 use rustic_core::{BackupOptions, RepairIndexOptions, TreeId};
+use skep_common::Hinted;
 
 use super::store::FileKind;
 use super::walk::Source;
@@ -82,20 +83,43 @@ impl Repository {
     fn count_stored_files(&self, top: TreeId) -> io::Result<Option<u64>> {
         let library = self.library()?.to_indexed().map_err(library_error)?;
         let packs: HashSet<PackId> = library.list::<PackId>().map_err(library_error)?.collect();
-        let (mut trees, mut files) = (vec![top], 0);
+        let (mut trees, mut files, mut used) = (vec![top], 0, HashSet::new());
         while let Some(id) = trees.pop() {
             if !library.get_index_entry(&id).is_ok_and(|entry| packs.contains(&entry.pack)) {
                 return Ok(None);
             }
             for node in read_tree(&library, id)?.nodes {
                 let mut blobs = node.content.iter().flatten();
-                if !blobs.all(|id| library.get_index_entry(id).is_ok_and(|entry| packs.contains(&entry.pack))) {
+                if !blobs.all(|id| {
+                    library.get_index_entry(id).is_ok_and(|entry| {
+                        used.insert(entry.pack);
+                        packs.contains(&entry.pack)
+                    })
+                }) {
                     return Ok(None);
                 }
                 trees.extend(node.subtree);
                 files += u64::from(!node.is_dir());
             }
         }
+        self.require_complete_packs(&used)?;
         Ok(Some(files))
+    }
+
+    /// Fails if one of these pack files is shorter than the index says. It is not removed, because restic can still read its start.
+    fn require_complete_packs(&self, used: &HashSet<PackId>) -> io::Result<()> {
+        let listed = self.backend.store.list(FileKind::Pack)?;
+        let sizes: HashMap<PackId, u32> = listed.into_iter().map(|file| (file.id.into(), file.size)).collect();
+        let library = self.library()?;
+        for index in library.stream_files::<IndexFile>().map_err(library_error)? {
+            for pack in index.map_err(library_error)?.1.packs {
+                if used.contains(&pack.id) && sizes.get(&pack.id).is_some_and(|size| *size < pack.pack_size()) {
+                    let message = format!("the file {} of the repository is truncated", FileKind::Pack.path(&pack.id));
+                    let hint = "move it out of the repository; the next backup stores its data again";
+                    return Err(invalid(Hinted::new(message, hint)));
+                }
+            }
+        }
+        Ok(())
     }
 }

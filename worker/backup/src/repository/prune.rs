@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 
-use rustic_core::jiff::Span;
+use rustic_core::jiff::{Span, Timestamp};
 use rustic_core::repofile::{BlobType, IndexFile, IndexPack, SnapshotId};
 use rustic_core::{BlobId, Id, LimitOption, PruneOptions};
 
@@ -16,12 +16,23 @@ impl Repository {
     /// Keeps `count` snapshots of `/NAME` of this machine: `made`, and the newest other ones. Removes the data that only the removed
     /// snapshots needed, and returns their number.
     ///
+    /// Snapshots from before `created`, when the volume was created, count separately. They are of a lost volume with the same
+    /// name, and the backups of its empty successor must not displace them.
+    ///
     /// # Errors
     /// Another program uses the repository, or it can't be changed. The kept snapshots stay complete.
-    pub(crate) fn keep_newest(&self, name: &str, count: usize, made: &Snapshot) -> io::Result<usize> {
+    pub(crate) fn keep_newest(
+        &self,
+        name: &str,
+        count: usize,
+        made: &Snapshot,
+        created: Timestamp,
+    ) -> io::Result<usize> {
         let expired = || -> io::Result<Vec<SnapshotId>> {
-            let others = self.own_snapshots(name)?.into_iter().map(|snapshot| snapshot.id).filter(|id| *id != made.id);
-            Ok(others.rev().skip(count.saturating_sub(1)).collect())
+            let others = self.own_snapshots(name)?.into_iter().rev().filter(|snapshot| snapshot.id != made.id);
+            let (earlier, own): (Vec<_>, Vec<_>) = others.partition(|snapshot| snapshot.time < created);
+            let expired = earlier.into_iter().skip(count).chain(own.into_iter().skip(count.saturating_sub(1)));
+            Ok(expired.map(|snapshot| snapshot.id).collect())
         };
         if expired()?.is_empty() {
             return Ok(0);

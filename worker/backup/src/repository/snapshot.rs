@@ -41,19 +41,35 @@ impl Snapshot {
 
     /// Whether it is a backup of `/NAME`.
     pub fn is_of(&self, name: &str) -> bool {
-        matches!(self.paths.as_slice(), [path] if path.strip_prefix('/') == Some(name))
+        self.volume() == Some(name)
+    }
+
+    /// The name of its volume. `None`: another program has backed up other directories.
+    fn volume(&self) -> Option<&str> {
+        let [path] = self.paths.as_slice() else { return None };
+        path.strip_prefix('/').filter(|name| !name.contains('/'))
     }
 }
 
 impl Repository {
     /// All snapshots, oldest first.
     pub(crate) fn snapshots(&self) -> io::Result<Vec<Snapshot>> {
+        self.snapshots_with_prefix("")
+    }
+
+    /// Reads only the snapshots whose ids begin with `prefix`, so that another one may be damaged.
+    fn snapshots_with_prefix(&self, prefix: &str) -> io::Result<Vec<Snapshot>> {
         let (library, mut found) = (self.library()?, Vec::new());
-        for id in library.list::<SnapshotId>().map_err(library_error)? {
+        let ids = library.list::<SnapshotId>().map_err(library_error)?;
+        for id in ids.filter(|id| id.to_hex().as_str().starts_with(prefix)) {
             match library.get_file::<SnapshotFile>(&id).map_err(library_error) {
                 Ok(file) => found.push(Snapshot::new(id, file)),
                 // Another program has removed it at this moment.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    let message = format!("the file snapshots/{} can't be read: {error}", id.to_hex().as_str());
+                    return Err(invalid(Hinted::new(message, "move it out of the repository")));
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -72,10 +88,14 @@ impl Repository {
     /// # Errors
     /// No snapshot matches, or several do.
     pub(crate) fn find(&self, name: &str, id: &str) -> io::Result<Snapshot> {
-        let mut all = self.snapshots()?;
+        let mut all = self.snapshots_with_prefix(id)?;
         if !id.is_empty() {
-            all.retain(|found| found.id().starts_with(id));
             return match (all.pop(), all.is_empty()) {
+                (Some(found), true) if found.volume().is_some_and(|volume| volume != name) => {
+                    let volume = skep_common::text::line(found.volume().unwrap_or_default(), 255);
+                    let message = format!("snapshot {id} is a backup of volume {volume}, not of {name}");
+                    Err(invalid(Hinted::new(message, format!("add --from {volume} to restore it nevertheless"))))
+                }
                 (Some(found), true) => Ok(found),
                 (None, _) => Err(invalid(format!("the repository has no snapshot {id}"))),
                 (Some(_), false) => {

@@ -44,7 +44,7 @@ fn pipes_and_devices_in_a_repository_are_never_opened() {
         pipe(&target.join(pack));
     }
     let repository = open(&target, false).unwrap();
-    repository.keep_newest("data", 1, &back_up(&repository, &source)).unwrap();
+    repository.keep_newest("data", 1, &back_up(&repository, &source), Timestamp::MIN).unwrap();
     assert_eq!(describe(&restore(&repository, temp.path(), "copy")), describe(&source));
 
     fs::remove_file(target.join(CONFIG)).unwrap();

@@ -92,7 +92,7 @@ fn the_library_loses_a_file_with_the_content_of_a_tree_and_we_keep_it() {
         }
         for round in 0..3 {
             fs::write(source.join("other"), "x".repeat(round)).unwrap();
-            repository.keep_newest("data", 1, &back_up(&repository, &source)).unwrap();
+            repository.keep_newest("data", 1, &back_up(&repository, &source), Timestamp::MIN).unwrap();
             assert_eq!(stored_copies(&repository), 2);
             assert_eq!(describe(&restore(&repository, temp.path(), &round.to_string())), describe(&source));
         }

@@ -167,7 +167,7 @@ fn a_directory_comes_back_as_it_was() {
     // Only the newest snapshot stays, and the data of the large file goes.
     fs::remove_file(source.join("large")).unwrap();
     fs::remove_file(source.join("inner/same")).unwrap();
-    assert_eq!(repository.keep_newest("data", 1, &back_up(&repository, &source)).unwrap(), 2);
+    assert_eq!(repository.keep_newest("data", 1, &back_up(&repository, &source), Timestamp::MIN).unwrap(), 2);
     let size: u32 = repository.backend.store.list(FileKind::Pack).unwrap().iter().map(|pack| pack.size).sum();
     assert!(size < 100_000, "{size} bytes are left");
     assert_eq!(describe(&restore(&open(&target, false).unwrap(), temp.path(), "last")), describe(&source));
@@ -222,7 +222,7 @@ fn each_lost_pack_file_is_stored_again() {
         back_up(&repository, &source);
         fs::write(target.join(pack), "").unwrap();
         let made = back_up(&repository, &source);
-        repository.keep_newest("data", 1, &made).unwrap();
+        repository.keep_newest("data", 1, &made, Timestamp::MIN).unwrap();
         assert_eq!(describe(&restore(&repository, temp.path(), &number.to_string())), describe(&source));
     }
 }
@@ -237,12 +237,53 @@ fn the_newest_snapshots_are_kept_and_restored_whatever_the_clock_showed() {
         fs::write(source.join("file"), "x".repeat(number)).unwrap();
         let time = Timestamp::now() + SignedDuration::from_hours(hours);
         let (snapshot, _) = repository.back_up(&source, "data", time).unwrap();
-        repository.keep_newest("data", keep, &snapshot).unwrap();
+        repository.keep_newest("data", keep, &snapshot, Timestamp::MIN).unwrap();
         made.push(snapshot.id());
         made.drain(..made.len().saturating_sub(keep));
         assert_eq!(repository.snapshots().unwrap().iter().map(Snapshot::id).collect::<Vec<_>>(), made, "{number}");
         assert_eq!(describe(&restore(&repository, temp.path(), &number.to_string())), describe(&source));
     }
+}
+
+#[test]
+fn backups_of_a_new_volume_do_not_displace_those_of_the_lost_one() {
+    let (_temp, source, target) = directories();
+    let repository = open(&target, true).unwrap();
+    let lost = back_up(&repository, &source);
+    let (created, mut last) = (lost.time + SignedDuration::from_secs(1), String::new());
+    for hours in 1..=3 {
+        let (made, _) = repository.back_up(&source, "data", created + SignedDuration::from_hours(hours)).unwrap();
+        repository.keep_newest("data", 1, &made, created).unwrap();
+        last = made.id();
+    }
+    assert_eq!(repository.snapshots().unwrap().iter().map(Snapshot::id).collect::<Vec<_>>(), [lost.id(), last]);
+}
+
+#[test]
+fn a_damaged_file_is_named_and_another_volume_is_not_restored_by_mistake() {
+    let (temp, source, target) = directories();
+    fill(&source);
+    let repository = open(&target, true).unwrap();
+    let (first, second) = (back_up(&repository, &source), back_up(&repository, &source));
+    let refused = repository.find("other", &first.id()).unwrap_err().to_string();
+    assert!(refused.contains("--from data"), "{refused}");
+
+    let damaged = format!("snapshots/{}", second.id());
+    fs::write(target.join(&damaged), [7; 200]).unwrap();
+    let refused = repository.find("data", "").unwrap_err().to_string();
+    assert!(refused.contains(&damaged), "{refused}");
+    repository.find("data", &first.id()).unwrap();
+    fs::remove_file(target.join(damaged)).unwrap();
+
+    let size = |path: &String| fs::metadata(target.join(path)).unwrap().len();
+    let pack = files(&repository, FileKind::Pack).into_iter().max_by_key(size).unwrap();
+    fs::File::options().write(true).open(target.join(&pack)).unwrap().set_len(1000).unwrap();
+    let refused = repository.back_up(&source, "data", Timestamp::now()).unwrap_err().to_string();
+    assert!(refused.contains(&pack), "{refused}");
+    fs::remove_file(target.join(pack)).unwrap();
+    let repository = open(&target, true).unwrap();
+    back_up(&repository, &source);
+    assert_eq!(describe(&restore(&repository, temp.path(), "copy")), describe(&source));
 }
 
 #[test]
@@ -326,7 +367,7 @@ fn a_repository_of_an_earlier_version_is_restored_and_continued() {
         assert_eq!(fs::read(copy.join("zeros")).unwrap(), vec![0; 3 << 20]);
     }
     fs::write(source.join("new"), "new").unwrap();
-    assert_eq!(repository.keep_newest("data", 2, &back_up(&repository, &source)).unwrap(), 1);
+    assert_eq!(repository.keep_newest("data", 2, &back_up(&repository, &source), Timestamp::MIN).unwrap(), 1);
     assert_eq!(describe(&restore(&repository, temp.path(), "new")), describe(&source));
     assert_restic_finds_no_error(&target);
 }
