@@ -10,6 +10,7 @@ use clap::ArgAction;
 use futures::StreamExt;
 use serde_json::{Map, Value, json};
 use skep_build::Excluded;
+use skep_common::Hinted;
 
 use crate::client::Client;
 use crate::image::layout::{CHUNK_BYTES, stream};
@@ -103,6 +104,10 @@ struct ImageArgs {
 
 /// Builds an image and prints the build's output.
 pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
+    if args.path.contains("://") {
+        bail!(Hinted::new(format!("{}: this command takes no URL", args.path), "clone it, or use `docker build`"));
+    }
+    ensure!(args.path == "-" || Path::new(&args.path).is_dir(), "the build context {} is not a directory", args.path);
     let file = dockerfile(&args)?;
     let session = SessionServices::read(&args.offer)?.open(client).await?;
     let object = |pairs: &[String]| -> Result<String> {

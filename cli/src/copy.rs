@@ -48,7 +48,11 @@ pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: b
                 let (directory, name) = destination(&source, inside, into)?;
                 (directory, stream(move |out| pack(&source, &name, out)).right_stream())
             };
-            let query = [("path", directory.as_str()), ("copyUIDGID", if archive { "1" } else { "" })];
+            let query = [
+                ("path", directory.as_str()),
+                ("copyUIDGID", if archive { "1" } else { "" }),
+                ("noOverwriteDirNonDir", "1"),
+            ];
             client.put(&container_path(container, "archive"), &query, tar).await
         }
         (Some(_), Some(_)) => bail!("copying between containers is not supported"),

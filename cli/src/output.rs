@@ -128,7 +128,9 @@ fn text(row: &Value, field: &str) -> String {
 
 /// Formats a table like Docker: three spaces between columns, each at least ten characters wide.
 pub(crate) fn table(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
-    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
+    // Images choose some of the texts.
+    let printable = |row: Vec<String>| row.iter().map(|cell| skep_common::text::lines(cell)).collect();
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).map(printable).collect();
     let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let longest = lines.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max();
@@ -188,9 +190,9 @@ pub(crate) fn pretty(value: &impl Serialize) -> Result<String> {
     Ok(String::from_utf8(out)?)
 }
 
-/// The text of an error: its messages on one line, then the hints.
+/// The text of an error: its messages on one line, then the hints. It may quote foreign files, so control characters are replaced.
 pub(crate) fn error_text(error: &anyhow::Error) -> String {
-    skep_common::error_chain(error.as_ref())
+    skep_common::text::lines(&skep_common::error_chain(error.as_ref()))
 }
 
 /// Combines the errors of several objects into one.
