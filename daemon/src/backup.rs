@@ -43,7 +43,12 @@ pub fn read(backup: &[u8]) -> Result<Contents, String> {
         swarm: state.cluster().map(|cluster| cluster.id.clone()).unwrap_or_default(),
         autolock: state.cluster().is_some_and(|cluster| !cluster.unlock_key.is_empty()),
         nodes: sorted(&mut state.nodes().map(|node| node.description().hostname.clone())),
-        services: sorted(&mut state.services().map(|service| service.name().to_owned())),
+        services: sorted(
+            &mut state
+                .services()
+                .filter(|service| service.attached_node().is_none())
+                .map(|service| service.name().to_owned()),
+        ),
         networks: sorted(&mut state.networks().map(|network| network.name().to_owned())),
         secrets: sorted(&mut state.secrets().map(|secret| secret.name().to_owned())),
         configs: sorted(&mut state.configs().map(|config| config.name().to_owned())),

@@ -31,7 +31,7 @@ pub(crate) struct NewManager {
 /// The nodes of the backup that the user has named, by id.
 #[derive(Debug, Default)]
 pub(crate) struct Chosen {
-    admitted: BTreeSet<String>,
+    pub(crate) admitted: BTreeSet<String>,
     pub(crate) excluded: BTreeSet<String>,
 }
 

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use futures::stream;
 use skep_api::ApiError;
 use skep_api::facilities::{Restore, Restored};
+use skep_common::Hinted;
 use skep_manager::backup::{Backup, FORMAT, Header};
 use skep_manager::ca::{self, Issuer};
 use skep_manager::peer::Peer;
@@ -18,6 +19,7 @@ use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{self, CurrentManagerRequest, CurrentManagerResponse, ProbeNodeRequest, Role};
 use skep_state::State;
 use skep_worker::images::PORT;
+use tokio::net::TcpStream;
 
 use super::{Node, internal};
 use crate::backup::plan::{self, Chosen, NewManager, RestorePlan, Survey};
@@ -133,7 +135,10 @@ async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Su
         let answers: Vec<_> = asked.buffer_unordered(MAX_ASKED).filter_map(std::future::ready).collect().await;
         let connected = answers.iter().find_map(|answer| Some((Arc::clone(&answer.node), answer.manager?)));
         let Some((node, manager)) = connected else {
-            return Ok(answers.into_iter().map(|answer| (answer.node.id.clone(), answer.removed)).collect());
+            let survey: Survey = answers.into_iter().map(|answer| (answer.node.id.clone(), answer.removed)).collect();
+            let is_open = |node: &Arc<v1::Node>| !survey.contains_key(&node.id) && !chosen.admitted.contains(&node.id);
+            require_no_daemon(nodes.into_iter().filter(is_open).collect()).await?;
+            return Ok(survey);
         };
         // A node may need some time to notice that its manager is lost.
         if tokio::time::Instant::now() > deadline || is_manager(dialer, &manager.to_string()).await {
@@ -147,6 +152,25 @@ async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Su
         }
         tokio::time::sleep(ASK_INTERVAL).await;
     }
+}
+
+/// Fails if a daemon runs at the address of a node that has not answered. After a rotation of the CA, the nodes of a working swarm
+/// refuse the certificates of an earlier backup.
+async fn require_no_daemon(silent: Vec<Arc<v1::Node>>) -> Result<(), ApiError> {
+    let probes = stream::iter(silent).map(|node| async move {
+        let address = SocketAddr::new(node.description().data_path_address.parse().ok()?, PORT);
+        tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok().map(|_| node)
+    });
+    let running: Vec<_> = probes.buffer_unordered(MAX_ASKED).filter_map(std::future::ready).collect().await;
+    let Some(node) = running.first() else { return Ok(()) };
+    let (id, v1::NodeDescription { hostname, data_path_address, .. }) = (&node.id, node.description());
+    Err(ApiError::conflict(Hinted::new(
+        format!(
+            "a daemon runs at {data_path_address}, the address of node {hostname}, but does not accept this backup's CA: the CA was \
+             rotated after the backup, and the swarm may still work, or the machine is in another swarm now"
+        ),
+        format!("use a newer backup, or add \"--without {id}\" or \"--with {id}\""),
+    )))
 }
 
 /// `None`: the node does not answer.

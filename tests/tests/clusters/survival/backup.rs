@@ -164,5 +164,11 @@ fn a_restore_keeps_volumes_admits_no_removed_node_and_leaves_one_writable_swarm(
         Ok(())
     })?;
     cluster.wait_for_tasks("n3", "db", 1)?;
+
+    // After a rotation, the nodes do not answer a manager of the backup, although their swarm works.
+    cluster.skep("n3", &["swarm", "ca", "--rotate"])?;
+    cluster.skep("n1", &["swarm", "leave"])?;
+    let (is_restored, said) = restore("n1", &[])?;
+    ensure!(!is_restored && said.contains("the CA was rotated after the backup"), "{said}");
     cluster.down()
 }
