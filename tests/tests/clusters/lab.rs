@@ -442,8 +442,8 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     lab.kill("switch").expect_err("the switch is no machine of the user's");
     lab.init("switch")?.kill()?;
     assert!(lab.status()?.iter().all(|n| n.state == "no network"), "{:?}", lab.status());
-    // Without its link to the switch, n1 can't even reach its own address.
-    ready(&lab, 0)?;
+    // Without its link to the switch, n1 reaches only its own manager.
+    ready(&lab, 1)?;
     let mut said = Vec::new();
     let lab = Lab::up(&plan, &program, &mut |line| said.push(line.to_owned()))?;
     assert!(said.join("; ").contains("the switch is off"), "{said:?}");
