@@ -146,8 +146,12 @@ fn ids_of_tasks_and_names_of_their_images_mean_what_they_mean_in_docker() -> Res
         let line = format!("inspect --format {{{{.Status.ContainerStatus.ContainerID}}}} {id}");
         ensure!(run(&cluster, &line)? == container && skep("n1", &line)?.trim() == container);
     }
-    let events = run(&cluster, "events --since 1h --until 0s --filter scope=swarm --format {{.Type}}")?;
-    ensure!(events.contains("service") && !events.contains("container"), "{events}");
+    // The client rounds `--until` down to whole seconds.
+    eventually("the events of the swarm", || {
+        let events = run(&cluster, "events --since 1h --until 0s --filter scope=swarm --format {{.Type}}")?;
+        ensure!(events.contains("service") && !events.contains("container"), "{events}");
+        Ok(())
+    })?;
 
     // n2 has the image only because of the task.
     let on_n2 = |line: &str| docker(&cluster.lab, "n2", None, &line.split(' ').collect::<Vec<_>>());
