@@ -495,14 +495,14 @@ impl Node {
             None => membership.managers.iter().map(|address| (String::new(), address.clone())).collect(),
         };
         // The member continues: its containers run, and it connects again if only the clock was wrong.
-        let expired = member.certificate_error();
+        let refusal = member.certificate_error().or_else(|| member.worker().refusal());
         let group_error = Some(member.group_error()).filter(|error| !error.is_empty());
         SwarmFacts {
-            state: if expired.is_some() && manager.is_none() { SwarmState::Error } else { SwarmState::Active },
+            state: if refusal.is_some() && manager.is_none() { SwarmState::Error } else { SwarmState::Active },
             node_id: member.node_id(),
             node_address: membership.addresses.advertise.ip().to_string(),
             manager: manager.is_some(),
-            error: expired.or(group_error).or_else(|| member.clock_error()).unwrap_or_default(),
+            error: refusal.or(group_error).or_else(|| member.clock_error()).unwrap_or_default(),
             managers,
         }
     }

@@ -12,6 +12,8 @@ use crate::control::Control;
 
 /// How long a node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How much of a node's error is logged.
+const MAX_REFUSAL_CHARS: usize = 255;
 
 /// Tells `node`, which serves other nodes at `port`, the address of this manager. Returns whether the node answers that it is a manager
 /// of the swarm that this one replaces.
@@ -20,12 +22,13 @@ pub(crate) async fn announce_leader(control: &Control, node: &Node, port: u16) -
         let address: IpAddr =
             node.description().data_path_address.parse().map_err(|_| "it has no address".to_owned())?;
         let channel = control.dialer.node_channel(&SocketAddr::new(address, port).to_string(), &node.id);
-        let mut client = ManagerAddressClient::new(channel.map_err(|error| error.to_string())?);
+        let client = ManagerAddressClient::new(channel.map_err(|error| error.to_string())?);
+        let mut client = client.max_decoding_message_size(skep_plan::untrusted::MAX_ANSWER_BYTES);
         let mut refusal = "there is no cluster".to_owned();
         for request in requests(control)? {
             match client.announce_leader(request).await {
                 Ok(answer) => return Ok(answer.into_inner().manages_other_swarm),
-                Err(status) => status.message().clone_into(&mut refusal),
+                Err(status) => refusal = skep_common::text::line(status.message(), MAX_REFUSAL_CHARS),
             }
         }
         Err(refusal)

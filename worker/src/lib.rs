@@ -145,6 +145,9 @@ struct ManagerSession {
     connected: watch::Sender<Option<String>>,
     /// Whether the managers know this node.
     known: watch::Sender<bool>,
+    /// Why managers refuse a session.
+    refusal: watch::Sender<Option<String>>,
+    instance_id: String,
     leave_notice: session::LeaveNotice,
     /// Ends the session. Cancelled before the other background tasks.
     session: CancellationToken,
@@ -153,7 +156,16 @@ struct ManagerSession {
 impl ManagerSession {
     fn new(managers: Vec<String>, connected: watch::Sender<Option<String>>, session: CancellationToken) -> Self {
         let (managers, known) = (watch::Sender::new(managers), watch::Sender::new(true));
-        Self { managers, connected, known, leave_notice: session::LeaveNotice::default(), session }
+        let (refusal, instance_id) = (watch::Sender::new(None), skep_proto::id::new());
+        Self {
+            managers,
+            connected,
+            known,
+            refusal,
+            instance_id,
+            leave_notice: session::LeaveNotice::default(),
+            session,
+        }
     }
 }
 
@@ -333,6 +345,16 @@ impl Worker {
     /// outdated: after `false`, the caller must ask the cluster.
     pub fn known(&self) -> watch::Receiver<bool> {
         self.0.link.known.subscribe()
+    }
+
+    /// Why managers refuse a session although they know this node, in their words.
+    pub fn refusal(&self) -> Option<String> {
+        self.0.link.refusal.borrow().clone()
+    }
+
+    /// A random id that is new with each start. It distinguishes this worker from one on a copy of its disk.
+    pub fn instance_id(&self) -> &str {
+        &self.0.link.instance_id
     }
 
     /// Asks a manager whether another node may get an image from this one.
@@ -540,6 +562,17 @@ impl session::SessionHandler for Inner {
 
     fn known(&self, known: bool) {
         self.link.known.send_if_modified(|held| std::mem::replace(held, known) != known);
+    }
+
+    fn instance_id(&self) -> &str {
+        &self.link.instance_id
+    }
+
+    fn refused(&self, reason: Option<&str>) {
+        let former = self.link.refusal.send_replace(reason.map(str::to_owned));
+        if reason.is_some() && former.as_deref() != reason {
+            tracing::error!(reason, "the managers refuse this node");
+        }
     }
 }
 

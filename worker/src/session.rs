@@ -75,6 +75,10 @@ pub(crate) trait SessionHandler: Send + Sync {
     fn leave_notice(&self) -> &LeaveNotice;
     /// Stores whether the last manager that was asked knows this node.
     fn known(&self, known: bool);
+    /// Distinguishes this worker from one on a copy of its disk.
+    fn instance_id(&self) -> &str;
+    /// Stores why managers refuse a session although they know this node. `None`: a session is open.
+    fn refused(&self, reason: Option<&str>);
 }
 
 /// Keeps a session open until `stop` is cancelled. `node_id`: this node's id, which selects the first manager.
@@ -105,6 +109,9 @@ pub(crate) async fn run<O: SessionHandler>(
                 Ok(open) => pause = pause_after(pause, open),
                 Err(status) => {
                     update_known(owner, connector, &status);
+                    if matches!(status.code(), Code::AlreadyExists | Code::InvalidArgument) {
+                        owner.refused(Some(status.message()));
+                    }
                     tracing::debug!(manager.address = address, error = status.message(), code = ?status.code(), "no session");
                 }
             }
@@ -140,7 +147,8 @@ async fn run_session<O: SessionHandler>(
     let mut client = DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let mut description = owner.description();
     connector.describe(&mut description);
-    let request = SessionRequest { description: Some(description.clone()), generation: owner.generation() };
+    let (generation, instance_id) = (owner.generation(), owner.instance_id().to_owned());
+    let request = SessionRequest { description: Some(description.clone()), generation, instance_id };
     let opened = async {
         let mut messages = client.session(request).await?.into_inner();
         match messages.message().await? {
@@ -154,6 +162,7 @@ async fn run_session<O: SessionHandler>(
     let begun = Instant::now();
     connected.send_replace(Some(address.to_owned()));
     owner.known(true);
+    owner.refused(None);
     owner.statuses().report_all();
     let heartbeat = skep_proto::time::duration(registered.heartbeat_ns).max(Duration::from_millis(100));
     let ended = tokio::select! {

@@ -3,11 +3,14 @@
 //! Connections without a certificate are for joining only. Their number is limited by [`ConnectionSlots`], and each is closed after
 //! a deadline.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use skep_manager::ca::certificate;
+use skep_proto::v1::Role;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -26,6 +29,9 @@ use super::{Error, Holder};
 
 /// The limits of connections without a certificate. This is also the number of nodes that can join at the same moment.
 const UNAUTHENTICATED_LIMITS: ConnectionLimits = ConnectionLimits { total: 128, per_address: 64 };
+
+/// The most connections of one worker. It needs one for its session, and one for each image that it fetches.
+const MAX_WORKER_CONNECTIONS: usize = 128;
 
 /// Connections without a certificate are closed after this time. A join needs two calls.
 const UNAUTHENTICATED_DEADLINE: Duration = Duration::from_secs(30);
@@ -72,8 +78,10 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     let _close_on_return = close_all.clone().drop_guard();
     let guard = GuardLayer { clock: holder.clock().clone(), peer_check };
     let (unauthenticated, current_identity) = (ConnectionSlots::new(UNAUTHENTICATED_LIMITS), holder.clone());
-    let incoming = ReceiverStream::new(incoming)
-        .map(move |accepted| Ok::<_, io::Error>(connection(accepted, &current_identity, &unauthenticated, &close_all)));
+    let mut workers = WorkerConnections::default();
+    let incoming = ReceiverStream::new(incoming).map(move |accepted| {
+        Ok::<_, io::Error>(connection(accepted, &current_identity, &unauthenticated, &mut workers, &close_all))
+    });
     let server = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
@@ -98,11 +106,28 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     }
 }
 
+/// The open connections of each worker, by node id. Each connection has a clone of the value.
+#[derive(Default)]
+struct WorkerConnections(HashMap<String, Arc<()>>);
+
+impl WorkerConnections {
+    /// Counts a connection until the result is dropped. `None`: the worker has reached its limit.
+    fn count(&mut self, node_id: &str) -> Option<Arc<()>> {
+        // Workers without a connection are forgotten before the map grows.
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|_, open| Arc::strong_count(open) > 1);
+        }
+        let open = self.0.entry(node_id.to_owned()).or_default();
+        (Arc::strong_count(open) <= MAX_WORKER_CONNECTIONS).then(|| Arc::clone(open))
+    }
+}
+
 /// Adds the identity of the client to a connection, and decides when the connection is closed.
 fn connection(
     (stream, address): Accepted,
     holder: &Holder,
     unauthenticated: &ConnectionSlots,
+    workers: &mut WorkerConnections,
     close_all: &CancellationToken,
 ) -> Revocable<Caller> {
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -112,7 +137,11 @@ fn connection(
         .and_then(|leaf| certificate::read(leaf).ok())
         .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
     let revoked = match &certificate {
-        Some(certificate) => rights_lost(holder, certificate, chain),
+        Some(certificate) if certificate.subject.role == Role::Manager => rights_lost(holder, certificate, chain),
+        Some(certificate) => match workers.count(&certificate.subject.node_id) {
+            Some(counted) => rights_lost(holder, certificate, chain).inspect(move |_| drop(counted)).boxed(),
+            None => std::future::ready("the other node has too many connections").boxed(),
+        },
         None => {
             let slot = unauthenticated.take(address.ip());
             Box::pin(async move {

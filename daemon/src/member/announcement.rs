@@ -63,7 +63,8 @@ impl ManagerAddress for AnnouncementServer {
         let address = self.worker.connected().borrow().clone().unwrap_or_default();
         let mut removed_node_ids = request.into_inner().node_ids;
         removed_node_ids.retain(|id| self.worker.was_removed(id));
-        Ok(Response::new(CurrentManagerResponse { address, removed_node_ids }))
+        let instance_id = self.worker.instance_id().to_owned();
+        Ok(Response::new(CurrentManagerResponse { address, removed_node_ids, instance_id }))
     }
 }
 

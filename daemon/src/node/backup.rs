@@ -1,6 +1,5 @@
 //! `skep swarm backup` and `skep swarm restore`.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -14,9 +13,10 @@ use skep_common::Hinted;
 use skep_manager::backup::{Backup, FORMAT, Header};
 use skep_manager::ca::{self, Issuer};
 use skep_manager::peer::Peer;
+use skep_plan::untrusted::{self, WorkerFacts};
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::peers_client::PeersClient;
-use skep_proto::v1::{self, CurrentManagerRequest, CurrentManagerResponse, ProbeNodeRequest, Role};
+use skep_proto::v1::{self, CurrentManagerRequest, ProbeNodeRequest, Role};
 use skep_state::State;
 use skep_worker::images::PORT;
 use tokio::net::TcpStream;
@@ -119,10 +119,7 @@ async fn require_lost_managers(dialer: &Dialer, addresses: Vec<String>) -> Resul
 /// What a node of the backup has answered.
 struct NodeAnswer {
     node: Arc<v1::Node>,
-    /// The manager with which the node has a session.
-    manager: Option<SocketAddr>,
-    /// The nodes of the backup that were removed later.
-    removed: BTreeSet<String>,
+    facts: WorkerFacts,
 }
 
 /// Asks the nodes of the backup what has happened since. Fails if one still has a manager: this machine may be cut off from that
@@ -133,9 +130,10 @@ async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Su
     loop {
         let asked = stream::iter(nodes.clone()).map(|node| ask_node(dialer.clone(), state.clone(), node));
         let answers: Vec<_> = asked.buffer_unordered(MAX_ASKED).filter_map(std::future::ready).collect().await;
-        let connected = answers.iter().find_map(|answer| Some((Arc::clone(&answer.node), answer.manager?)));
+        let connected = answers.iter().find_map(|answer| Some((Arc::clone(&answer.node), answer.facts.manager?)));
         let Some((node, manager)) = connected else {
-            let survey: Survey = answers.into_iter().map(|answer| (answer.node.id.clone(), answer.removed)).collect();
+            let survey: Survey =
+                answers.into_iter().map(|answer| (answer.node.id.clone(), answer.facts.removed)).collect();
             let is_open = |node: &Arc<v1::Node>| !survey.contains_key(&node.id) && !chosen.admitted.contains(&node.id);
             require_no_daemon(nodes.into_iter().filter(is_open).collect()).await?;
             return Ok(survey);
@@ -177,12 +175,10 @@ async fn require_no_daemon(silent: Vec<Arc<v1::Node>>) -> Result<(), ApiError> {
 async fn ask_node(dialer: Dialer, state: State, node: Arc<v1::Node>) -> Option<NodeAnswer> {
     let address = SocketAddr::new(node.description().data_path_address.parse().ok()?, PORT);
     let channel = dialer.node_channel(&address.to_string(), &node.id, CONNECT_TIMEOUT).ok()?;
-    let mut client = ManagerAddressClient::new(channel);
+    let mut client = ManagerAddressClient::new(channel).max_decoding_message_size(untrusted::MAX_ANSWER_BYTES);
     let request = CurrentManagerRequest { node_ids: state.nodes().map(|node| node.id.clone()).collect() };
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.current_manager(request)).await.ok()?.ok()?.into_inner();
-    let CurrentManagerResponse { address, removed_node_ids } = answer;
-    let removed = removed_node_ids.into_iter().filter(|id| state.node(id).is_some()).collect();
-    Some(NodeAnswer { node, manager: address.parse().ok(), removed })
+    Some(NodeAnswer { node, facts: untrusted::worker_facts(answer, &state).into_inner() })
 }
 
 /// Whether a manager of the swarm answers at an address.

@@ -5,11 +5,12 @@
 //! printable instead of being refused, because an honest node must not lose its session over an unusual one. The answers of a
 //! node's Engine API are validated in `skep-api`, in `forward/answer.rs`.
 
+mod answers;
 mod description;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Deref;
 
@@ -17,12 +18,12 @@ use prost::Message;
 use skep_common::{callers, text};
 use skep_proto::id;
 use skep_proto::v1::{
-    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, FindPortOwnersResponse,
-    LocateImageRequest, LogBatch, LogFailure, LogLine, PortConfig, PortOwner, PublishLogsRequest, ReportImageRequest,
-    ReportRequest, Task, TaskState, TaskStatus, TaskStatusReport,
+    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, IssueCertificateRequest,
+    LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState, TaskStatus, TaskStatusReport,
 };
 use skep_state::{FindError, State};
 
+pub use answers::{MAX_ANSWER_BYTES, WorkerFacts, clock, log_batch, port_owner, worker_facts};
 pub use description::{Registration, hostname, require_small};
 
 /// Size limit of a node's message in bytes. A decoded message can take 80 times as much memory.
@@ -39,8 +40,8 @@ const MAX_ATTACHMENT_BYTES: usize = 16 << 10;
 const MAX_ATTACHMENTS: usize = 4096;
 /// The most nodes that a node can name as having failed to send an image.
 const MAX_FAILED_NODES: usize = 1000;
-/// The most lines and failures of a batch of logs. Workers send 32.
-const MAX_LOG_ENTRIES: usize = 4096;
+/// The number of subnets of a new node that are checked.
+const MAX_NEW_SUBNETS: usize = 32;
 /// The length of ids in lists.
 const SHORT_ID: usize = 12;
 
@@ -75,7 +76,7 @@ pub enum Error {
 pub struct Checked<T>(T);
 
 impl<T> Checked<T> {
-    /// The message.
+    /// Gives up the proof of validation, to take the message apart.
     pub fn into_inner(self) -> T {
         self.0
     }
@@ -121,6 +122,10 @@ fn at_most(count: usize, limit: usize, what: &'static str) -> Result<(), Error> 
 fn checked_id(text: String, field: &'static str) -> Result<String, Error> {
     let is_valid = (1..=id::LENGTH).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
     if is_valid { Ok(text) } else { Err(Error::Invalid(field)) }
+}
+
+fn optional_id(text: String) -> Result<Option<String>, Error> {
+    (!text.is_empty()).then(|| checked_id(text, "instance id")).transpose()
 }
 
 fn checked_digest(digest: String) -> Result<String, Error> {
@@ -235,44 +240,13 @@ impl Untrusted for DetachContainerRequest {
     }
 }
 
-/// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task with a
-/// failure is removed from them, so that a node reports one failure for each.
-///
-/// # Errors
-/// The batch is too large.
-pub fn log_batch(
-    message: PublishLogsRequest,
-    node_id: &str,
-    asked: &mut BTreeSet<String>,
-) -> Result<Checked<LogBatch>, Error> {
-    // The caller has found `asked` by the id of the subscription.
-    let PublishLogsRequest { subscription_id: _, batch } = message;
-    let LogBatch { lines, failures, covered_task_ids: _ } = batch.unwrap_or_default();
-    at_most(lines.len() + failures.len(), MAX_LOG_ENTRIES, "lines in a batch of logs")?;
-    let lines = lines.into_iter().filter_map(|LogLine { task_id, node_id: _, at_ns, stderr, mut data }| {
-        // Clients print the name of the task before each line. A further line could start with the name of another task.
-        let last = data.len().saturating_sub(1);
-        if data[..last].contains(&b'\n') {
-            let one_line = |(at, byte): (usize, &u8)| if *byte == b'\n' && at < last { b' ' } else { *byte };
-            data = data.iter().enumerate().map(one_line).collect();
-        }
-        // Readers continue one nanosecond after the last line.
-        let at_ns = at_ns.clamp(0, i64::MAX - 1);
-        asked.contains(&task_id).then(|| LogLine { task_id, node_id: node_id.to_owned(), at_ns, stderr, data })
-    });
-    let lines = lines.collect();
-    let failures = failures.into_iter().filter_map(|LogFailure { task_id, node_id: _, message }| {
-        let message = text::line(&message, MAX_ERROR_CHARS);
-        asked.remove(&task_id).then(|| LogFailure { task_id, node_id: node_id.to_owned(), message })
-    });
-    Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
-}
-
-/// The first owner of one of the `asked` ports in a node's answer.
-pub fn port_owner(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Option<Checked<PortOwner>> {
-    let FindPortOwnersResponse { owners } = answer;
-    owners.into_iter().find_map(|PortOwner { port, owner }| {
-        let is_asked = asked.iter().any(|asked| asked.published_port == port);
-        is_asked.then(|| Checked(PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) }))
-    })
+/// Validates a request for a certificate. Its sender may be no node yet. The CA checks the token, and takes only the public key from
+/// `csr`.
+pub fn certificate_request(request: IssueCertificateRequest) -> Checked<IssueCertificateRequest> {
+    let availability = request.availability().into();
+    let IssueCertificateRequest { csr, token, now_ns, availability: _, hostname: reported, networks } = request;
+    let subnet = |text: String| Some(text.parse::<ipnet::IpNet>().ok()?.to_string());
+    let networks = networks.into_iter().filter_map(subnet).take(MAX_NEW_SUBNETS).collect();
+    let (now_ns, hostname) = (now_ns.max(0), hostname(&reported));
+    Checked(IssueCertificateRequest { csr, token, now_ns, availability, hostname, networks })
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_common::Hinted;
+use skep_plan::untrusted::{self, Checked};
 use skep_proto::v1::certificate_authority_server::CertificateAuthority;
 use skep_proto::v1::{
     Availability, Cluster, GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
@@ -22,8 +23,6 @@ use super::token::{JoinToken, Validity};
 use crate::clocks;
 use crate::peer::{self, Address, Peer};
 
-/// The number of subnets of a new node that are checked.
-const MAX_NETWORKS: usize = 32;
 /// Metadata key of [`Reason`].
 const REASON_KEY: &str = "skep-reason";
 
@@ -152,7 +151,7 @@ impl CaService {
     /// Issues a certificate to a new node with a join token.
     async fn admit(
         &self,
-        request: &IssueCertificateRequest,
+        request: &Checked<IssueCertificateRequest>,
         address: Option<SocketAddr>,
     ) -> Result<IssueCertificateResponse, Status> {
         // Callers are not authenticated. To protect the quorum from load, check first whether this cluster has issued the token.
@@ -183,8 +182,8 @@ impl CaService {
             role,
             availability: request.availability(),
             address,
-            hostname: skep_plan::untrusted::hostname(&request.hostname),
-            networks: request.networks.iter().take(MAX_NETWORKS).cloned().collect(),
+            hostname: request.hostname.clone(),
+            networks: request.networks.clone(),
         };
         self.registry.register(node).await?;
         tracing::info!(node.id = subject.node_id, role = super::certificate::role_name(role), "a new node has joined");
@@ -192,7 +191,11 @@ impl CaService {
     }
 
     /// Issues a certificate to an existing node, with the role that the node has now.
-    async fn renew(&self, request: &IssueCertificateRequest, peer: &Peer) -> Result<IssueCertificateResponse, Status> {
+    async fn renew(
+        &self,
+        request: &Checked<IssueCertificateRequest>,
+        peer: &Peer,
+    ) -> Result<IssueCertificateResponse, Status> {
         let cluster = self.registry.cluster().await?;
         let removed = || peer::removed(peer);
         if peer.cluster_id != cluster.id {
@@ -229,7 +232,7 @@ impl CertificateAuthority for CaService {
     ) -> Result<Response<IssueCertificateResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
         let address = request.extensions().get::<Address>().map(|address| address.0);
-        let request = request.into_inner();
+        let request = untrusted::certificate_request(request.into_inner());
         let answer = match peer {
             _ if !request.token.is_empty() => self.admit(&request, address).await,
             Some(peer) => self.renew(&request, &peer).await,

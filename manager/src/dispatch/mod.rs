@@ -5,6 +5,7 @@
 //! itself. Each message passes [`skep_plan::untrusted`] before it is used.
 
 mod attachments;
+mod clones;
 mod feed;
 pub(crate) mod generations;
 pub(crate) mod heartbeat;
@@ -184,7 +185,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         // A manager that has just started may have an old state, and would send an old assignment.
         this.raft.read_barrier(READ_BARRIER_TIMEOUT).await.map_err(crate::control::raft_error)?;
         wait_for_node(&this.store, &peer.node_id).await?;
-        let Registration { description, message } = this.receive(request)?.1.into_inner();
+        let Registration { description, message, instance_id } = this.receive(request)?.1.into_inner();
         let view = this.store.view();
         let known = view.state.node(&peer.node_id);
         let is_stored = |node: &Arc<Node>| {
@@ -193,6 +194,11 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         };
         let cost = if known.as_ref().is_some_and(is_stored) { quota::KNOWN_REGISTRATION } else { quota::REGISTRATION };
         this.quotas.spend(&peer.node_id, cost, Instant::now())?;
+        if let (Some(node), Some(instance_id)) = (&known, &instance_id)
+            && clones::has_moved(node, &description, address.as_deref())
+        {
+            clones::require_only_instance(&self.control, node, instance_id).await?;
+        }
         let known = known.as_ref().map(|node| node.status()).filter(|status| status.state() == NodeState::Ready);
         let change = NodeChange {
             id: peer.node_id.clone(),

@@ -197,6 +197,29 @@ fn workers_and_the_only_manager_go_on_with_other_addresses() -> Result<()> {
 }
 
 #[test]
+fn a_copy_of_a_worker_gets_no_tasks_while_the_original_runs() -> Result<()> {
+    let cluster = Cluster::up("copied", 3, 1)?;
+    let lab = &cluster.lab;
+    skep(&cluster, "n3", "swarm leave")?;
+    skep(&cluster, "n1", "node rm --force n3")?;
+    lab.kill("n3")?;
+    let files = ["identity", "swarm.json"].map(|name| lab.data_dir("n2").join(name));
+    ensure!(Command::new("cp").arg("-a").args(files).arg(lab.data_dir("n3")).status()?.success());
+    lab.restart("n3")?;
+    let refusal = format!("error:node n2 already runs at {}", lab.address("n2")?);
+    wait_for(&cluster, "n3", "info --format {{.Swarm.LocalNodeState}}:{{.Swarm.Error}}", &refusal)?;
+    skep(&cluster, "n1", "service create --detach --name data --constraint node.role==worker whoami")?;
+    cluster.wait_for_tasks("n1", "data", 1)?;
+    ensure!(skep(&cluster, "n3", "ps --all --quiet")?.is_empty() && !skep(&cluster, "n2", "ps --quiet")?.is_empty());
+
+    // Without the original, the copy is a machine that was moved.
+    lab.kill("n2")?;
+    wait_for(&cluster, "n3", "ps --format {{.Names}}", "data.1")?;
+    ensure!(skep(&cluster, "n3", "info --format {{.Swarm.LocalNodeState}}{{.Swarm.Error}}")? == "active");
+    cluster.down()
+}
+
+#[test]
 fn the_leader_and_a_follower_go_on_with_other_addresses() -> Result<()> {
     let cluster = Cluster::staged("moved-managers", 3, 3, Stage::Swarm)?;
     let mut addresses = first_addresses(&cluster)?;

@@ -10,6 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use impostor::{ESCAPES, Impostor, Reply};
 use serde_json::{Value, json};
 use skep_deploy::lab::layout::OUTSIDE;
+use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
+use skep_proto::v1::images_client::ImagesClient;
+use skep_proto::v1::introductions_client::IntroductionsClient;
+use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::{self, NodeDescription, TaskState, TaskStatus, TaskStatusReport};
 use skep_tests::{Cluster, DEADLINE, REQUEST_TIMEOUT, eventually};
 
@@ -85,6 +89,12 @@ impl Scene {
     /// Runs a command that may fail.
     fn shown(&self, line: &str) -> Result<String> {
         Ok(skep(&self.cluster.lab, line)?.1)
+    }
+
+    /// A new connection from the impostor to the port that all nodes have.
+    fn channel_to(&self, node: &str) -> Result<tonic::transport::Channel> {
+        let id = self.ok(&format!("node inspect --format {{{{.ID}}}} {node}"))?;
+        self.impostor.node_channel(&self.cluster.lab.address(node)?, &id)
     }
 
     /// Sends a request to the manager's API. Returns the status, and the whole response.
@@ -430,8 +440,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
         let answer = scene.impostor.call(|mut client| async move { client.attach_container(request).await });
         ensure!(answer.is_err(), "accepted: {shown:.300}");
     }
-    let mut images =
-        scene.impostor.images_of(&scene.cluster.lab.address("n2")?, &scene.ok("node inspect --format {{.ID}} n2")?)?;
+    let mut images = ImagesClient::new(scene.channel_to("n2")?);
     let accepted = scene.impostor.call(|mut client| async move {
         let (huge, foreign) = (|| "a".repeat(1 << 20), || format!("sha256:{}", "1".repeat(64)));
         let locate = v1::LocateImageRequest {
@@ -463,6 +472,77 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
     scene.cluster.load_shell("n1")?;
     scene.ok("service create -d --name copy --constraint node.hostname==n2 --publish mode=ingress,published=8082,target=80 busybox httpd -f")?;
     scene.cluster.wait_for_tasks("n1", "copy", 1).map(drop)
+}
+
+fn a_worker_is_no_leader_and_gets_only_its_own_certificate(scene: &Scene) -> Result<()> {
+    let own = scene.cluster.lab.address("n3")?;
+    for node in ["n1", "n2"] {
+        let (channel, address) = (scene.channel_to(node)?, format!("{own}:2377"));
+        let (announced, asked, introduced) = scene.impostor.call(|_| async move {
+            let leader =
+                v1::AnnounceLeaderRequest { address, generation_base: u64::MAX, restored: true, ..Default::default() };
+            let mut client = ManagerAddressClient::new(channel.clone());
+            (
+                client.announce_leader(leader).await.is_ok(),
+                client.current_manager(v1::CurrentManagerRequest::default()).await.is_ok(),
+                IntroductionsClient::new(channel).introduce(v1::IntroduceRequest {}).await,
+            )
+        });
+        ensure!(!announced && !asked && introduced?.get_ref().source_address == own, "{node}");
+    }
+    let (csr, id) = (skep_manager::ca::certificate::request()?.1, scene.ok("node inspect --format {{.ID}} n3")?);
+    let now_ns = skep_proto::time::unix_ns(std::time::SystemTime::now());
+    let renewal = || v1::IssueCertificateRequest { csr: csr.clone().into(), now_ns, ..Default::default() };
+    let networks = vec!["0.0.0.0/0".into(), ESCAPES.into()];
+    for (n, (request, is_valid)) in [
+        (v1::IssueCertificateRequest { hostname: "n2".into(), availability: 999, networks, ..renewal() }, true),
+        (v1::IssueCertificateRequest { now_ns: i64::MAX, ..renewal() }, false),
+        (v1::IssueCertificateRequest { token: ESCAPES.into(), ..renewal() }, false),
+        (v1::IssueCertificateRequest { csr: ESCAPES.into(), ..renewal() }, false),
+        (v1::IssueCertificateRequest { csr: vec![0; 1 << 20].into(), ..renewal() }, false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let channel = scene.impostor.manager_channel(&scene.cluster.lab.address("n1")?)?;
+        let issue = |_| async move { CertificateAuthorityClient::new(channel).issue_certificate(request).await };
+        let issued = scene.impostor.call(issue).map(|issued| (issued.get_ref().role(), issued.into_inner().node_id));
+        ensure!(issued.as_ref().ok() == is_valid.then(|| (v1::Role::Worker, id.clone())).as_ref(), "{n}: {issued:?}");
+    }
+    ensure!(scene.ok("node ls --format {{.Hostname}}")? == "n1\nn2\nn3");
+    Ok(())
+}
+
+/// Runs after the attacks that make other nodes call: an introduction, and a new address.
+fn wrong_answers_describe_only_the_own_node(scene: &Scene) -> Result<()> {
+    let wait_for = |calls: &[&str]| {
+        eventually("the calls of other nodes", || {
+            let answered = scene.impostor.script.borrow().answered.clone();
+            ensure!(calls.iter().all(|call| answered.contains(call)), "only {answered:?}");
+            Ok(())
+        })
+    };
+    wait_for(&["CurrentManager", "GetRootCa", "Introduce"])?;
+    scene.impostor.script.send_modify(|script| script.is_silent = true);
+    let announced = wait_for(&["AnnounceLeader"]);
+    scene.impostor.script.send_modify(|script| script.is_silent = false);
+    announced?;
+    scene.ok("node update --label-add still=writable n2")?;
+    ensure!(scene.ok("node inspect --format {{.Status.State}}{{.Status.Message}} n1 n2")? == "ready\nready");
+    ensure!(scene.ok("info --format {{.Swarm.Error}}")?.is_empty());
+    Ok(())
+}
+
+fn connections_are_limited(scene: &Scene) -> Result<()> {
+    let (address, id) = (scene.cluster.lab.address("n2")?, scene.ok("node inspect --format {{.ID}} n2")?);
+    let mut open = Vec::new();
+    let is_limited = (0..200).any(|_| {
+        open.push(scene.impostor.node_channel(&address, &id).expect("a valid address"));
+        let mut client = IntroductionsClient::new(open[open.len() - 1].clone());
+        scene.impostor.call(|_| async move { client.introduce(v1::IntroduceRequest {}).await.is_err() })
+    });
+    ensure!(is_limited && open.len() > 100, "{} connections", open.len());
+    scene.send_secret(&format!("n2/{}", scene.mine))
 }
 
 fn silence_blocks_no_command(scene: &Scene) -> Result<()> {
@@ -546,7 +626,10 @@ fn a_hostile_worker_harms_only_its_own_tasks() -> Result<()> {
         the_terminal_gets_no_control_characters,
         calls_affect_only_the_own_node,
         a_description_changes_no_other_node,
+        a_worker_is_no_leader_and_gets_only_its_own_certificate,
+        connections_are_limited,
         silence_blocks_no_command,
+        wrong_answers_describe_only_the_own_node,
         a_flood_of_changes_is_limited,
         the_daemons_are_unharmed
     ] {

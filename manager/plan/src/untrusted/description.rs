@@ -9,7 +9,7 @@ use prost::Message;
 use skep_common::text;
 use skep_proto::v1::{Node, NodeDescription, NodeState, Platform, Resources, Role, SessionRequest};
 
-use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most};
+use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, Reporter, Untrusted, at_most, optional_id};
 
 /// Size limit of a description in bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -35,6 +35,8 @@ pub struct Registration {
     pub description: NodeDescription,
     /// For the node's status: which parts were not accepted. Usually empty.
     pub message: String,
+    /// Distinguishes the worker from one on a copy of its disk. `None`: its version has none.
+    pub instance_id: Option<String>,
 }
 
 /// A host name that is safe in tables, in names such as `n2/web`, and in commands that hints suggest. Other characters become `_`.
@@ -57,7 +59,7 @@ impl Untrusted for SessionRequest {
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Registration>, Error> {
         require_small(&self)?;
         // The first assignment of a session is complete, whatever generation the node has.
-        let Self { description, generation: _ } = self;
+        let Self { description, generation: _, instance_id } = self;
         let NodeDescription {
             hostname,
             platform,
@@ -120,7 +122,7 @@ impl Untrusted for SessionRequest {
             // These bytes are only compared, and shown in Base64.
             certificate_issuer,
         };
-        Ok(Checked(Registration { description, message: notes.join("; ") }))
+        Ok(Checked(Registration { description, message: notes.join("; "), instance_id: optional_id(instance_id)? }))
     }
 }
 

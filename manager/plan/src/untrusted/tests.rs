@@ -41,7 +41,7 @@ fn cluster() -> State {
 fn register(n: u8, from: u8, description: NodeDescription) -> Result<NodeDescription, Error> {
     let (state, node_id) = (cluster(), format!("id{n}x"));
     let source = Reporter { state: &state, node_id: &node_id, address: Some([192, 0, 2, from].into()), now_ns: 0 };
-    let request = SessionRequest { description: Some(description), generation: 0 };
+    let request = SessionRequest { description: Some(description), ..SessionRequest::default() };
     Ok(request.check(&source)?.into_inner().description)
 }
 

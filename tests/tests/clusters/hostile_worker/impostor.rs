@@ -1,5 +1,6 @@
 //! A program that has only the identity files of a worker, and takes its place. The test decides what it sends and answers.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,9 +9,11 @@ use anyhow::{Context, Result};
 use futures::stream::{self, BoxStream, StreamExt};
 use skep_daemon::identity::{self, Clock, Dialer, Holder, Identity, Serving};
 use skep_net_kernel::ns::Namespace;
+use skep_proto::v1::certificate_authority_server::{CertificateAuthority, CertificateAuthorityServer};
 use skep_proto::v1::dispatcher_client::DispatcherClient;
-use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::images_server::{Images, ImagesServer};
+use skep_proto::v1::introductions_server::{Introductions, IntroductionsServer};
+use skep_proto::v1::manager_address_server::{ManagerAddress, ManagerAddressServer};
 use skep_proto::v1::node_api_server::{NodeApi, NodeApiServer};
 use skep_proto::v1::ports_server::{Ports, PortsServer};
 use skep_proto::v1::session_message::Kind;
@@ -63,6 +66,10 @@ pub(super) struct Script {
     pub(super) logs: Option<v1::LogBatch>,
     /// All bytes of the requests to its Engine API.
     pub(super) received: String,
+    /// It sends no heartbeats.
+    pub(super) is_silent: bool,
+    /// The calls that it has answered, except for those of its Engine API and of images.
+    pub(super) answered: BTreeSet<&'static str>,
     session_id: String,
 }
 
@@ -95,6 +102,9 @@ impl Impostor {
         let entered = runtime.enter();
         let routes = Routes::new(NodeApiServer::new(services.clone()))
             .add_service(PortsServer::new(services.clone()))
+            .add_service(ManagerAddressServer::new(services.clone()))
+            .add_service(IntroductionsServer::new(services.clone()))
+            .add_service(CertificateAuthorityServer::new(services.clone()))
             .add_service(ImagesServer::new(services));
         let serving =
             Serving { listener: tokio::net::TcpListener::from_std(listener)?, routes, holder, peer_check: None };
@@ -106,9 +116,10 @@ impl Impostor {
         runtime.spawn(async move {
             loop {
                 let session_id = current.borrow().session_id.clone();
-                let _ = client
-                    .report(ReportRequest { session_id, applied_generation: u64::MAX, ..Default::default() })
-                    .await;
+                if !current.borrow().is_silent {
+                    let heartbeat = ReportRequest { session_id, applied_generation: u64::MAX, ..Default::default() };
+                    drop(client.report(heartbeat).await);
+                }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         });
@@ -127,17 +138,26 @@ impl Impostor {
         self.runtime.block_on(task).expect("the calls do not panic").expect("the manager answers")
     }
 
-    /// A client of the images of another node.
-    pub(super) fn images_of(&self, address: &str, node_id: &str) -> Result<ImagesClient<Channel>> {
+    /// A new connection to the port that all nodes have.
+    pub(super) fn node_channel(&self, address: &str, node_id: &str) -> Result<Channel> {
         let _entered = self.runtime.enter();
-        Ok(ImagesClient::new(self.dialer.node_channel(&format!("{address}:7946"), node_id, DEADLINE)?))
+        Ok(self.dialer.node_channel(&format!("{address}:7946"), node_id, DEADLINE)?)
+    }
+
+    /// A new connection to the port of a manager.
+    pub(super) fn manager_channel(&self, address: &str) -> Result<Channel> {
+        let _entered = self.runtime.enter();
+        Ok(self.dialer.channel(address, DEADLINE)?)
     }
 
     /// Opens a new session. In it, the impostor says that it has every image.
     pub(super) fn register(&self, description: Option<NodeDescription>) -> Result<(), Status> {
         let script = self.script.clone();
         self.call(|mut client| async move {
-            let mut messages = client.session(SessionRequest { description, generation: u64::MAX }).await?.into_inner();
+            let mut messages = client
+                .session(SessionRequest { description, generation: u64::MAX, instance_id: "impostor".into() })
+                .await?
+                .into_inner();
             if let Some(Kind::Registered(registered)) = messages.message().await?.and_then(|message| message.kind) {
                 script.send_modify(|script| script.session_id = registered.session_id);
             }
@@ -229,5 +249,52 @@ impl Images for Services {
     async fn find_image(&self, _: Request<v1::FindImageRequest>) -> Result<Response<v1::FindImageResponse>, Status> {
         let digest = format!("sha256:{}", "0".repeat(64));
         Ok(Response::new(v1::FindImageResponse { digest, created_ns: i64::MAX, ..Default::default() }))
+    }
+}
+
+impl Services {
+    fn answer<T>(&self, call: &'static str, answer: T) -> Result<Response<T>, Status> {
+        self.0.send_modify(|script| script.answered.extend([call]));
+        Ok(Response::new(answer))
+    }
+}
+
+#[tonic::async_trait]
+impl ManagerAddress for Services {
+    async fn announce_leader(
+        &self,
+        _: Request<v1::AnnounceLeaderRequest>,
+    ) -> Result<Response<v1::AnnounceLeaderResponse>, Status> {
+        self.answer("AnnounceLeader", v1::AnnounceLeaderResponse { manages_other_swarm: true })
+    }
+
+    async fn current_manager(
+        &self,
+        _: Request<v1::CurrentManagerRequest>,
+    ) -> Result<Response<v1::CurrentManagerResponse>, Status> {
+        let (address, instance_id, removed_node_ids) = (ESCAPES.into(), ESCAPES.into(), vec![String::new(); 100_000]);
+        self.answer("CurrentManager", v1::CurrentManagerResponse { address, removed_node_ids, instance_id })
+    }
+}
+
+#[tonic::async_trait]
+impl Introductions for Services {
+    async fn introduce(&self, _: Request<v1::IntroduceRequest>) -> Result<Response<v1::IntroduceResponse>, Status> {
+        self.answer("Introduce", v1::IntroduceResponse { source_address: ESCAPES.repeat(100_000) })
+    }
+}
+
+#[tonic::async_trait]
+impl CertificateAuthority for Services {
+    /// Its clock shows the year 2262.
+    async fn get_root_ca(&self, _: Request<v1::GetRootCaRequest>) -> Result<Response<v1::GetRootCaResponse>, Status> {
+        self.answer("GetRootCa", v1::GetRootCaResponse { root_pem: ESCAPES.into(), now_ns: i64::MAX })
+    }
+
+    async fn issue_certificate(
+        &self,
+        _: Request<v1::IssueCertificateRequest>,
+    ) -> Result<Response<v1::IssueCertificateResponse>, Status> {
+        Err(Status::internal(ESCAPES))
     }
 }

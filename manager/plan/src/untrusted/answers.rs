@@ -1,0 +1,88 @@
+//! Validates what a node answers when a manager asks it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::SystemTime;
+
+use skep_common::text;
+use skep_proto::v1::{
+    CurrentManagerResponse, FindPortOwnersResponse, GetRootCaResponse, LogBatch, LogFailure, LogLine, PortConfig,
+    PortOwner, PublishLogsRequest,
+};
+use skep_state::State;
+
+use super::{Checked, Error, MAX_ERROR_CHARS, MAX_NAME_CHARS, at_most, optional_id};
+
+/// Size limit in bytes for a node's answer to a call of `ManagerAddress`. It has space for the ids of 10,000 nodes.
+pub const MAX_ANSWER_BYTES: usize = 300 << 10;
+/// The most lines and failures of a batch of logs. Workers send 32.
+const MAX_LOG_ENTRIES: usize = 4096;
+
+/// What a running worker says about itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WorkerFacts {
+    /// The manager with which it has a session.
+    pub manager: Option<SocketAddr>,
+    /// The nodes of the caller's state that it knows to be removed.
+    pub removed: BTreeSet<String>,
+    /// As in [`super::Registration`].
+    pub instance_id: Option<String>,
+}
+
+/// Validates the answer to `CurrentManager`. Invalid fields count as absent.
+pub fn worker_facts(answer: CurrentManagerResponse, state: &State) -> Checked<WorkerFacts> {
+    let CurrentManagerResponse { address, removed_node_ids, instance_id } = answer;
+    Checked(WorkerFacts {
+        manager: address.parse().ok(),
+        removed: removed_node_ids.into_iter().filter(|id| state.node(id).is_some()).collect(),
+        instance_id: optional_id(instance_id).unwrap_or_default(),
+    })
+}
+
+/// The time that a node shows. It is between 1970 and 2262, so that sums and differences with it do not overflow.
+pub fn clock(answer: GetRootCaResponse) -> Checked<SystemTime> {
+    let GetRootCaResponse { root_pem: _, now_ns } = answer;
+    Checked(SystemTime::UNIX_EPOCH + skep_proto::time::duration(now_ns))
+}
+
+/// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task with a
+/// failure is removed from them, so that a node reports one failure for each.
+///
+/// # Errors
+/// The batch is too large.
+pub fn log_batch(
+    message: PublishLogsRequest,
+    node_id: &str,
+    asked: &mut BTreeSet<String>,
+) -> Result<Checked<LogBatch>, Error> {
+    // The caller has found `asked` by the id of the subscription.
+    let PublishLogsRequest { subscription_id: _, batch } = message;
+    let LogBatch { lines, failures, covered_task_ids: _ } = batch.unwrap_or_default();
+    at_most(lines.len() + failures.len(), MAX_LOG_ENTRIES, "lines in a batch of logs")?;
+    let lines = lines.into_iter().filter_map(|LogLine { task_id, node_id: _, at_ns, stderr, mut data }| {
+        // Clients print the name of the task before each line. A further line could start with the name of another task.
+        let last = data.len().saturating_sub(1);
+        if data[..last].contains(&b'\n') {
+            let one_line = |(at, byte): (usize, &u8)| if *byte == b'\n' && at < last { b' ' } else { *byte };
+            data = data.iter().enumerate().map(one_line).collect();
+        }
+        // Readers continue one nanosecond after the last line.
+        let at_ns = at_ns.clamp(0, i64::MAX - 1);
+        asked.contains(&task_id).then(|| LogLine { task_id, node_id: node_id.to_owned(), at_ns, stderr, data })
+    });
+    let lines = lines.collect();
+    let failures = failures.into_iter().filter_map(|LogFailure { task_id, node_id: _, message }| {
+        let message = text::line(&message, MAX_ERROR_CHARS);
+        asked.remove(&task_id).then(|| LogFailure { task_id, node_id: node_id.to_owned(), message })
+    });
+    Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
+}
+
+/// The first owner of one of the `asked` ports in a node's answer.
+pub fn port_owner(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Option<Checked<PortOwner>> {
+    let FindPortOwnersResponse { owners } = answer;
+    owners.into_iter().find_map(|PortOwner { port, owner }| {
+        let is_asked = asked.iter().any(|asked| asked.published_port == port);
+        is_asked.then(|| Checked(PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) }))
+    })
+}
