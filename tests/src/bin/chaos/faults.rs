@@ -154,9 +154,9 @@ impl Injector<'_> {
                 nodes.iter().for_each(|node| drop(self.lab.throttle(node, None)));
                 Ok(())
             }
-            Fault::Demote(_) => retry(|| self.set_role(&nodes[0], true)),
-            Fault::Promote(_) => retry(|| self.set_role(&nodes[0], false)),
-            Fault::Remove(_) => retry(|| self.rejoin(&nodes[0])),
+            Fault::Demote(_) => retry(|| self.set_role(&nodes[0], true)).and_then(|()| self.wait_for_group()),
+            Fault::Promote(_) => retry(|| self.set_role(&nodes[0], false)).and_then(|()| self.wait_for_group()),
+            Fault::Remove(_) => retry(|| self.rejoin(&nodes[0])).and_then(|()| self.wait_for_group()),
         }
     }
 
@@ -210,7 +210,7 @@ impl Injector<'_> {
 }
 
 /// Repeats an operation until it succeeds or the deadline has passed.
-fn retry(mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+pub(crate) fn retry(mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
     let until = Instant::now() + UNDO_TIMEOUT;
     loop {
         match attempt() {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use crate::faults::Injector;
+use crate::faults::{Injector, retry};
 
 impl Injector<'_> {
     /// Runs `skep` on any manager except one.
@@ -21,6 +21,21 @@ impl Injector<'_> {
     pub(crate) fn set_role(&self, node: &str, manager: bool) -> Result<()> {
         let id = self.own_id(node)?;
         self.on_manager(node, &["node", if manager { "promote" } else { "demote" }, &id]).map(drop)
+    }
+
+    /// Waits until exactly the original managers vote. A change of role takes effect later than its command returns, and a forced
+    /// leave of one of two voters loses the quorum for good.
+    pub(crate) fn wait_for_group(&self) -> Result<()> {
+        let begun = self.begun.elapsed();
+        retry(|| {
+            let list = self.on_manager("", &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
+            let members = list.lines().filter_map(|line| line.trim().split_once(' '));
+            ensure!(members.map(|(node, _)| node).eq(self.managers), "the managers are not the original ones: {list}");
+            Ok(())
+        })?;
+        let waited = self.begun.elapsed() - begun;
+        println!("{:7.2} s  the original managers vote after {:.1} s", begun.as_secs_f64(), waited.as_secs_f64());
+        Ok(())
     }
 
     /// Lets a node leave the swarm, and removes it from the list of nodes.
