@@ -190,7 +190,8 @@ impl CaService {
         Ok(response(&issuer, subject, chain_pem))
     }
 
-    /// Issues a certificate to an existing node, with the role that the node has now.
+    /// Issues a certificate to an existing node, with the role that the node has now. A demoted manager keeps its role until it has
+    /// left the Raft group.
     async fn renew(
         &self,
         request: &Checked<IssueCertificateRequest>,
@@ -202,7 +203,8 @@ impl CaService {
             return Err(removed());
         }
         let node = self.registry.node(&peer.node_id).await?.ok_or_else(removed)?;
-        let role = node.spec().role();
+        // A node deletes its log when it gets the certificate of a worker. The group may still depend on that log.
+        let role = if node.manager.is_some() { Role::Manager } else { node.spec().role() };
         let issuer = issuer(&cluster)?;
         let subject = Peer { role, ..peer.clone() };
         let now = self.registry.times().first().copied().unwrap_or_else(SystemTime::now);

@@ -253,6 +253,12 @@ async fn a_renewed_certificate_has_the_current_role_of_the_node() {
     let promoted = renew(&service, worker.clone()).await.unwrap();
     assert_eq!((promoted.role(), &promoted.node_id), (Role::Manager, &joined.node_id));
     assert_eq!(registry.nodes.lock().unwrap()[0].certificate_role(), Role::Manager);
+    // After a demotion, while the node is in the Raft group and when it has left.
+    registry.nodes.lock().unwrap()[0].spec.as_mut().unwrap().role = Role::Worker.into();
+    for (member, role) in [(Some(Default::default()), Role::Manager), (None, Role::Worker)] {
+        registry.nodes.lock().unwrap()[0].manager = member;
+        assert_eq!(renew(&service, worker.clone()).await.unwrap().role(), role);
+    }
 
     let other = Peer { cluster_id: "other".into(), ..worker.clone() };
     assert_eq!(Reason::of(&renew(&service, other).await.unwrap_err()), Some(Reason::NodeRemoved));

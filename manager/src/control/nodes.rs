@@ -1,6 +1,7 @@
 //! Calls for nodes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_plan::validate;
@@ -14,6 +15,10 @@ use tonic::Status;
 use super::{Call, Control, errors};
 use crate::action::{put, remove as remove_object};
 use crate::raft;
+
+/// How long the demotion of the only voter waits for the promotion of another node, and how often it looks.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One node by id, prefix or host name.
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Node, Status> {
@@ -44,7 +49,8 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateNodeRe
     };
     plan(state)?;
     if role(&node) == Role::Manager && spec.role() == Role::Worker {
-        check_demotion(control, state, &node).await?;
+        wait_for_other_voter(control, &node).await?;
+        check_demotion(control, &control.store.view().state, &node).await?;
     }
     control.change_current(call, plan).await
 }
@@ -111,6 +117,33 @@ pub(super) fn demoted(state: &State, raft_id: u64) -> bool {
 
 fn role(node: &Node) -> Role {
     node.spec().role()
+}
+
+/// Waits until another manager votes, because scripts demote a node right after they have promoted its successor. A node that was
+/// promoted while it is down has no copy of the state.
+async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Status> {
+    let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
+    loop {
+        let (state, members) = (control.store.view().state, control.raft.members());
+        let votes = |n: &&Arc<Node>| {
+            n.manager.as_ref().is_some_and(|own| members.iter().any(|member| member.id == own.raft_id && member.voter))
+        };
+        let others: Vec<_> =
+            state.nodes().filter(|other| other.id != node.id && role(other) == Role::Manager).collect();
+        if others.iter().any(votes) {
+            return Ok(());
+        }
+        let is_coming = others.iter().any(|other| other.status().state() == NodeState::Ready);
+        if !is_coming || tokio::time::Instant::now() > deadline {
+            let names: Vec<String> = others.iter().map(|other| hostname(other)).collect();
+            let (node, names) = (hostname(node), names.join(", "));
+            let text = format!("manager {node} can't be demoted now: it has the only copy of the swarm's state");
+            let hint =
+                format!("the promotion of {names} is not complete; wait until \"node ls\" shows it as Reachable");
+            return Err(Status::failed_precondition(Hinted::new(text, hint)));
+        }
+        tokio::time::sleep(PROMOTION_POLL_INTERVAL).await;
+    }
 }
 
 /// Refuses a demotion after which the remaining managers would have no quorum. Managers whose demotion has begun do not count.

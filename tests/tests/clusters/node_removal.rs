@@ -7,6 +7,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use skep_tests::{Cluster, eventually};
 
+#[test]
+fn the_only_copy_of_the_state_is_not_demoted() -> Result<()> {
+    let cluster = Cluster::up("handover", 2, 1)?;
+    cluster.skep("n1", &["network", "create", "--driver", "overlay", "kept"])?;
+    cluster.lab.kill("n2")?;
+    cluster.skep("n1", &["node", "promote", "n2"])?;
+    let refused = cluster.skep("n1", &["node", "demote", "n1"]).expect_err("n2 has no log");
+    ensure!(format!("{refused:#}").contains("the only copy"), "{refused:#}");
+    cluster.lab.restart("n2")?;
+    eventually("the demotion", || cluster.skep("n1", &["node", "demote", "n1"]))?;
+    eventually("the state on n2", || {
+        ensure!(cluster.leader("n2")? == "n2");
+        cluster.skep("n2", &["network", "inspect", "kept"])
+    })?;
+    cluster.down()
+}
+
 /// With one of three managers down, no other one can be demoted. With all three running, one can be demoted and
 /// promoted again.
 #[test]
