@@ -17,6 +17,19 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 /// As [`replace`]; the new content is on disk when this returns.
 pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     write(path, content, true)?;
+    sync_parent(path)
+}
+
+/// Removes a file. It does not come back after a power failure. A missing file is no error.
+pub fn remove_durably(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_parent(path)),
+    }
+}
+
+/// Writes the names in the directory of `path` to the disk.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 

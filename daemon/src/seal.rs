@@ -118,10 +118,7 @@ pub(crate) fn unlock(data_dir: &Path, unlock_key: &Key) -> io::Result<Option<Key
 
 /// Removes the node's key, after the secrets were decrypted.
 pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(file(data_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    skep_common::file::remove_durably(&file(data_dir))
 }
 
 /// Leaves the node's key for the next daemon. Refuses a directory that is not in memory: the key must not be on a disk.

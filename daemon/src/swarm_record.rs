@@ -87,11 +87,7 @@ pub(crate) fn save(data_dir: &Path, membership: &SwarmRecord) -> io::Result<()> 
 }
 
 pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    let remove = |path| match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    };
-    remove(record_path(data_dir)).and_then(|()| remove(copy_path(data_dir)))
+    [record_path(data_dir), copy_path(data_dir)].iter().try_for_each(|path| skep_common::file::remove_durably(path))
 }
 
 /// The key that encrypts the Raft log. Created at the first call.
@@ -117,7 +113,7 @@ pub(crate) fn save_data_key(data_dir: &Path, key: &[u8; 32], seal: &Seal) -> io:
 
 /// Removes the keys of a former manager.
 pub(crate) fn forget_keys(data_dir: &Path) {
-    let _ = std::fs::remove_file(data_dir.join(DATA_KEY));
+    let _ = skep_common::file::remove_durably(&data_dir.join(DATA_KEY));
     let _ = seal::forget(data_dir);
 }
 

@@ -72,11 +72,11 @@ impl Member {
     }
 }
 
+/// Removes a directory. It does not come back after a power failure.
 pub(super) fn remove_dir(dir: PathBuf) -> Result<()> {
     match std::fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("{} can't be removed", dir.display()))
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| skep_common::file::sync_parent(&dir)),
     }
+    .with_context(|| format!("{} can't be removed", dir.display()))
 }

@@ -129,9 +129,7 @@ impl Node {
     }
 
     fn forget_join(&self) {
-        if let Err(error) = std::fs::remove_file(self.join_path())
-            && error.kind() != ErrorKind::NotFound
-        {
+        if let Err(error) = skep_common::file::remove_durably(&self.join_path()) {
             tracing::warn!(%error, "the record of a join can't be removed");
         }
     }

@@ -53,6 +53,8 @@ fn finished_commands_survive_a_power_failure() -> Result<()> {
             "skep run --rm -v filled:/bin tagged echo filled",
             "filled",
         ),
+        ("skep rm box; skep volume rm data".into(), "{ skep ps -a; skep volume ls; } | grep -c 'box$\\|data' || true", "0"),
+        ("skep swarm leave --force".into(), "skep info --format {{.Swarm.LocalNodeState}}", "inactive"),
     ] {
         let done = shell(&before);
         cluster.lab.cut_power("n1")?;

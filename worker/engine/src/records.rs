@@ -72,17 +72,13 @@ impl<T: Message + Default> Records<T> {
             .map_err(|e| Error::failed(&format!("the record of {id} can't be written"), &e))
     }
 
-    /// Removes a record. A missing record is not an error.
+    /// Removes a record, and syncs that to disk. A missing record is not an error.
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
-        for dir in [&self.dir, &self.copies] {
-            match fs::remove_file(dir.join(id)) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    return Err(Error::failed(&format!("the record of {id} can't be removed"), &e));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        // The copy is read only if the record exists, so its removal needs no sync.
+        let copy = fs::remove_file(self.copies.join(id))
+            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) });
+        copy.and_then(|()| file::remove_durably(&self.dir.join(id)))
+            .map_err(|e| Error::failed(&format!("the record of {id} can't be removed"), &e))
     }
 }
 
