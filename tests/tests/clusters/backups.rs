@@ -85,6 +85,13 @@ fn volumes_are_backed_up_and_restored() -> Result<()> {
     })?;
     let list = cluster.skep("n2", &["volume", "ls"])?;
     ensure!(list.contains("LAST BACKUP") && list.contains("ago"), "{list}");
+    // As if its disk were not mounted. A backup that is in progress may create directories again.
+    fs::rename(&target, format!("{target}.away"))?;
+    eventually("a failed backup", || {
+        let history = cluster.skep("n2", &["volume", "inspect", "data"])?;
+        ensure!(history.contains("earlier backups is gone"), "{history}");
+        Ok(())
+    })?;
     cluster.skep("n1", &["volume", "backup", "--no-schedule", "--node", "n2", "data"])?;
     cluster.down()
 }

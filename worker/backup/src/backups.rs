@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::command;
 use crate::history::{Histories, History, PendingCommand, Run};
+use crate::machine::Machine;
 use crate::plan::{BackupPlan, DEFAULT_ENV_FILE, parse_env};
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, Summary, read_file};
 
@@ -43,6 +44,8 @@ pub struct Backups(Arc<Inner>);
 struct Inner {
     engine: Engine,
     hostname: String,
+    /// The file with the id of this machine.
+    id_file: std::path::PathBuf,
     histories: Histories,
     opened: Instant,
     /// Volumes that are being backed up or restored.
@@ -107,6 +110,19 @@ impl Drop for Busy {
     }
 }
 
+/// The repository for a backup.
+struct Destination {
+    location: Location,
+    /// Whether a missing one is created.
+    create: bool,
+}
+
+impl Inner {
+    fn machine(&self) -> std::io::Result<Machine> {
+        Machine::own(&self.hostname, &self.id_file)
+    }
+}
+
 impl Backups {
     /// Reads the results of earlier backups from a directory. [`Backups::follow_schedules`] starts the next ones.
     ///
@@ -116,6 +132,7 @@ impl Backups {
         Ok(Self(Arc::new(Inner {
             engine,
             hostname: hostname.to_owned(),
+            id_file: directory.with_extension("id"),
             histories: Histories::open(directory)?,
             opened: Instant::now(),
             busy: Mutex::default(),
@@ -138,10 +155,13 @@ impl Backups {
     pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
         self.0.engine.volume(volume)?;
         let location = location(&plan, secrets)?;
+        // The directory of a disk that is not mounted looks like the place for a new repository.
+        let last_good = self.history(volume).and_then(|history| history.last_good);
+        let create = save || plan.schedule.is_empty() || last_good.is_none_or(|run| run.target != plan.target);
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let run = this.record(volume, &plan, location, context).await?;
+            let run = this.record(volume, &plan, Destination { location, create }, context).await?;
             if save {
                 let mut labels = this.0.engine.volume(volume)?.labels.clone();
                 plan.write(&mut labels);
@@ -188,9 +208,9 @@ impl Backups {
     /// # Errors
     /// The repository can't be read.
     pub async fn snapshots(&self, volume: &str, plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Vec<Snapshot>> {
-        let (location, hostname, stop) = (location(plan, secrets)?, self.0.hostname.clone(), self.0.stop.child_token());
+        let (location, inner, stop) = (location(plan, secrets)?, Arc::clone(&self.0), self.0.stop.child_token());
         let _cancel = stop.clone().drop_guard();
-        let list = move || Repository::open(&location, &hostname, false, Context::new(stop))?.snapshots();
+        let list = move || Repository::open(&location, inner.machine()?, false, Context::new(stop))?.snapshots();
         let mut found = spawn_blocking(list).await?.map_err(|error| failed(&error))?;
         found.retain(|snapshot| snapshot.is_of(volume));
         Ok(found)
@@ -343,9 +363,9 @@ impl Backups {
     }
 
     /// Makes a backup, and notes its result.
-    async fn record(&self, volume: &str, plan: &BackupPlan, location: Location, context: Context) -> Result<Run> {
+    async fn record(&self, volume: &str, plan: &BackupPlan, to: Destination, context: Context) -> Result<Run> {
         let started_ns = now_ns();
-        let result = self.run_with_commands(volume, plan, location, context).await;
+        let result = self.run_with_commands(volume, plan, to, context).await;
         self.note(volume, &plan.target, started_ns, result).await
     }
 
@@ -375,7 +395,7 @@ impl Backups {
         &self,
         volume: &str,
         plan: &BackupPlan,
-        location: Location,
+        to: Destination,
         context: Context,
     ) -> Result<Run> {
         let container = command::container(&self.0.engine, volume, plan)?;
@@ -403,7 +423,7 @@ impl Backups {
             () = abandoned => None,
         };
         let result = match before.unwrap_or_else(interrupted) {
-            Ok(()) => self.read_volume(volume, location, context).await,
+            Ok(()) => self.read_volume(volume, to, context).await,
             Err(error) => Err(Error::Conflict(format!(
                 "volume {volume} was not backed up: the command before it failed: {error}"
             ))),
@@ -431,17 +451,26 @@ impl Backups {
     async fn read_volume(
         &self,
         volume: &str,
-        location: Location,
+        Destination { location, create }: Destination,
         context: Context,
     ) -> Result<(Repository, Snapshot, Summary)> {
         let content = self.0.engine.volume_content(volume).await?;
-        let (name, hostname) = (volume.to_owned(), self.0.hostname.clone());
+        let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
                 let message = format!("the repository {} is in volume {name} itself", location.target);
                 return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
             }
-            let repository = Repository::open(&location, &hostname, true, context)?;
+            let repository = Repository::open(&location, inner.machine()?, create, context).map_err(|error| {
+                if error.kind() != std::io::ErrorKind::NotFound || create {
+                    return error;
+                }
+                let message = format!("the repository of its earlier backups is gone from {}", location.target);
+                std::io::Error::other(Hinted::new(
+                    message,
+                    "mount its disk, or give --schedule again to begin a new one",
+                ))
+            })?;
             let time = rustic_core::jiff::Timestamp::now();
             let (snapshot, summary) = repository.back_up(content.path(), &name, time)?;
             Ok((repository, snapshot, summary))
@@ -458,10 +487,16 @@ impl Backups {
         force: bool,
         context: Context,
     ) -> Result<Restored> {
-        let hostname = self.0.hostname.clone();
+        let inner = Arc::clone(&self.0);
+        let existing = self.0.engine.volume(volume).ok().filter(|_| choice.volume == volume && choice.id.is_empty());
+        let created =
+            existing.and_then(|known| rustic_core::jiff::Timestamp::from_nanosecond(known.created_ns.into()).ok());
         let open = move || -> std::io::Result<_> {
-            let repository = Repository::open(&location, &hostname, false, context)?;
+            let repository = Repository::open(&location, inner.machine()?, false, context)?;
             let snapshot = repository.find(&choice.volume, &choice.id)?;
+            if let Some(created) = created {
+                repository.require_one_volume(&choice.volume, &snapshot, created)?;
+            }
             Ok((repository, snapshot))
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;

@@ -7,6 +7,7 @@
 mod backups;
 mod command;
 mod history;
+mod machine;
 mod plan;
 mod repository;
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skep_common::Hinted;
 use tokio::task::spawn_blocking;
 
 use crate::engine::Engine;
@@ -76,8 +77,15 @@ impl VolumeContent {
         let failed =
             |error: io::Error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error);
         let is_empty = fs::read_dir(&self.path).map_err(failed)?.next().is_none();
+        // A bind mount or a mount point can't be exchanged.
+        let in_place =
+            self.path != self.engine.0.volumes.mountpoint(name) || !self.engine.volume(name)?.options.is_empty();
+        if !is_empty && in_place {
+            let text = format!("volume {name} is the directory {}", self.path.display());
+            return Err(Error::Conflict(Hinted::new(text, "remove its files first").into()));
+        }
         if !is_empty && !force {
-            return Err(Error::Conflict(format!("volume {name} is not empty\nHint: --force replaces its content")));
+            return Err(not_empty(name));
         }
         let fill = |directory: &Path| -> Result<T> {
             // `syncfs` reports the write errors since the directory was opened.
@@ -86,14 +94,7 @@ impl VolumeContent {
             rustix::fs::syncfs(opened).map_err(|errno| failed(errno.into()))?;
             Ok(result)
         };
-        if self.path != self.engine.0.volumes.mountpoint(name) || !self.engine.volume(name)?.options.is_empty() {
-            // The directory is a bind mount or a mount point, so it can't be exchanged.
-            if !is_empty {
-                let path = self.path.display();
-                return Err(Error::Conflict(format!(
-                    "volume {name} is the directory {path}\nHint: remove its files first"
-                )));
-            }
+        if in_place {
             return fill(&self.path).inspect_err(|_| clear(&self.path));
         }
         let replacement = self.path.with_file_name(REPLACEMENT);
@@ -101,7 +102,7 @@ impl VolumeContent {
         let exchange = || {
             let result = fill(&replacement)?;
             self.check_unused()?;
-            self.engine.0.volumes.exchange(name, &self.user, &replacement)?;
+            self.engine.0.volumes.exchange(name, &self.user, &replacement, force)?;
             Ok(result)
         };
         let result = exchange();
@@ -129,6 +130,11 @@ impl VolumeContent {
             names.join(", ")
         )))
     }
+}
+
+/// The error for a restore that would delete files.
+pub(crate) fn not_empty(volume: &str) -> Error {
+    Error::Conflict(Hinted::new(format!("volume {volume} is not empty"), "--force replaces its content").into())
 }
 
 /// Removes the entries of a directory.

@@ -174,11 +174,15 @@ impl Volumes {
         Ok(())
     }
 
-    /// Exchanges the content of a volume with another directory, unless somebody else has opened it.
-    pub(crate) fn exchange(&self, name: &str, user: &str, replacement: &Path) -> Result<()> {
+    /// Exchanges the content of a volume with another directory, unless somebody else has opened it. Without `force`, the volume
+    /// must still be empty: a container may have written to it while the replacement was prepared.
+    pub(crate) fn exchange(&self, name: &str, user: &str, replacement: &Path, force: bool) -> Result<()> {
         let table = self.table();
         if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
             return Err(Error::Conflict(format!("volume {name} is in use by {other}, which is running")));
+        }
+        if !force && !std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut entries| entries.next().is_none()) {
+            return Err(crate::volume_content::not_empty(name));
         }
         renameat_with(CWD, replacement, CWD, self.mountpoint(name), RenameFlags::EXCHANGE)
             .map_err(|error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error))

@@ -54,11 +54,12 @@ impl Repository {
         let mut file = SnapshotFile {
             time: time.to_zoned(TimeZone::UTC),
             parent: parent.as_ref().map(|parent| parent.id),
-            hostname: self.hostname.clone(),
+            hostname: self.machine.hostname.clone(),
             username: "root".to_owned(),
             ..SnapshotFile::default()
         };
         file.tags.add(TAG.to_owned());
+        self.machine.id.iter().for_each(|id| file.tags.add(format!("{}{id}", super::snapshot::MACHINE_TAG)));
         let mut options = BackupOptions::default();
         // The library would choose the parent by its time.
         options.parent_opts.force = read_all || parent.is_none();

@@ -16,6 +16,7 @@ use skep_common::Hinted;
 use super::backend::COMPRESSED;
 use super::store::FileKind;
 use super::{Repository, with_context};
+use crate::machine::Machine;
 
 /// Time after which other programs remove a lock, because its owner has ended without doing so.
 const STALE: Duration = Duration::from_secs(1800);
@@ -44,6 +45,8 @@ pub(super) struct Lock {
     pub(super) pid: u32,
     /// Only Skep writes this: see [`process_start`].
     pub(super) process_start: Option<String>,
+    /// Only Skep writes this: see [`Machine::id`].
+    pub(super) machine_id: Option<String>,
 }
 
 /// A lock of this process. Dropping it removes the file.
@@ -54,10 +57,11 @@ struct OwnLock<'a> {
 
 impl Lock {
     /// Whether it belongs to a process of this machine that has ended. The caller knows that this process does not hold it.
-    fn is_abandoned(&self, hostname: &str) -> bool {
+    fn is_abandoned(&self, machine: &Machine) -> bool {
         // After a reboot, another process may have the same id: often the daemon itself.
         let is_other = |start: String| self.process_start.as_ref().is_some_and(|own| *own != start);
-        self.hostname == hostname && (self.pid == std::process::id() || process_start(self.pid).is_none_or(is_other))
+        machine.is(&self.hostname, self.machine_id.as_deref())
+            && (self.pid == std::process::id() || process_start(self.pid).is_none_or(is_other))
     }
 }
 
@@ -125,7 +129,8 @@ impl Repository {
         let (id, sealed) = self.seal_file(&serde_json::to_vec(&Lock {
             time: Timestamp::now().to_string(),
             exclusive,
-            hostname: self.hostname.clone(),
+            hostname: self.machine.hostname.clone(),
+            machine_id: self.machine.id.clone(),
             username: "root".to_owned(),
             pid: std::process::id(),
             process_start: process_start(std::process::id()),
@@ -158,7 +163,7 @@ impl Repository {
             let age = now.zip(file.modified).and_then(|(now, modified)| now.duration_since(modified).ok());
             let age = age.unwrap_or_default().max(first_seen.entry(file.id).or_insert_with(Instant::now).elapsed());
             let is_held = HELD.lock().contains(&file.id);
-            if !is_held && (age > STALE || lock.is_abandoned(&self.hostname)) {
+            if !is_held && (age > STALE || lock.is_abandoned(&self.machine)) {
                 self.backend.store.remove(&FileKind::Lock.path(&file.id))?;
             } else if exclusive || lock.exclusive {
                 return Ok(Some(lock));

@@ -40,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 pub use snapshot::Snapshot;
 pub(crate) use store::read_file;
 
+use crate::machine::Machine;
 use backend::Backend;
 use bucket::Bucket;
 use store::{CONFIG, Directory, FileKind, FileStore};
@@ -133,8 +134,8 @@ impl Context {
 pub(crate) struct Repository {
     backend: Arc<Backend>,
     key: MasterKey,
-    /// The name of this node.
-    hostname: String,
+    /// This node.
+    machine: Machine,
 }
 
 impl std::fmt::Debug for Repository {
@@ -148,7 +149,7 @@ impl Repository {
     ///
     /// # Errors
     /// The repository does not exist or can't be read, or the password is wrong.
-    pub(crate) fn open(location: &Location, hostname: &str, create: bool, context: Context) -> io::Result<Self> {
+    pub(crate) fn open(location: &Location, machine: Machine, create: bool, context: Context) -> io::Result<Self> {
         let Location { target, password, settings } = location;
         if password.is_empty() {
             return Err(invalid("the password of the repository is missing"));
@@ -168,15 +169,16 @@ impl Repository {
             let key = if backend.store.read(CONFIG)?.is_some() {
                 key::unlock(&*backend.store, target, password)?
             } else if !create {
-                return Err(invalid(format!("{target} is no repository: nothing was backed up there")));
-            } else if let Some(key) = initialize(&backend, password, hostname)? {
+                let message = format!("{target} is no repository: nothing was backed up there");
+                return Err(io::Error::new(io::ErrorKind::NotFound, message));
+            } else if let Some(key) = initialize(&backend, password, &machine.hostname)? {
                 key
             } else {
                 backend.context.pause(CREATE_PAUSE)?;
                 continue;
             };
             backend.set_key(&key)?;
-            return Ok(Self { backend, key, hostname: hostname.to_owned() });
+            return Ok(Self { backend, key, machine });
         }
         Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
     }

@@ -12,6 +12,8 @@ use super::{Repository, invalid, library_error};
 
 /// Maximum number of volumes that an error names.
 const MAX_NAMES: usize = 20;
+/// The start of the tag that has the id of a snapshot's machine.
+pub(super) const MACHINE_TAG: &str = "machine=";
 
 /// A backup in a repository.
 #[derive(Debug, Clone)]
@@ -20,6 +22,8 @@ pub struct Snapshot {
     pub time: Timestamp,
     /// The machine that made it.
     pub hostname: String,
+    /// Tells machines with the same host name apart.
+    machine_id: Option<String>,
     pub(super) id: SnapshotId,
     /// The newest snapshot of the same volume when this one was made.
     pub(super) parent: Option<SnapshotId>,
@@ -31,7 +35,8 @@ pub struct Snapshot {
 impl Snapshot {
     pub(super) fn new(id: SnapshotId, file: SnapshotFile) -> Self {
         let (time, paths) = (file.time.timestamp(), file.paths.iter().cloned().collect());
-        Self { time, hostname: file.hostname, id, parent: file.parent, tree: file.tree, paths }
+        let machine_id = file.tags.iter().find_map(|tag| Some(tag.strip_prefix(MACHINE_TAG)?.to_owned()));
+        Self { time, hostname: file.hostname, machine_id, id, parent: file.parent, tree: file.tree, paths }
     }
 
     /// Its id, with 64 hexadecimal digits.
@@ -79,8 +84,26 @@ impl Repository {
     /// The snapshots of `/NAME` of this machine, oldest first.
     pub(super) fn own_snapshots(&self, name: &str) -> io::Result<Vec<Snapshot>> {
         let mut all = self.snapshots()?;
-        all.retain(|snapshot| snapshot.is_of(name) && snapshot.hostname == self.hostname);
+        all.retain(|snapshot| {
+            snapshot.is_of(name) && self.machine.is(&snapshot.hostname, snapshot.machine_id.as_deref())
+        });
         Ok(all)
+    }
+
+    /// Fails if `newest` is a backup of the volume that was `created` then, and there are also backups of an earlier volume of that
+    /// name. After a volume was lost, a schedule backs up its empty successor.
+    pub(crate) fn require_one_volume(&self, name: &str, newest: &Snapshot, created: Timestamp) -> io::Result<()> {
+        let earlier = self.snapshots()?.into_iter().rfind(|snapshot| snapshot.is_of(name) && snapshot.time < created);
+        let Some(earlier) = earlier.filter(|_| newest.time >= created) else { return Ok(()) };
+        let message = format!(
+            "volume {name} was created again at {created:.0}, and there are backups from before and after that"
+        );
+        let hint = format!(
+            "add --snapshot {:.8} for the last one before, or --snapshot {:.8} for the newest",
+            earlier.id(),
+            newest.id()
+        );
+        Err(invalid(Hinted::new(message, hint)))
     }
 
     /// Finds a snapshot by the beginning of its id; without an id, the newest one of `/NAME`.
@@ -108,7 +131,8 @@ impl Repository {
         let volumes = volumes.into_iter().take(MAX_NAMES).collect::<Vec<_>>().join(", ");
         all.retain(|snapshot| snapshot.is_of(name));
         let nodes: BTreeSet<&str> = all.iter().map(|snapshot| snapshot.hostname.as_str()).collect();
-        if nodes.len() > 1 {
+        let machines: BTreeSet<&String> = all.iter().filter_map(|snapshot| snapshot.machine_id.as_ref()).collect();
+        if nodes.len() > 1 || machines.len() > 1 {
             // Either each machine has its own volume with this name, or the volume has moved. The user must choose.
             let nodes = nodes.into_iter().collect::<Vec<_>>().join(", ");
             let message = format!("several nodes have backed up volume {name} ({nodes})");

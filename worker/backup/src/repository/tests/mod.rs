@@ -24,7 +24,28 @@ const PASSWORD: &str = "a good password";
 fn open(directory: &Path, create: bool) -> io::Result<Repository> {
     let target = directory.to_str().unwrap().to_owned();
     let location = Location { target, password: PASSWORD.to_owned(), ..Location::default() };
-    Repository::open(&location, "node-1", create, Context::new(CancellationToken::new()))
+    let machine = Machine { hostname: "node-1".into(), id: Some("first".into()) };
+    Repository::open(&location, machine, create, Context::new(CancellationToken::new()))
+}
+
+#[test]
+fn machines_with_one_host_name_keep_their_own_snapshots() -> io::Result<()> {
+    let (place, content) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    std::fs::write(content.path().join("file"), "text")?;
+    let mut repository = open(place.path(), true)?;
+    for id in ["first", "second", "second"] {
+        repository.machine.id = Some(id.into());
+        let (made, _) = repository.back_up(content.path(), "data", Timestamp::now())?;
+        repository.keep_newest("data", 1, &made, Timestamp::UNIX_EPOCH)?;
+    }
+    assert_eq!(repository.snapshots()?.len(), 2);
+    assert!(repository.find("data", "").unwrap_err().to_string().contains("several nodes"));
+    // The volume was created before both backups, between them, and after them.
+    let newest = repository.snapshots()?.remove(1);
+    for (created, is_clear) in [(Timestamp::MIN, true), (newest.time, false), (Timestamp::MAX, true)] {
+        assert_eq!(repository.require_one_volume("data", &newest, created).is_ok(), is_clear);
+    }
+    Ok(())
 }
 
 /// Creates one file of each kind.
@@ -173,7 +194,8 @@ fn a_directory_comes_back_as_it_was() {
     assert_eq!(describe(&restore(&open(&target, false).unwrap(), temp.path(), "last")), describe(&source));
     assert_restic_finds_no_error(&target);
     let location = Location { target: target.to_str().unwrap().into(), password: "x".into(), ..Location::default() };
-    let error = Repository::open(&location, "", false, Context::new(CancellationToken::new())).unwrap_err();
+    let error =
+        Repository::open(&location, Machine::default(), false, Context::new(CancellationToken::new())).unwrap_err();
     assert!(error.to_string().contains("wrong password"), "{error}");
 }
 
