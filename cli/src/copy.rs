@@ -1,12 +1,15 @@
 //! `skep cp`: copies files between this machine and a container. Archives are streamed in both directions.
 
 use std::cell::Cell;
+use std::collections::HashMap;
 use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes};
 use futures::{Stream, StreamExt};
+use tar::EntryType;
 use tokio::runtime::Handle;
 
 use crate::client::{Client, container_path};
@@ -17,6 +20,8 @@ use crate::output;
 const MAX_HEADERS: u64 = 1 << 20;
 /// Maximum size of the headers of all directories, which are kept until the end: half a million directories.
 const MAX_DIRECTORY_HEADERS: u64 = 256 << 20;
+/// How much of a name a warning shows.
+const MAX_NAME_CHARS: usize = 255;
 
 /// Parses `CONTAINER:PATH` or `NODE/CONTAINER:PATH`. `None`: the argument is a local path. As in Docker, one with a colon needs `./` or
 /// `/` at its start.
@@ -91,27 +96,52 @@ impl<S: Stream<Item = Result<Bytes>> + Unpin> Read for Download<S> {
     }
 }
 
-/// The directory in the container that gets a file or directory, and its name there.
+/// The directory in the container that gets a file or directory, and its name there. The name is empty for `DIRECTORY/.`, which
+/// means the content.
 fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathBuf)> {
     let target = Path::new(target);
-    let own = source.canonicalize().with_context(|| source.display().to_string())?;
-    let own = own.file_name().context("the root directory can't be copied")?;
-    let (directory, name) = match (into, target.parent(), target.file_name()) {
-        (false, Some(parent), Some(name)) => (parent, name),
-        _ => (target, own),
+    source.symlink_metadata().with_context(|| source.display().to_string())?;
+    let is_content = source == Path::new(".") || source.as_os_str().as_encoded_bytes().ends_with(b"/.");
+    let (directory, name) = match (into, target.parent(), target.file_name(), source.file_name()) {
+        (false, Some(parent), Some(name), _) => (parent, name.into()),
+        _ if is_content => (target, PathBuf::new()),
+        (.., Some(own)) => (target, own.into()),
+        _ => (target, source.canonicalize()?.file_name().context("the root directory can't be copied")?.into()),
     };
-    Ok((directory.to_string_lossy().into_owned(), name.into()))
+    Ok((directory.to_string_lossy().into_owned(), name))
 }
 
-/// Writes an archive that contains a file or directory under a new name.
+/// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links.
 fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
     let mut tar = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     tar.follow_symlinks(false);
     // Nodes do not read the format for sparse files.
     tar.sparse(false);
-    let packed =
-        if source.is_dir() { tar.append_dir_all(name, source) } else { tar.append_path_with_name(source, name) };
-    packed.map_err(|error| io::Error::new(error.kind(), format!("{} can't be sent: {error}", source.display())))?;
+    let (mut pending, mut first_names) = (vec![(source.to_owned(), name.to_owned())], HashMap::new());
+    while let Some((path, name)) = pending.pop() {
+        let mut append = || {
+            let metadata = path.symlink_metadata()?;
+            if metadata.is_dir() {
+                for entry in std::fs::read_dir(&path)? {
+                    let entry = entry?;
+                    pending.push((entry.path(), name.join(entry.file_name())));
+                }
+                return if name.as_os_str().is_empty() { Ok(()) } else { tar.append_dir(&name, &path) };
+            }
+            let inode = (metadata.is_file() && metadata.nlink() > 1).then(|| (metadata.dev(), metadata.ino()));
+            match inode.map(|inode| first_names.entry(inode).or_insert_with(|| name.clone())) {
+                Some(first) if *first != name => {
+                    let mut header = tar::Header::new_gnu();
+                    header.set_metadata(&metadata);
+                    header.set_entry_type(tar::EntryType::Link);
+                    header.set_size(0);
+                    tar.append_link(&mut header, &name, first)
+                }
+                _ => tar.append_path_with_name(&path, &name),
+            }
+        };
+        append().map_err(|error| io::Error::new(error.kind(), format!("{} can't be sent: {error}", path.display())))?;
+    }
     tar.into_inner()?.flush()
 }
 
@@ -173,6 +203,10 @@ fn extract(tar: impl Read, to: &Path) -> Result<()> {
                 "the archive has too many directories; copy it in parts"
             );
             directories.push(entry);
+        } else if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block | EntryType::Fifo) {
+            // A device that a container has chosen could open this machine's disks to every user.
+            let name = skep_common::text::line(&entry.path()?.to_string_lossy(), MAX_NAME_CHARS);
+            output::note(format!("WARNING: {name} is a device or FIFO, and is left out"));
         } else {
             allowance.set(u64::MAX);
             entry.unpack_in(to)?;
@@ -193,6 +227,9 @@ fn extract(tar: impl Read, to: &Path) -> Result<()> {
 /// container nor from an earlier copy.
 fn merge(from: &Path, to: &Path) -> std::io::Result<()> {
     let held = to.symlink_metadata().ok();
+    if held.as_ref().is_some_and(|held| !(held.is_file() || held.is_dir() || held.is_symlink())) {
+        return Err(io::Error::other(format!("{} is a device, FIFO or socket, and is not replaced", to.display())));
+    }
     let (is_directory, is_link) = held.map_or((false, false), |held| (held.is_dir(), held.is_symlink()));
     let brings_directory = from.symlink_metadata()?.is_dir();
     if !(brings_directory && is_directory) {
@@ -267,6 +304,37 @@ mod tests {
             assert!(unpack(sent(name, Some(&secret))?, inside, &target).is_err(), "{inside} {name}");
             assert!(target.join(name).join("key").is_file(), "{inside} {name}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn links_stay_links_and_special_files_are_neither_created_nor_replaced() -> Result<()> {
+        let own = tempfile::tempdir()?;
+        let at = |name: &str| own.path().join(name);
+        std::fs::create_dir_all(at("from/inner"))?;
+        std::fs::write(at("from/file"), "text")?;
+        std::fs::hard_link(at("from/file"), at("from/inner/same"))?;
+        std::os::unix::fs::symlink("from", at("link"))?;
+        drop(std::os::unix::net::UnixListener::bind(at("socket"))?);
+        let copy = |source: &str, target: &str| {
+            let (mut archive, name) = (Vec::new(), destination(&at(source), "/", true)?.1);
+            pack(&at(source), &name, &mut archive)?;
+            unpack(archive.as_slice(), &name.to_string_lossy(), &at(target))
+        };
+        copy("link", "link-copy")?;
+        assert!(at("link-copy").is_symlink());
+        std::fs::create_dir(at("content"))?;
+        copy("link/.", "content")?;
+        assert_eq!(at("content/inner/same").metadata()?.nlink(), 2);
+        assert!(copy("from/file", "socket").is_err() && !at("socket").is_file());
+
+        let mut device = tar::Header::new_gnu();
+        device.set_entry_type(EntryType::Block);
+        device.set_size(0);
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.append_data(&mut device, "disk", io::empty())?;
+        extract(tar.into_inner()?.as_slice(), &at("content"))?;
+        assert!(!at("content/disk").exists());
         Ok(())
     }
 

@@ -149,6 +149,12 @@ pub(crate) async fn backup(client: &Client, args: Backup) -> Result<()> {
 
 /// Replaces the file once the new content was read back and checked. Only its owner can read it.
 fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
+    // A link may lead to the disk for backups.
+    let path = &if path.is_symlink() { link_target(path)? } else { path.to_owned() };
+    if path.metadata().is_ok_and(|existing| !existing.is_file()) {
+        let text = format!("{} is not a regular file, so the backup can't be read back from it", path.display());
+        anyhow::bail!(skep_common::Hinted::new(text, "give a file, or - and redirect the output"));
+    }
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed = || format!("{} can't be written", path.display());
     let mut file = tempfile::NamedTempFile::new_in(dir).with_context(failed)?;
@@ -157,6 +163,10 @@ fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
     file.persist(path).with_context(failed)?;
     File::open(dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
     Ok(contents)
+}
+
+fn link_target(link: &Path) -> Result<PathBuf> {
+    link.canonicalize().with_context(|| format!("the symbolic link {} leads to no file", link.display()))
 }
 
 /// Makes a swarm from a backup.
