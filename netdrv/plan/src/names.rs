@@ -9,7 +9,7 @@
 //! 1. An alias of the container's `--link`.
 //! 2. The service of that name in the container's own stack. It also hides other owners of the name on its network.
 //! 3. A network of the own stack.
-//! 4. A network on which the name belongs to a member of the own stack.
+//! 4. A network on which the name belongs to a member of the own stack. Members hide other owners of the name, too.
 //! 5. Docker's order: see `Rank`.
 //!
 //! A Compose project counts as a stack. The networks and services of the stack `shop` are named `shop_…`.
@@ -264,9 +264,9 @@ fn choose<'a>(scope: &Scope, candidates: impl Iterator<Item = (&'a Zone, &'a str
         let records = zone.forward.get(name)?.values();
         let service = name.strip_prefix(TASKS).unwrap_or(name);
         let own: Vec<&NameRecord> = records.clone().filter(|r| scope.in_stack(&r.service) == Some(service)).collect();
-        let has_member = records.clone().any(|record| scope.in_stack(&record.service).is_some());
-        let order = (own.is_empty(), scope.in_stack(&zone.network).is_none(), !has_member, &zone.rank);
-        Some((order, if own.is_empty() { records.collect() } else { own }))
+        let members: Vec<&NameRecord> = records.clone().filter(|r| scope.in_stack(&r.service).is_some()).collect();
+        let order = (own.is_empty(), scope.in_stack(&zone.network).is_none(), members.is_empty(), &zone.rank);
+        Some((order, [own, members].into_iter().find(|some| !some.is_empty()).unwrap_or_else(|| records.collect())))
     });
     let (_, records) = found.min_by_key(|(order, _)| *order)?;
     Some(records.iter().flat_map(|record| &record.addresses).copied().collect())

@@ -265,7 +265,7 @@ fn the_own_stack_decides_between_owners_of_a_name_and_then_dockers_order() {
         ("shop", &[("shop_eu_db", "shop_default"), ("shop_db", "zoo")], &[1]),
         ("shop", &[("blog_db", "Shop_Edge"), ("shop_pg", "shop_back")], &[1]),
         ("shop", &[("blog_db", "proxy"), ("alone", "shop_back")], &[1]),
-        ("shop", &[("blog_pg", "proxy"), ("shop_pg", "proxy")], &[0, 1]),
+        ("shop", &[("blog_pg", "proxy"), ("shop_pg", "proxy")], &[1]),
         ("sho", &[("shop_db", "shop_default"), ("blog_db", "proxy")], &[1]),
         ("", &[("a", "zoo"), ("b", "custom"), ("c", "a_internal")], &[1]),
         ("", &[("c", "a_internal")], &[0]),
