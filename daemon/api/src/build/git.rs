@@ -39,6 +39,8 @@ const MAX_DIRECTORY_MEMORY: usize = 32 << 20;
 const DIRECTORY_MEMORY: usize = 256;
 /// Maximum number of submodules, with those of submodules.
 const MAX_SUBMODULES: usize = 200;
+/// The most files and directories of a commit. A few trees that name each other can describe billions.
+const MAX_ENTRIES: usize = 1_000_000;
 
 /// A repository can't be fetched.
 #[derive(Debug, thiserror::Error)]
@@ -179,13 +181,17 @@ fn write_commit(pack: &Pack, commit: ObjectId, repository: &Repository, to: &Pat
 fn write_tree(pack: &Pack, tree: ObjectId, to: &Path) -> io::Result<Vec<(PathBuf, ObjectId)>> {
     let modified_ns = skep_proto::time::unix_ns(SystemTime::now());
     let (mut incoming, mut open) = (Incoming::new(to)?, vec![(PathBuf::new(), tree)]);
-    let (mut submodules, mut directory_memory) = (Vec::new(), 0);
+    let (mut submodules, mut directory_memory, mut entries) = (Vec::new(), 0, 0);
     while let Some((parent, tree)) = open.pop() {
         if parent.components().count() > MAX_DEPTH {
             return Err(invalid(format!("{} is more than {MAX_DEPTH} directories deep", parent.display())));
         }
         for entry in TreeRefIter::from_bytes(&pack.read(&tree, Kind::Tree, MAX_LIST)?, HASH) {
             let entry = entry.map_err(failed)?;
+            entries += 1;
+            if entries > MAX_ENTRIES {
+                return Err(too_large("it has too many files"));
+            }
             let name = std::str::from_utf8(entry.filename).map_err(|_| invalid("a file name is not UTF-8"))?;
             let path = parent.join(name);
             if ["", ".", ".."].contains(&name) || name.contains('/') || path.as_os_str().len() > MAX_PATH {
