@@ -15,9 +15,28 @@ pub const GROUPS_LABEL: &str = "skep.groups";
 /// The subnets that may use the published ports. `skep.allow-from.8080` applies to port 8080 only.
 pub const ALLOW_FROM_LABEL: &str = "skep.allow-from";
 
+/// A label that differs from a known one by at most this many edits counts as misspelt.
+const MAX_TYPOS: usize = 2;
+
 /// Whether a label is meant to limit the access to a service or container. It may be misspelt.
+///
+/// ```
+/// use skep_common::callers::limits_access;
+///
+/// for label in ["skep.alow-on", "Skep.allow-on", "skep_allow_from", "spek.allow-from.80"] {
+///     assert!(limits_access(label), "{label}");
+/// }
+/// assert!(!limits_access("skep.groups") && !limits_access("shop.allow.list") && !limits_access("acme.allow-from"));
+/// ```
 pub fn limits_access(label: &str) -> bool {
-    label.starts_with("skep.allow") || label.starts_with("skep.deny")
+    let words = label.to_ascii_lowercase().replace(['_', '-'], ".");
+    let is_similar = |known: &str| {
+        let known = known.replace('-', ".");
+        strsim::damerau_levenshtein(words.get(..known.len()).unwrap_or(&words), &known) <= MAX_TYPOS
+    };
+    words.starts_with("skep.allow")
+        || words.starts_with("skep.deny")
+        || [ALLOW_LABEL, DENY_LABEL, ALLOW_FROM_LABEL, host_ips::LABEL].into_iter().any(is_similar)
 }
 
 /// Whether this is one of the labels of this module.
