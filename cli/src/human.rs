@@ -5,6 +5,8 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::value::At;
+
 /// Formats bytes in decimal units with three digits, as in lists of images: `1.23MB`.
 pub(crate) fn decimal_size(bytes: f64) -> String {
     size(bytes, 1000.0, &["B", "kB", "MB", "GB", "TB", "PB"], 3)
@@ -87,6 +89,16 @@ pub(crate) fn ellipsis(text: &str, length: usize) -> String {
 pub(crate) fn title(word: &str) -> String {
     let mut chars = word.chars();
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
+}
+
+/// A published port of a service or task on each of its addresses: `*:8080->80/tcp`.
+pub(crate) fn published_port(port: &Value) -> Vec<String> {
+    let numbers = format!("{}->{}/{}", port.number("PublishedPort"), port.number("TargetPort"), port.text("Protocol"));
+    let on = |address: &str| {
+        if address.contains(':') { format!("[{address}]:{numbers}") } else { format!("{address}:{numbers}") }
+    };
+    let bound: Vec<String> = port.list("HostIPs").iter().filter_map(|address| address.as_str()).map(on).collect();
+    if bound.is_empty() { vec![on("*")] } else { bound }
 }
 
 #[cfg(test)]

@@ -131,11 +131,7 @@ fn row(task: &Value, service: &str, node: &str, again: bool, args: &PsArgs) -> V
         (false, true) => format!("\"{error}\""),
         (false, false) => format!("\"{}\"", human::ellipsis(error, 30)),
     };
-    let ports: Vec<String> = task
-        .list("Status.PortStatus.Ports")
-        .iter()
-        .map(|p| format!("*:{}->{}/{}", p.number("PublishedPort"), p.number("TargetPort"), p.text("Protocol")))
-        .collect();
+    let ports: Vec<String> = task.list("Status.PortStatus.Ports").iter().flat_map(human::published_port).collect();
     let image = task.text("Spec.ContainerSpec.Image");
     let image = if full { image } else { image.split_once('@').map_or(image, |(name, _)| name) };
     json!({

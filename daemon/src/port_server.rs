@@ -23,6 +23,6 @@ impl Ports for PortServer {
         if ports.len() > MAX_PORTS {
             return Err(Status::invalid_argument(format!("a request can contain at most {MAX_PORTS} ports")));
         }
-        Ok(Response::new(FindPortOwnersResponse { owners: self.0.port_owners(ports).await }))
+        Ok(Response::new(self.0.port_owners(ports).await))
     }
 }

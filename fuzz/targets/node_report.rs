@@ -70,7 +70,7 @@ fuzz_target!(|input: &[u8]| {
     }
     if let Ok(answer) = FindPortOwnersResponse::decode(input)
         && let Some(found) =
-            untrusted::port_owner(answer, &[PortConfig { published_port: 80, ..PortConfig::default() }])
+            &untrusted::port_facts(answer, &[PortConfig { published_port: 80, ..PortConfig::default() }]).owner
     {
         assert_printable(&found.owner);
     }

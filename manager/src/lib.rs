@@ -441,6 +441,16 @@ impl Manager {
         is_replaced
     }
 
+    /// Announces this swarm to the leader of one that it has replaced. That leader may have an address that this swarm does not know.
+    pub async fn answer_predecessor(&self, node_id: &str, leader: &AnnounceLeaderRequest) {
+        let cluster = self.store.view().state.cluster();
+        if cluster.is_some_and(|cluster| cluster.generation_base > leader.generation_base)
+            && let Ok(address) = leader.address.parse::<std::net::SocketAddr>()
+        {
+            announcement::announce_at(&self.control, Some(node_id), address.ip()).await;
+        }
+    }
+
     /// Proofs that this manager has the cluster's state, each with its Raft id; see [`ca::has_state`]. Empty until it has joined.
     pub fn proofs(&self) -> Vec<(u64, Vec<u8>)> {
         let requests = announcement::requests(&self.control).unwrap_or_default();

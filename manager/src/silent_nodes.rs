@@ -110,7 +110,7 @@ async fn probe_repeatedly(control: Control, id: String) {
         interval = if is_same { (interval * 2).min(PROBE_INTERVAL_MAX) } else { PROBE_INTERVAL };
         control.liveness.set_answer(&id, Some(answer));
         if answer == PortAnswer::Accepted {
-            let announced = announce_leader(&control, &node, NODE_PORT);
+            let announced = announce_leader(&control, &node);
             let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
             if is_in_other_swarm {
                 control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));

@@ -39,8 +39,8 @@ use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
-    AssignmentChange, ContainerSpec, FindImageResponse, ImageHolder, NodeDescription, PortConfig, PortOwner,
-    RemovedNode, Role, TaskAssignment, TaskStatus,
+    AssignmentChange, ContainerSpec, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription,
+    PortConfig, RemovedNode, Role, TaskAssignment, TaskStatus,
 };
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
@@ -377,19 +377,19 @@ impl Worker {
         })
     }
 
-    /// The programs and containers that use one of these ports of this node.
-    pub async fn port_owners(&self, ports: Vec<PortConfig>) -> Vec<PortOwner> {
+    /// The programs and containers that use one of these ports of this node, and the ports' addresses that it does not have.
+    pub async fn port_owners(&self, ports: Vec<PortConfig>) -> FindPortOwnersResponse {
         ports::here(&self.0.engine, ports).await
     }
 
-    /// The first program or container on other nodes that uses one of these ports, with the id of its node.
-    pub async fn port_owner_on(
+    /// The same of other nodes that answer within a second, by node id. `check` validates each answer.
+    pub async fn port_owners_on<T>(
         &self,
         nodes: Vec<ImageHolder>,
         ports: &[PortConfig],
-        pick: ports::PickOwner,
-    ) -> Option<(String, PortOwner)> {
-        ports::elsewhere(&self.0.images, nodes, ports, pick).await
+        check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
+    ) -> Vec<(String, T)> {
+        ports::elsewhere(&self.0.images, nodes, ports, check).await
     }
 
     /// Looks up an image name on nodes that may have built or loaded the image. The newest image counts.

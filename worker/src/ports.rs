@@ -21,40 +21,31 @@ const MAX_PARALLEL: usize = 64;
 /// Size limit of an answer in bytes: enough for the most ports that a service can publish.
 const MAX_ANSWER: usize = 256 << 10;
 
-/// Validates a node's answer, and picks the owner of one of the given ports.
-pub(crate) type PickOwner = fn(FindPortOwnersResponse, &[PortConfig]) -> Option<PortOwner>;
-
-/// The owners of these ports on this node.
-pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> Vec<PortOwner> {
+/// The owners of these ports on this node, and their addresses that it does not have.
+pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> FindPortOwnersResponse {
     let container = |port: &PortConfig| Some(PortOwner { port: port.published_port, owner: engine.publisher(port)? });
     let mut owners: Vec<PortOwner> = ports.iter().filter_map(container).collect();
     let wanted: BTreeSet<_> = ports.iter().flat_map(network_config::node_ports).collect();
     let programs = tokio::task::spawn_blocking(move || listeners::owners(wanted)).await.unwrap_or_default();
     owners.extend(programs.into_iter().map(|((_, port), owner)| PortOwner { port: port.into(), owner }));
-    owners
+    let addresses: BTreeSet<_> = ports.iter().flat_map(PortConfig::addresses).flatten().collect();
+    let missing = addresses.into_iter().filter(|address| skep_engine::check_own([*address].into_iter()).is_err());
+    FindPortOwnersResponse { owners, missing_addresses: missing.map(|address| address.to_string()).collect() }
 }
 
-/// The first owner of one of these ports on other nodes, with the id of its node.
-pub(crate) async fn elsewhere(
+/// The answers of other nodes that arrive in time, by node id. `check` validates each one.
+pub(crate) async fn elsewhere<T>(
     images: &Images,
     nodes: Vec<ImageHolder>,
     ports: &[PortConfig],
-    pick: PickOwner,
-) -> Option<(String, PortOwner)> {
+    check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
+) -> Vec<(String, T)> {
     let ask = |node: ImageHolder| async move {
         let mut client = PortsClient::new(images.channel(&node).ok()?).max_decoding_message_size(MAX_ANSWER);
         let answer = client.find_port_owners(FindPortOwnersRequest { ports: ports.to_vec() });
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
-        Some((node.node_id, pick(answer, ports)?))
+        Some((node.node_id, check(answer, ports)))
     };
-    let mut answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_PARALLEL);
-    let first = async {
-        while let Some(answer) = answers.next().await {
-            if answer.is_some() {
-                return answer;
-            }
-        }
-        None
-    };
-    tokio::time::timeout(TOTAL_TIMEOUT, first).await.unwrap_or_default()
+    let answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_PARALLEL).filter_map(std::future::ready);
+    answers.take_until(tokio::time::sleep(TOTAL_TIMEOUT)).collect().await
 }

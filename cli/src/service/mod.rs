@@ -252,14 +252,7 @@ fn row(service: &Value, full: bool) -> Value {
         .list("Endpoint.Ports")
         .iter()
         .filter(|port| port.text("PublishMode") != "host")
-        .flat_map(|p| {
-            let port = format!("{}->{}/{}", p.number("PublishedPort"), p.number("TargetPort"), p.text("Protocol"));
-            let on = |address: &str| {
-                if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
-            };
-            let bound: Vec<String> = p.list("HostIPs").iter().filter_map(Value::as_str).map(on).collect();
-            if bound.is_empty() { vec![on("*")] } else { bound }
-        })
+        .flat_map(human::published_port)
         .collect();
     json!({
         "ID": if full { id } else { human::short_id(id) }, "Name": service.text("Spec.Name"), "Mode": mode,

@@ -178,9 +178,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Leaves the swarm. A manager needs `force`.
     fn leave(&self, force: bool) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// Finds a port that is already in use by a process or a user's container, among ports that a service wants to publish
-    /// on all nodes. Returns the port, and its user with the node.
-    fn port_owner(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, Option<(u32, String)>>;
+    /// Asks the nodes about ports that a service wants to publish on all of them.
+    fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, PortSurvey>;
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
     fn network(&self, id: &str) -> NetworkAssignment;
@@ -387,4 +386,13 @@ pub trait TaskLogs: Send + Sync + 'static {
 pub trait ImageResolver: Send + Sync + 'static {
     /// The digest of an image name, `sha256:…`. `auth`: the client's header `X-Registry-Auth`; may be empty.
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>>;
+}
+
+/// What the nodes say about ports that a service wants to publish.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortSurvey {
+    /// A port that a process or a user's container has, and that owner with its node.
+    pub owner: Option<(u32, String)>,
+    /// An address of the ports that no answering node has.
+    pub missing_address: Option<std::net::IpAddr>,
 }

@@ -62,8 +62,13 @@ fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
 }
 
 /// Refuses a spec that publishes a port which a process or container on some node already uses, because the service would
-/// receive its traffic. `before`: the current spec, whose ports are not checked again.
-async fn check_ports(swarm: &Swarm, spec: &v1::ServiceSpec, before: Option<&v1::ServiceSpec>) -> Result<(), ApiError> {
+/// receive its traffic. `before`: the current spec, whose ports are not checked again. Returns a warning if a port is for an
+/// address that no node has: it may be a floating one.
+async fn check_ports(
+    swarm: &Swarm,
+    spec: &v1::ServiceSpec,
+    before: Option<&v1::ServiceSpec>,
+) -> Result<Option<String>, ApiError> {
     let ports = |spec: &v1::ServiceSpec| {
         let mut ports = spec.endpoint().ports.clone();
         // The leader refuses invalid labels.
@@ -80,15 +85,16 @@ async fn check_ports(swarm: &Swarm, spec: &v1::ServiceSpec, before: Option<&v1::
     };
     let new: Vec<_> = ports(spec).into_iter().filter(is_new).collect();
     if new.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
-    match swarm.cluster.port_owner(new).await {
-        Some((port, owner)) => {
-            let text = format!("port '{port}' is already in use by {owner}");
-            Err(ApiError::bad_request(Hinted::new(text, "publish another port")))
-        }
-        None => Ok(()),
+    let survey = swarm.cluster.survey_ports(new).await;
+    if let Some((port, owner)) = survey.owner {
+        let text = format!("port '{port}' is already in use by {owner}");
+        return Err(ApiError::bad_request(Hinted::new(text, "publish another port")));
     }
+    Ok(survey.missing_address.map(|address| {
+        format!("no node has the address {address} now, so its port answers nowhere; behind NAT, give the node's private address")
+    }))
 }
 
 async fn create(
@@ -99,7 +105,7 @@ async fn create(
 ) -> Result<Response, ApiError> {
     let control = swarm.control().await?;
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
-    check_ports(&swarm, &spec, None).await?;
+    let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
     let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, false, &headers).await?;
     let annotations = spec.annotations.get_or_insert_default();
@@ -107,7 +113,8 @@ async fn create(
         annotations.name = names::from_id(&id);
     }
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
-    let response = control.create_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    let mut response = control.create_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    response.warnings.extend(port_warning);
     Ok(with_warning((StatusCode::CREATED, Json(convert::service::created_out(&response))), warning.as_deref()))
 }
 
@@ -182,11 +189,11 @@ async fn update(
         Some(body) => Some(convert::service::spec_in(body)?),
         None => return Err(ApiError::bad_request("invalid JSON: the request has no body")),
     };
-    let mut warning = None;
+    let (mut warning, mut port_warning) = (None, None);
     if let Some(spec) = &mut spec {
         let request = v1::GetRequest { reference: reference.clone() };
         let current = control.get_service(swarm.call(request)).await?.into_inner();
-        check_ports(&swarm, spec, current.spec.as_ref()).await?;
+        port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
             _ => current.spec.as_ref(),
@@ -196,7 +203,8 @@ async fn update(
             service_image::resolve(&swarm, &*resolver, spec, before, params.flag("resolveImage"), &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
-    let response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    let mut response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();
+    response.warnings.extend(port_warning);
     let warnings = if response.warnings.is_empty() { Value::Null } else { json!(response.warnings) };
     // The revision is an extension. Revisions are shown starting at 1.
     Ok(with_warning(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })), warning.as_deref()))

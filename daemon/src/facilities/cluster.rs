@@ -55,8 +55,8 @@ impl Cluster for ClusterFacility {
         Box::pin(self.0.run_to_completion(async move { node.leave(force).await }))
     }
 
-    fn port_owner(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, Option<(u32, String)>> {
-        Box::pin(super::ports::owner(&self.0, ports))
+    fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, skep_api::facilities::PortSurvey> {
+        Box::pin(async { super::ports::survey(&self.0, ports).await.unwrap_or_default() })
     }
 
     fn network(&self, id: &str) -> NetworkAssignment {

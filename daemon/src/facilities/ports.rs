@@ -1,28 +1,25 @@
-//! Finds the program or container that uses a port which a service wants to publish on every node.
+//! Asks all nodes about the ports that a service wants to publish: who uses them, and who has their addresses.
 
-use skep_plan::untrusted::{self, Checked};
+use skep_api::facilities::PortSurvey;
+use skep_plan::untrusted;
 use skep_proto::v1::{ImageHolder, NodeState, PortConfig};
 
 use crate::node::Node;
 
-/// The first owner that is found, with its port: on this node, or on another one that answers.
-pub(crate) async fn owner(node: &Node, ports: Vec<PortConfig>) -> Option<(u32, String)> {
+/// What this node and the others that answer say about the ports. `None`: this node is no manager.
+pub(crate) async fn survey(node: &Node, ports: Vec<PortConfig>) -> Option<PortSurvey> {
     let (member, manager) = (node.member()?, node.manager()?);
-    let worker = member.worker();
-    if let Some(found) = worker.port_owners(ports.clone()).await.into_iter().next() {
-        return Some((found.port, format!("{} on this node", found.owner)));
-    }
-    let state = manager.store().view().state;
-    let own = member.node_id();
-    let others = state.nodes().filter(|other| {
-        other.id != own && other.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready)
+    let (worker, state, own) = (member.worker(), manager.store().view().state, member.node_id());
+    let here = untrusted::port_facts(worker.port_owners(ports.clone()).await, &ports);
+    let others = state.nodes().filter(|other| other.id != own && other.status().state() == NodeState::Ready);
+    let others = others
+        .map(|other| ImageHolder { node_id: other.id.clone(), address: other.description().data_path_address.clone() });
+    let answers = worker.port_owners_on(others.collect(), &ports, untrusted::port_facts).await;
+    let name = |id: &str| state.node(id).map_or_else(|| id.to_owned(), |node| node.description().hostname.clone());
+    let places = answers.iter().map(|(id, facts)| (format!("node {}", name(id)), facts));
+    let owner = std::iter::once(("this node".to_owned(), &here)).chain(places).find_map(|(place, facts)| {
+        facts.owner.as_ref().map(|found| (found.port, format!("{} on {place}", found.owner)))
     });
-    let others = others.filter_map(|other| {
-        let address = other.description.as_ref()?.data_path_address.clone();
-        Some(ImageHolder { node_id: other.id.clone(), address })
-    });
-    let pick = |answer, asked: &[PortConfig]| untrusted::port_owner(answer, asked).map(Checked::into_inner);
-    let (node_id, found) = worker.port_owner_on(others.collect(), &ports, pick).await?;
-    let name = state.node(&node_id).and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
-    Some((found.port, format!("{} on node {}", found.owner, name.unwrap_or(node_id))))
+    let is_missing = |address: &&_| answers.iter().all(|(_, facts)| facts.missing_addresses.contains(*address));
+    Some(PortSurvey { owner, missing_address: here.missing_addresses.iter().find(is_missing).copied() })
 }

@@ -27,6 +27,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Announced {
     leader: watch::Sender<AnnounceLeaderRequest>,
+    /// Its node id.
+    caller: watch::Sender<String>,
     /// This node's manager has continued after the last announcement, although the caller's swarm replaces its own.
     manages_other_swarm: Arc<AtomicBool>,
 }
@@ -50,9 +52,11 @@ impl ManagerAddress for AnnouncementServer {
         if !ca::has_state(self.holder.current().authorities(), &peer.node_id, leader.raft_id, &leader.proof) {
             return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
         }
+        self.announced.caller.send_replace(peer.node_id);
         self.announced.leader.send_replace(leader);
+        let manager_address = self.worker.connected().borrow().clone().unwrap_or_default();
         let manages_other_swarm = self.announced.manages_other_swarm.load(Ordering::Relaxed);
-        Ok(Response::new(AnnounceLeaderResponse { manages_other_swarm }))
+        Ok(Response::new(AnnounceLeaderResponse { manages_other_swarm, manager_address }))
     }
 
     async fn current_manager(
@@ -88,6 +92,10 @@ impl Member {
         let mut announced = self.announced.leader.subscribe();
         while announced.changed().await.is_ok() {
             let leader = announced.borrow_and_update().clone();
+            if let Some(manager) = self.manager() {
+                let caller = self.announced.caller.borrow().clone();
+                manager.answer_predecessor(&caller, &leader).await;
+            }
             let mut connected = self.worker.connected();
             let replaced = self.manager().filter(|manager| manager.yield_to(&leader));
             if replaced.is_some() {

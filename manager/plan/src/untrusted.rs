@@ -23,7 +23,10 @@ use skep_proto::v1::{
 };
 use skep_state::{FindError, State};
 
-pub use answers::{MAX_ANSWER_BYTES, WorkerFacts, clock, log_batch, port_owner, worker_facts};
+pub use answers::{
+    AnnouncementAnswer, MAX_ANSWER_BYTES, PortFacts, WorkerFacts, announcement_answer, clock, log_batch, port_facts,
+    worker_facts,
+};
 pub use description::{Registration, hostname, require_small};
 
 /// Size limit of a node's message in bytes. A decoded message can take 80 times as much memory.

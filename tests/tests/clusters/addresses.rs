@@ -220,6 +220,33 @@ fn a_copy_of_a_worker_gets_no_tasks_while_the_original_runs() -> Result<()> {
 }
 
 #[test]
+fn a_former_manager_that_returns_with_another_address_joins_the_restored_swarm() -> Result<()> {
+    let cluster = Cluster::staged("returned", 3, 1, Stage::Swarm)?;
+    let (mut addresses, dir) = (first_addresses(&cluster)?, tempfile::tempdir()?);
+    skep(&cluster, "n3", "swarm leave")?;
+    skep(&cluster, "n1", "node rm --force n3")?;
+    renumber(&cluster, &mut addresses, "n1")?;
+    wait_for(&cluster, "n1", "node inspect --format {{.Status.Addr}} n1", &addresses[0])?;
+    std::fs::write(dir.path().join("password"), "open sesame")?;
+    let files = format!("{0}/backup --password-file {0}/password", dir.path().display());
+    skep(&cluster, "n1", &format!("swarm backup {files}"))?;
+    // A link is followed, and a special file is not replaced.
+    std::os::unix::fs::symlink("backup", dir.path().join("link"))?;
+    drop(std::os::unix::net::UnixListener::bind(dir.path().join("socket"))?);
+    skep(&cluster, "n1", &format!("swarm backup {}", files.replace("/backup", "/link")))?;
+    ensure!(dir.path().join("link").is_symlink());
+    ensure!(skep(&cluster, "n1", &format!("swarm backup {}", files.replace("/backup", "/socket"))).is_err());
+    cluster.lab.kill("n1")?;
+    skep(&cluster, "n3", &format!("swarm restore {files} --advertise-addr {}", addresses[2]))?;
+    wait_for(&cluster, "n2", "info --format {{.Swarm.RemoteManagers}}", &addresses[2])?;
+    // The machine boots with its first address.
+    cluster.lab.restart("n1")?;
+    wait_for(&cluster, "n1", "info --format {{.Swarm.LocalNodeState}}{{.Swarm.ControlAvailable}}", "activefalse")?;
+    wait_for(&cluster, "n3", "node inspect --format {{.Status.Addr}} n1", &cluster.lab.address("n1")?)?;
+    cluster.down()
+}
+
+#[test]
 fn the_leader_and_a_follower_go_on_with_other_addresses() -> Result<()> {
     let cluster = Cluster::staged("moved-managers", 3, 3, Stage::Swarm)?;
     let mut addresses = first_addresses(&cluster)?;

@@ -528,7 +528,10 @@ fn wrong_answers_describe_only_the_own_node(scene: &Scene) -> Result<()> {
     scene.impostor.script.send_modify(|script| script.is_silent = false);
     announced?;
     scene.ok("node update --label-add still=writable n2")?;
-    ensure!(scene.ok("node inspect --format {{.Status.State}}{{.Status.Message}} n1 n2")? == "ready\nready");
+    for node in ["n1", "n2"] {
+        let status = &skep_tests::api(&scene.cluster.lab.socket("n1"), &format!("/nodes/{node}"))?["Status"];
+        ensure!(status["State"] == "ready" && status["Message"].as_str().is_none_or(str::is_empty), "{node}: {status}");
+    }
     ensure!(scene.ok("info --format {{.Swarm.Error}}")?.is_empty());
     Ok(())
 }

@@ -53,6 +53,15 @@ fn services_publish_ports_on_one_address() -> Result<()> {
         json!({ "services": { "db": { "image": "whoami", "ports": ports, "deploy": deploy } } }).to_string(),
     )?;
     skep(&format!("stack deploy --compose-file {} s", file.display()))?;
+    for list in ["service ps s_db", "ps"] {
+        ensure!(skep(list)?.contains("127.0.0.1:5434->80/tcp"), "{list}");
+    }
+    for (n, (address, is_missing)) in [(&n2[..], false), ("192.0.2.1", true)].into_iter().enumerate() {
+        let create = format!("service create -d --name other --replicas 0 --publish {address}:600{n}:80 whoami");
+        let warnings = String::from_utf8(cluster.lab.skep("n1", &words(&create))?.stderr)?;
+        ensure!(warnings.contains("no node has the address") == is_missing, "{address}: {warnings}");
+        skep("service rm other")?;
+    }
     ip(&cluster, OUTSIDE, &format!("route add 169.254.172.2 via {n1}"))?;
     let check = || {
         for (from, to) in

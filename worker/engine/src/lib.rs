@@ -32,7 +32,7 @@ pub use error::{Error, Result};
 pub use events::{Action, Event, NetworkAction, Observer, VolumeAction};
 pub use network::attach::protocol;
 pub use network::bridge_options::{check_options, is_bridge_option, is_common_option};
-pub use network::bridges::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
+pub use network::bridges::{DEFAULT_NETWORK, NewAddresses, NewNetwork, check_own};
 pub use network::listeners;
 pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::settings::{NetworkSettings, Pool};

@@ -255,9 +255,16 @@ fn with_exposed(record: &LocalContainer, ipv6: &BTreeSet<u16>) -> Vec<PortConfig
         let number = u16::try_from(port.published_port).unwrap_or(0);
         port.host_address.is_empty() && port.protocol() == Protocol::Tcp && ipv6.contains(&number)
     };
-    let published = record.ports.iter().flat_map(|port| {
-        let also = answers(port).then(|| PortConfig { host_address: "::".to_owned(), ..port.clone() });
-        std::iter::once(port.clone()).chain(also)
+    // The port of a task has a list of addresses.
+    let on_each_address = record.ports.iter().flat_map(|port| {
+        port.addresses().map(|address| PortConfig {
+            host_address: address.map_or_else(|| port.host_address.clone(), |address| address.to_string()),
+            ..port.clone()
+        })
+    });
+    let published = on_each_address.flat_map(|port| {
+        let also = answers(&port).then(|| PortConfig { host_address: "::".to_owned(), ..port.clone() });
+        std::iter::once(port).chain(also)
     });
     published.chain(others.cloned()).collect()
 }

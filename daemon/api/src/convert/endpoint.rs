@@ -153,3 +153,15 @@ pub(super) fn out(
         virtual_ips: (!addresses.is_empty()).then_some(addresses),
     }
 }
+
+/// Adds the addresses of ports to their list in an answer. Docker's model has no member for them.
+pub(super) fn add_host_ips(
+    shown: Option<&mut serde_json::Value>,
+    ports: impl IntoIterator<Item = impl std::borrow::Borrow<v1::PortConfig>>,
+) {
+    for (entry, port) in shown.and_then(|list| list.as_array_mut()).into_iter().flatten().zip(ports) {
+        if port.borrow().is_bound() {
+            entry["HostIPs"] = port.borrow().host_ips.clone().into();
+        }
+    }
+}

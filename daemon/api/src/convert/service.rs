@@ -252,13 +252,8 @@ pub fn service_out(
         job_status: service.is_job().then(|| job_runs::status(service)),
     };
     let mut value = write(&model);
-    // Docker's model has no member for the addresses of a port.
-    let shown_ports = value.pointer_mut("/Endpoint/Ports").and_then(Value::as_array_mut).into_iter().flatten();
-    for (entry, port) in shown_ports.zip(endpoint::ports_of(service.endpoint(), service.spec.as_ref())) {
-        if port.is_bound() {
-            entry["HostIPs"] = json!(port.host_ips);
-        }
-    }
+    let ports = endpoint::ports_of(service.endpoint(), service.spec.as_ref());
+    endpoint::add_host_ips(value.pointer_mut("/Endpoint/Ports"), ports);
     if let Some(members) = value.as_object_mut() {
         for (name, spec) in [("Spec", &service.spec), ("PreviousSpec", &service.previous_spec)] {
             if let Some(spec) = spec {

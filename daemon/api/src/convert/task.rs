@@ -32,6 +32,7 @@ pub fn task_out(view: &v1::TaskView, networks: &Networks) -> Value {
         desired_state: Some(state_out(desired)),
         job_iteration: task.job.then_some(models::ObjectVersion { index: Some(iteration) }),
     });
+    endpoint::add_host_ips(value.pointer_mut("/Status/PortStatus/Ports"), &task.host_ports);
     if let Some(spec) = value.get_mut("Spec") {
         service::rename_health_check(spec);
     }

@@ -133,8 +133,8 @@ impl Cluster for Membership {
         unsupported()
     }
 
-    fn port_owner(&self, _: Vec<v1::PortConfig>) -> BoxFuture<'_, Option<(u32, String)>> {
-        Box::pin(async { None })
+    fn survey_ports(&self, _: Vec<v1::PortConfig>) -> BoxFuture<'_, skep_api::facilities::PortSurvey> {
+        Box::pin(async { Default::default() })
     }
 
     fn network(&self, _: &str) -> v1::NetworkAssignment {

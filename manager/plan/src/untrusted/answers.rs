@@ -1,13 +1,13 @@
 //! Validates what a node answers when a manager asks it.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use skep_common::text;
 use skep_proto::v1::{
-    CurrentManagerResponse, FindPortOwnersResponse, GetRootCaResponse, LogBatch, LogFailure, LogLine, PortConfig,
-    PortOwner, PublishLogsRequest,
+    AnnounceLeaderResponse, CurrentManagerResponse, FindPortOwnersResponse, GetRootCaResponse, LogBatch, LogFailure,
+    LogLine, PortConfig, PortOwner, PublishLogsRequest,
 };
 use skep_state::State;
 
@@ -37,6 +37,21 @@ pub fn worker_facts(answer: CurrentManagerResponse, state: &State) -> Checked<Wo
         removed: removed_node_ids.into_iter().filter(|id| state.node(id).is_some()).collect(),
         instance_id: optional_id(instance_id).unwrap_or_default(),
     })
+}
+
+/// What a node answers to the announcement of a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AnnouncementAnswer {
+    /// It is a working manager of the swarm that the caller's one replaces.
+    pub manages_other_swarm: bool,
+    /// The manager with which it has a session.
+    pub manager: Option<SocketAddr>,
+}
+
+/// Validates the answer to `AnnounceLeader`.
+pub fn announcement_answer(answer: AnnounceLeaderResponse) -> Checked<AnnouncementAnswer> {
+    let AnnounceLeaderResponse { manages_other_swarm, manager_address } = answer;
+    Checked(AnnouncementAnswer { manages_other_swarm, manager: manager_address.parse().ok() })
 }
 
 /// The time that a node shows. It is between 1970 and 2262, so that sums and differences with it do not overflow.
@@ -78,11 +93,23 @@ pub fn log_batch(
     Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
 }
 
-/// The first owner of one of the `asked` ports in a node's answer.
-pub fn port_owner(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Option<Checked<PortOwner>> {
-    let FindPortOwnersResponse { owners } = answer;
-    owners.into_iter().find_map(|PortOwner { port, owner }| {
+/// What a node says about ports that a service wants to publish.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortFacts {
+    /// The first owner of one of the ports.
+    pub owner: Option<PortOwner>,
+    /// The addresses of the ports that the node does not have.
+    pub missing_addresses: BTreeSet<IpAddr>,
+}
+
+/// Validates the answer to `FindPortOwners`. Ignores what is not about the `asked` ports.
+pub fn port_facts(answer: FindPortOwnersResponse, asked: &[PortConfig]) -> Checked<PortFacts> {
+    let FindPortOwnersResponse { owners, missing_addresses } = answer;
+    let owner = owners.into_iter().find_map(|PortOwner { port, owner }| {
         let is_asked = asked.iter().any(|asked| asked.published_port == port);
-        is_asked.then(|| Checked(PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) }))
-    })
+        is_asked.then(|| PortOwner { port, owner: text::line(&owner, MAX_NAME_CHARS) })
+    });
+    let missing: BTreeSet<IpAddr> = missing_addresses.iter().filter_map(|address| address.parse().ok()).collect();
+    let addresses = asked.iter().flat_map(PortConfig::addresses).flatten();
+    Checked(PortFacts { owner, missing_addresses: addresses.filter(|address| missing.contains(address)).collect() })
 }

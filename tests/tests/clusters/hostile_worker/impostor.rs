@@ -229,6 +229,7 @@ impl Ports for Services {
     ) -> Result<Response<v1::FindPortOwnersResponse>, Status> {
         Ok(Response::new(v1::FindPortOwnersResponse {
             owners: vec![v1::PortOwner { port: 9, owner: ESCAPES.repeat(999) }],
+            missing_addresses: vec![ESCAPES.into(); 999],
         }))
     }
 }
@@ -265,7 +266,8 @@ impl ManagerAddress for Services {
         &self,
         _: Request<v1::AnnounceLeaderRequest>,
     ) -> Result<Response<v1::AnnounceLeaderResponse>, Status> {
-        self.answer("AnnounceLeader", v1::AnnounceLeaderResponse { manages_other_swarm: true })
+        let manager_address = "127.0.0.1:1".into();
+        self.answer("AnnounceLeader", v1::AnnounceLeaderResponse { manages_other_swarm: true, manager_address })
     }
 
     async fn current_manager(

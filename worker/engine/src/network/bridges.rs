@@ -426,7 +426,10 @@ fn interfaces() -> Vec<(String, Ipv4Net)> {
 }
 
 /// Refuses to bind ports to addresses that this node does not have.
-pub(crate) fn check_own(mut addresses: impl Iterator<Item = IpAddr>) -> Result<()> {
+///
+/// # Errors
+/// Names the first such address.
+pub fn check_own(mut addresses: impl Iterator<Item = IpAddr>) -> Result<()> {
     let own = if_addrs::get_if_addrs().unwrap_or_default();
     let is_own = |address: &IpAddr| {
         address.is_loopback() || address.is_unspecified() || own.iter().any(|interface| interface.ip() == *address)
