@@ -196,8 +196,8 @@ impl Backups {
             let is_new = this.0.engine.volume(volume).is_err();
             let restored = this.restore_snapshot(volume, location, choice, force, context).await;
             if restored.is_err() && is_new {
-                // The volume is new and empty, so no container uses it. It was not created if the snapshot is missing.
-                let _ = this.0.engine.remove_volume(volume).await;
+                // A container may have written to the new volume in the meantime.
+                let _ = this.0.engine.remove_volume_if_empty(volume).await;
             }
             restored
         }))

@@ -190,7 +190,23 @@ impl Volumes {
 
     /// Removes a volume that no container has.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        self.remove_locked(&mut self.table(), name)
+    }
+
+    /// Removes a volume only if it has no files. Returns whether it was removed.
+    fn remove_if_empty(&self, name: &str) -> Result<bool> {
+        // No container can get the volume while the table is locked.
         let mut table = self.table();
+        let is_plain = table.volumes.get(name).is_some_and(|volume| volume.options.is_empty());
+        let is_empty =
+            is_plain && std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_none());
+        if is_empty {
+            self.remove_locked(&mut table, name)?;
+        }
+        Ok(is_empty)
+    }
+
+    fn remove_locked(&self, table: &mut VolumeTable, name: &str) -> Result<()> {
         if !table.volumes.contains_key(name) {
             return Err(missing(name));
         }
@@ -369,6 +385,18 @@ impl Engine {
         Ok(())
     }
 
+    /// Removes a volume if it has no files.
+    ///
+    /// # Errors
+    /// A container has the volume, or its directory can't be removed.
+    pub async fn remove_volume_if_empty(&self, name: &str) -> Result<()> {
+        let (engine, owned) = (self.clone(), name.to_owned());
+        if spawn_blocking(move || engine.0.volumes.remove_if_empty(&owned)).await?? {
+            self.0.observer.volume(name, VolumeAction::Destroy);
+        }
+        Ok(())
+    }
+
     /// Creates the volumes of a container that are missing, and keeps all of them from being removed.
     pub(crate) async fn create_volumes(&self, container: &str, mounts: Vec<v1::Mount>) -> Result<()> {
         self.0.volumes.register_use(container, names_of(&mounts));
@@ -457,6 +485,9 @@ mod tests {
         let restored = Volumes::open(dir.path()).unwrap().find("data").unwrap();
         assert_eq!((restored.name.as_str(), restored.created_ns > 0), ("data", true), "its record was lost");
         assert_eq!(volumes.forget("c1").into_iter().collect::<Vec<_>>(), ["data"]);
+        assert!(!volumes.remove_if_empty("data").unwrap() && volumes.mountpoint("data").join("file").exists());
+        volumes.create(volume("empty")).unwrap();
+        assert!(volumes.remove_if_empty("empty").unwrap() && volumes.find("empty").is_err());
         volumes.remove("data").unwrap();
         assert!(!volumes.mountpoint("data").exists());
         assert!(matches!(volumes.remove("data"), Err(Error::NoVolume(_))));
