@@ -320,7 +320,7 @@ install: ## put the built program with its unit, settings, manual pages and comp
 	mv -f "$(DESTDIR)$(PREFIX)/bin/skep.new" "$(DESTDIR)$(PREFIX)/bin/skep"
 	install -d "$(DESTDIR)$(UNITDIR)" "$(DESTDIR)/etc/skep" "$(DESTDIR)$(PREFIX)/share/man/man1" "$(DESTDIR)$(ZSHDIR)" \
 		"$(DESTDIR)$(PREFIX)/share/bash-completion/completions" "$(DESTDIR)$(PREFIX)/share/fish/vendor_completions.d"
-	sed 's|/usr/local/bin/skep|$(PREFIX)/bin/skep|' deploy/systemd/skep.service > "$(DESTDIR)$(UNITDIR)/skep.service"
+	sed 's|/usr/local/bin/skep|$(PREFIX)/bin/skep|' deploy/release/skep.service > "$(DESTDIR)$(UNITDIR)/skep.service"
 	[ -e "$(DESTDIR)/etc/skep/skep.toml" ] || install -m 644 docs/skep.toml "$(DESTDIR)/etc/skep/skep.toml"
 	"$(GENERATOR)" manual "$(DESTDIR)$(PREFIX)/share/man/man1"
 	"$(GENERATOR)" completion bash > "$(DESTDIR)$(PREFIX)/share/bash-completion/completions/skep"

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 
 use crate::connect::{NodeAddress, Stream};
-use crate::output;
+use crate::ui::output;
 
 /// Default address of the node.
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";

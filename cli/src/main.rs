@@ -4,52 +4,14 @@
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
 
-mod build;
-mod changes;
 mod client;
+mod commands;
 mod connect;
-mod container;
-mod context;
-mod copy;
-mod create;
-mod daemon;
-mod doctor;
-mod download;
-mod failure;
-mod health;
-mod human;
-mod image;
-mod input;
-mod lab;
-mod lifecycle;
-mod logs;
-mod migrate;
-mod missing;
-mod names;
-mod network;
-mod node;
-mod output;
-mod parse;
-mod port_forward;
-mod progress;
-mod registry;
-mod secret;
-mod service;
-mod stack;
-mod status;
+mod flags;
 mod streams;
-mod swarm;
-mod swarm_backup;
-mod system;
-mod task;
-mod template;
-mod terminal;
-mod upgrade;
-mod usage;
+mod ui;
 mod user_config;
 mod value;
-mod volume;
-mod volume_backup;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -103,8 +65,9 @@ impl NodeArgs {
     /// The node's address, from the flags, the environment or the current context.
     fn address(self) -> Result<NodeAddress> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let host = self.host.or_else(|| if self.context.is_some() { None } else { context::host_of_environment() });
-        let Some(host) = host else { return context::address(self.context.as_deref()) };
+        let host =
+            self.host.or_else(|| if self.context.is_some() { None } else { commands::context::host_of_environment() });
+        let Some(host) = host else { return commands::context::address(self.context.as_deref()) };
         let certificates = if self.tlsverify || set("DOCKER_TLS_VERIFY").is_some() {
             let directory = set("DOCKER_CERT_PATH").map_or_else(user_config::directory, |path| Ok(path.into()))?;
             let default = Certificates::in_directory(&directory);
@@ -124,16 +87,16 @@ impl NodeArgs {
 enum Command {
     /// Manage the swarm
     #[command(subcommand)]
-    Swarm(swarm::Command),
+    Swarm(commands::swarm::Command),
     /// Manage swarm nodes
     #[command(subcommand)]
-    Node(node::Command),
+    Node(commands::node::Command),
     /// Manage swarm services
     #[command(subcommand)]
-    Service(Box<service::Command>),
+    Service(Box<commands::service::Command>),
     /// Deploy Compose files as stacks
     #[command(subcommand)]
-    Stack(stack::Command),
+    Stack(commands::stack::Command),
     /// Show what is not healthy in the cluster, or the state of one object
     Status {
         /// List all problems, instead of those that fit in ten lines
@@ -144,51 +107,51 @@ enum Command {
     },
     /// Show the tasks of the swarm
     #[command(subcommand)]
-    Task(task::Command),
+    Task(commands::task::Command),
     /// Manage networks
     #[command(subcommand)]
-    Network(network::Command),
+    Network(commands::network::Command),
     /// Manage images
     #[command(subcommand)]
-    Image(image::Command),
+    Image(commands::image::Command),
     /// Build an image from a Dockerfile
-    Build(Box<build::Args>),
+    Build(Box<commands::build::Args>),
     /// Manage the containers of this node
     #[command(subcommand)]
-    Container(container::Command),
+    Container(commands::container::Command),
     /// Create, run and change containers
     #[command(flatten)]
-    Lifecycle(lifecycle::Command),
+    Lifecycle(commands::container::lifecycle::Command),
     /// Manage volumes
     #[command(subcommand)]
-    Volume(volume::Command),
+    Volume(commands::volume::Command),
     /// Manage swarm secrets
     #[command(subcommand)]
-    Secret(secret::Command),
+    Secret(commands::secret::Command),
     /// Manage swarm configs
     #[command(subcommand)]
-    Config(secret::Command),
+    Config(commands::secret::Command),
     #[command(subcommand)]
-    Context(context::Command),
+    Context(commands::context::Command),
     #[command(subcommand)]
-    System(system::Command),
+    System(commands::system::Command),
     /// Display system-wide information
-    Info(system::FormatArgs),
+    Info(commands::system::FormatArgs),
     /// Show the version of client and daemon
-    Version(system::FormatArgs),
+    Version(commands::system::FormatArgs),
     /// Get real time events from the node and, on a manager, from the swarm
-    Events(system::EventsArgs),
+    Events(commands::system::EventsArgs),
     /// Take over the swarm, images, volumes and containers of Docker's engine on this machine
-    Migrate(Box<migrate::Args>),
+    Migrate(Box<commands::migrate::Args>),
     /// Run a node
-    Daemon(daemon::Args),
+    Daemon(commands::daemon::Args),
     /// Check whether this machine can be a node
-    Doctor(doctor::Args),
+    Doctor(commands::doctor::Args),
     /// Run test clusters with several nodes on this machine
     #[command(subcommand)]
-    Lab(lab::Args),
+    Lab(commands::lab::Args),
     /// Replace the program of all nodes, one after the other
-    Upgrade(upgrade::Args),
+    Upgrade(commands::upgrade::Args),
     /// Write the completion script for a shell
     Completion {
         /// The shell
@@ -202,32 +165,32 @@ enum Command {
     },
     /// End the containers and networks that a stopped daemon has left; used when Skep is removed
     #[command(hide = true)]
-    Halt(daemon::Args),
+    Halt(commands::daemon::Args),
     /// List containers
     #[command(hide = true)]
-    Ps(container::LsArgs),
+    Ps(commands::container::LsArgs),
     #[command(flatten)]
-    ImageShort(image::Short),
+    ImageShort(commands::image::Short),
     /// Remove one or more images
     #[command(hide = true)]
-    Rmi(image::RmArgs),
+    Rmi(commands::image::RmArgs),
     /// Display detailed information on objects of any kind
-    Inspect(system::InspectArgs),
+    Inspect(commands::system::InspectArgs),
     /// List images
     #[command(hide = true)]
-    Images(image::LsArgs),
+    Images(commands::image::LsArgs),
     /// Fetch the logs of a container
     #[command(hide = true)]
-    Logs(container::LogsArgs),
+    Logs(commands::container::LogsArgs),
     /// Load images from an archive
     #[command(hide = true)]
-    Load(image::LoadArgs),
+    Load(commands::image::LoadArgs),
     /// Download an image from a registry
-    Pull(registry::PullArgs),
+    Pull(commands::image::registry::PullArgs),
     /// Upload an image to a registry
-    Push(registry::PushArgs),
+    Push(commands::image::registry::PushArgs),
     /// Log in to a registry
-    Login(registry::LoginArgs),
+    Login(commands::image::registry::LoginArgs),
     /// Log out from a registry
     Logout {
         /// Registry; without one, Docker Hub
@@ -235,7 +198,7 @@ enum Command {
         server: String,
     },
     /// Search Docker Hub for images
-    Search(registry::SearchArgs),
+    Search(commands::image::registry::SearchArgs),
     /// Supervise one container; used by the daemon
     #[command(hide = true)]
     Shim,
@@ -265,11 +228,11 @@ fn main() -> ExitCode {
     }
     // Commands that enter namespaces also need a single-threaded process.
     let arguments: Vec<String> = std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
-    if let Some(done) = lab::helper(&arguments) {
+    if let Some(done) = commands::lab::helper(&arguments) {
         return match done {
             Ok(code) => ExitCode::from(code),
             Err(error) => {
-                output::note(format!("Error: {}", output::error_text(&error)));
+                ui::output::note(format!("Error: {}", ui::output::error_text(&error)));
                 ExitCode::FAILURE
             }
         };
@@ -278,11 +241,11 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let code = if error.use_stderr() { USAGE_ERROR } else { 0 };
-            match missing::hint(&error, &arguments) {
-                Some(error) => output::note(format!("Error: {error}")),
+            match ui::missing::hint(&error, &arguments) {
+                Some(error) => ui::output::note(format!("Error: {error}")),
                 None if error.kind() == ErrorKind::ValueValidation => {
                     let text = error.to_string().replace("invalid digit found in string", "give a whole number");
-                    output::note(text.trim_end());
+                    ui::output::note(text.trim_end());
                 }
                 None => drop(error.print()),
             }
@@ -293,8 +256,8 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) if broken_pipe(&error) => ExitCode::from(141),
         Err(error) => {
-            output::note(format!("Error: {}", output::error_text(&error)));
-            ExitCode::from(progress::Outcome::of(&error) as u8)
+            ui::output::note(format!("Error: {}", ui::output::error_text(&error)));
+            ExitCode::from(ui::progress::Outcome::of(&error) as u8)
         }
     }
 }
@@ -313,12 +276,12 @@ fn broken_pipe(error: &anyhow::Error) -> bool {
 
 fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
-        Command::Daemon(args) => daemon::run(args),
-        Command::Lab(args) => lab::run(args),
+        Command::Daemon(args) => commands::daemon::run(args),
+        Command::Lab(args) => commands::lab::run(args),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut script);
-            output::raw(&script)?;
+            ui::output::raw(&script)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Manual { directory } => {
@@ -326,9 +289,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 .with_context(|| format!("the manual pages can't be written to {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Doctor(args) => doctor::run(args),
-        Command::Halt(args) => daemon::halt(args).map(|()| ExitCode::SUCCESS),
-        Command::Context(command) => context::run(command).map(|()| ExitCode::SUCCESS),
+        Command::Doctor(args) => commands::doctor::run(args),
+        Command::Halt(args) => commands::daemon::halt(args).map(|()| ExitCode::SUCCESS),
+        Command::Context(command) => commands::context::run(command).map(|()| ExitCode::SUCCESS),
         Command::Shim => Ok(ExitCode::FAILURE),
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         command => {
@@ -342,38 +305,38 @@ fn run(cli: Cli) -> Result<ExitCode> {
 /// Runs a command that needs a node.
 async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
     match command {
-        Command::Swarm(command) => swarm::run(client, command).await?,
-        Command::Node(command) => node::run(client, command).await?,
-        Command::Service(command) => return service::run(client, *command).await,
-        Command::Status { all, name } => status::run(client, name.as_deref(), all).await?,
-        Command::Stack(command) => stack::run(client, command).await?,
-        Command::Migrate(args) => migrate::run(client, *args).await?,
-        Command::Task(command) => task::run(client, command).await?,
-        Command::Network(command) => network::run(client, command).await?,
-        Command::Image(command) => image::run(client, command).await?,
-        Command::Build(args) => build::run(client, *args).await?,
-        Command::Container(command) => return container::run(client, command).await,
-        Command::Lifecycle(command) => return lifecycle::run(client, command).await,
-        Command::Volume(command) => volume::run(client, command).await?,
-        Command::Secret(command) => secret::run(client, "secret", command).await?,
-        Command::Config(command) => secret::run(client, "config", command).await?,
-        Command::System(command) => return system::run(client, command).await,
-        Command::Upgrade(args) => upgrade::run(client, args).await?,
-        Command::Info(args) => system::info(client, args).await?,
-        Command::Version(args) => system::version(client, args).await?,
-        Command::Events(args) => system::events(client, args).await?,
-        Command::Ps(args) => container::ls(client, args).await?,
-        Command::ImageShort(command) => image::short(client, command).await?,
-        Command::Rmi(args) => image::rm(client, &args).await?,
-        Command::Inspect(args) => system::inspect(client, args).await?,
-        Command::Images(args) => image::ls(client, args).await?,
-        Command::Logs(args) => container::logs(client, args).await?,
-        Command::Load(args) => image::load(client, args).await?,
-        Command::Pull(args) => registry::pull(client, args).await?,
-        Command::Push(args) => registry::push(client, args).await?,
-        Command::Login(args) => registry::login(client, args).await?,
-        Command::Logout { server } => registry::logout(&server)?,
-        Command::Search(args) => registry::search(client, args).await?,
+        Command::Swarm(command) => commands::swarm::run(client, command).await?,
+        Command::Node(command) => commands::node::run(client, command).await?,
+        Command::Service(command) => return commands::service::run(client, *command).await,
+        Command::Status { all, name } => commands::status::run(client, name.as_deref(), all).await?,
+        Command::Stack(command) => commands::stack::run(client, command).await?,
+        Command::Migrate(args) => commands::migrate::run(client, *args).await?,
+        Command::Task(command) => commands::task::run(client, command).await?,
+        Command::Network(command) => commands::network::run(client, command).await?,
+        Command::Image(command) => commands::image::run(client, command).await?,
+        Command::Build(args) => commands::build::run(client, *args).await?,
+        Command::Container(command) => return commands::container::run(client, command).await,
+        Command::Lifecycle(command) => return commands::container::lifecycle::run(client, command).await,
+        Command::Volume(command) => commands::volume::run(client, command).await?,
+        Command::Secret(command) => commands::secret::run(client, "secret", command).await?,
+        Command::Config(command) => commands::secret::run(client, "config", command).await?,
+        Command::System(command) => return commands::system::run(client, command).await,
+        Command::Upgrade(args) => commands::upgrade::run(client, args).await?,
+        Command::Info(args) => commands::system::info(client, args).await?,
+        Command::Version(args) => commands::system::version(client, args).await?,
+        Command::Events(args) => commands::system::events(client, args).await?,
+        Command::Ps(args) => commands::container::ls(client, args).await?,
+        Command::ImageShort(command) => commands::image::short(client, command).await?,
+        Command::Rmi(args) => commands::image::rm(client, &args).await?,
+        Command::Inspect(args) => commands::system::inspect(client, args).await?,
+        Command::Images(args) => commands::image::ls(client, args).await?,
+        Command::Logs(args) => commands::container::logs(client, args).await?,
+        Command::Load(args) => commands::image::load(client, args).await?,
+        Command::Pull(args) => commands::image::registry::pull(client, args).await?,
+        Command::Push(args) => commands::image::registry::push(client, args).await?,
+        Command::Login(args) => commands::image::registry::login(client, args).await?,
+        Command::Logout { server } => commands::image::registry::logout(&server)?,
+        Command::Search(args) => commands::image::registry::search(client, args).await?,
         Command::Daemon(_) | Command::Doctor(_) | Command::Halt(_) | Command::Lab(_) | Command::Context(_) => {}
         Command::Completion { .. } | Command::Manual { .. } => {}
         Command::Shim | Command::Tunnel { .. } => {}
@@ -428,7 +391,7 @@ mod tests {
             ("skep service ls --nothing", None),
         ] {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let hint = command_line(&words).err().and_then(|error| missing::hint(&error, &words));
+            let hint = command_line(&words).err().and_then(|error| ui::missing::hint(&error, &words));
             assert_eq!(hint.is_some(), part.is_some(), "{line}: {hint:?}");
             assert!(
                 part.is_none_or(|part| hint.as_ref().is_some_and(|hint| hint.hint.contains(part))),

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use skep_common::frames::{self, Output};
 
-use crate::output;
+use crate::ui::output;
 
 /// The output stream of a part of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,8 @@ use skep_runtime::{Runtime, State};
 use skep_worker::netdrv;
 
 use crate::config::{self, Options};
-use crate::{lock, node};
+use crate::data_dir::lock;
+use crate::node;
 
 /// How long containers may take to end after their stop signal: the default of `docker stop`.
 const GRACE: Duration = Duration::from_secs(10);

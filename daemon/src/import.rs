@@ -17,8 +17,8 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::addresses;
+use crate::data_dir::swarm_record;
 use crate::new_cluster::{self, NewCluster, put};
-use crate::swarm_record;
 
 /// A new cluster with the objects of another one.
 pub(crate) struct Imported {
@@ -36,7 +36,7 @@ const EXPECTED: &str = "known from the former swarm; it gets this id and its lab
 /// # Errors
 /// The swarm can't be taken over at all.
 pub fn review(body: Value) -> Result<Vec<Refused>, ApiError> {
-    let import = skep_api::import::read(body).map_err(ApiError::bad_request)?;
+    let import = skep_api::swarm::import::read(body).map_err(ApiError::bad_request)?;
     let description = NodeDescription { networks: addresses::subnets(), ..NodeDescription::default() };
     plan(import, description, "127.0.0.1:2377", &mut skep_proto::id::new).map(|imported| imported.refused)
 }
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn objects_keep_their_ids_and_unsupported_ones_are_named() {
         let root = RootCa::create(SystemTime::now()).unwrap();
-        let import = skep_api::import::read(body(&root)).unwrap();
+        let import = skep_api::swarm::import::read(body(&root)).unwrap();
         let imported = plan(import, NodeDescription::default(), "192.0.2.1:2377", &mut skep_proto::id::new).unwrap();
         let refused: Vec<&str> = imported.refused.iter().map(|refused| refused.name.as_str()).collect();
         assert_eq!(refused, ["plugin", "lost", "web"], "{:?}", imported.refused);
@@ -251,12 +251,12 @@ mod tests {
         let root = RootCa::create(SystemTime::now()).unwrap();
         let mut body = body(&root);
         body["Secrets"][0]["Spec"]["Driver"] = json!({ "Name": "vault" });
-        let import = skep_api::import::read(body.clone()).unwrap();
+        let import = skep_api::swarm::import::read(body.clone()).unwrap();
         assert_eq!((import.refused[0].name.as_str(), import.refused.len()), ("password", 2));
         assert!(!format!("{import:?}").contains("PRIVATE"));
         body["Swarm"]["RootCA"]["Key"] = json!(7);
         assert_eq!(
-            skep_api::import::read(body).err().as_deref(),
+            skep_api::swarm::import::read(body).err().as_deref(),
             Some("the request's body has a field with a wrong type")
         );
     }

@@ -5,37 +5,24 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
-mod api_socket;
 pub mod backup;
-mod caller;
-mod clock_server;
 pub mod config;
-mod disk_version;
-mod docker_paths;
+mod data_dir;
 pub mod doctor;
-mod engine_server;
 mod facilities;
 pub mod halt;
-mod host_dns;
-mod host_info;
+mod host;
 pub mod identity;
 mod image_cleaner;
-mod image_server;
 mod import;
-mod introduction_server;
-mod lock;
+mod listeners;
 mod logging;
-mod manager_check;
 mod member;
 mod new_cluster;
 mod node;
 pub mod pem;
-mod port_server;
 mod program;
-mod seal;
-mod subordinate_ids;
-mod swarm_record;
-mod tls_listener;
+mod servers;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,8 +38,8 @@ pub use import::review as review_import;
 pub use program::{RESTART_STATUS, version};
 pub use skep_doctor::{Finding, Severity};
 
-use docker_paths::DockerPaths;
 use facilities::{ClusterFacility, InfoFacility, LogsFacility};
+use host::docker_paths::DockerPaths;
 use node::Node;
 use program::ProgramFile;
 use skep_api::{Api, EventHub, Images, Swarm, UsageHistory, routes};
@@ -85,8 +72,8 @@ pub enum Ended {
 pub fn run(options: Options) -> Result<Ended> {
     let config = config::load(&options)?;
     let level = logging::init(config.log.format, &config.log.level)?;
-    let lock = lock::take(&config.data_dir, LOCK_TIMEOUT)?;
-    disk_version::check(&config.data_dir, skep_proto::formats::DISK)?;
+    let lock = data_dir::lock::take(&config.data_dir, LOCK_TIMEOUT)?;
+    data_dir::disk_version::check(&config.data_dir, skep_proto::formats::DISK)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("the Tokio runtime can't be started")?;
     let result = runtime.block_on(serve(config, options, level));
@@ -115,7 +102,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let checked = config.clone();
     servers.spawn_blocking(move || doctor::log(&checked));
     let (running, events) = (config.clone(), EventHub::new());
-    let (engine_server, managers) = engine_server::queue();
+    let (engine_server, managers) = servers::engine::queue();
     let node = Node::open(config, Arc::new(facilities::EventsFacility(Arc::clone(&events))), engine_server)?;
     let reload = Reload { options, running, level, node: Arc::clone(&node), events: Arc::clone(&events) };
     // Recover before the API is served: otherwise, running containers would be listed as created.
@@ -137,10 +124,12 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let api = local_api.forwarding(engine.clone(), cluster, node.config().api.list_all_containers);
     // Clients can connect at once. Their requests wait until this is cancelled.
     let loaded = stop.child_token();
-    let mut kept = api_socket::KeptSockets::take();
+    let mut kept = listeners::api_socket::KeptSockets::take();
     for path in &sockets {
-        servers
-            .spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), kept.listen(path)?, caller::local_user)));
+        servers.spawn(when_loaded(
+            loaded.clone(),
+            skep_api::serve(api.clone(), kept.listen(path)?, listeners::caller::local_user),
+        ));
     }
     let docker_paths = node.config().docker_paths.as_deref();
     let socket = sockets.first().map(PathBuf::as_path);
@@ -148,8 +137,11 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     // The socket files are new, unless systemd has kept the sockets.
     engine.renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {
-        let listener = tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
-        servers.spawn(when_loaded(loaded.clone(), skep_api::serve(api.clone(), listener, caller::certificate_name)));
+        let listener = listeners::tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
+        servers.spawn(when_loaded(
+            loaded.clone(),
+            skep_api::serve(api.clone(), listener, listeners::caller::certificate_name),
+        ));
     }
     // Managers forward only requests about this node, so their connections need no user name and no forwarding.
     servers.spawn(skep_api::serve(local_api, managers, |_| String::new()));
@@ -157,7 +149,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(skep_api::follow_cluster(swarm, events));
     let cleaner = image_cleaner::run(node.config().images, Arc::clone(&node), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
-    let dns = host_dns::follow(engine.clone(), node.config().dns.clone());
+    let dns = host::dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
     servers.spawn(backups.clone().follow_schedules());
     servers.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&node).follow_addresses()));

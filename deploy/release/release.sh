@@ -163,7 +163,7 @@ for arch in $archs; do
     cp "$parts/sbom.cdx.json" "$dist/skep-$version-linux-$arch.cdx.json"
     for format in $formats; do "pack_$format" "$arch"; done
 done
-sed "s|^releases=.*|releases=\${SKEP_RELEASES:-${RELEASES:-}}|" deploy/install.sh > "$dist/install.sh"
+sed "s|^releases=.*|releases=\${SKEP_RELEASES:-${RELEASES:-}}|" deploy/release/install.sh > "$dist/install.sh"
 chmod 755 "$dist/install.sh"
 ( cd "$dist" && sha256sum -- * > SHA256SUMS )
 rm -rf "$work"/archive-* "$work"/deb-* "$work"/rpm*

@@ -1,4 +1,4 @@
-//! Compares this manager's clock with those of other nodes. [`skep_plan::clocks`] decides which one is right.
+//! Compares this manager's clock with those of other nodes. [`skep_plan::cluster::clocks`] decides which one is right.
 //!
 //! A manager whose clock is wrong transfers leadership. It uses the time of the majority for certificates, so that it stays a
 //! working member. The monotonic clock advances the readings, so a jump of the wall clock is noticed without a call.
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant, SystemTime};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use skep_common::timer;
-use skep_plan::clocks::{Verdict, agree, judge};
+use skep_plan::cluster::clocks::{Verdict, agree, judge};
 use skep_proto::v1::{Node, NodeState, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::Control;
-use crate::silent_nodes::NODE_PORT;
+use crate::nodes::silent_nodes::NODE_PORT;
 
 /// How often the own clock is checked for a jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 mod action;
-mod announcement;
 pub mod backup;
 pub mod ca;
 pub mod clocks;
@@ -15,18 +14,13 @@ pub mod dispatch;
 mod force_new_cluster;
 mod images;
 mod leader;
-mod leader_channel;
-pub mod liveness;
-mod log_queue;
 pub mod logs;
-mod node_registry;
+pub mod nodes;
 mod outdated;
 pub mod peer;
 pub mod peers;
 pub mod raft;
 mod raft_auth;
-mod reports;
-mod silent_nodes;
 pub mod store;
 pub mod successor;
 #[cfg(test)]
@@ -50,12 +44,12 @@ use tonic::service::{Interceptor as _, Routes};
 
 use control::Control;
 use dispatch::{Dispatcher, DispatcherService, heartbeat, relay};
-use leader_channel::LeaderChannel;
-use liveness::Liveness;
+use leader::channel::LeaderChannel;
+use nodes::liveness::Liveness;
+use nodes::reports::ReportHandler;
 use peer::{CallerCheck, Callers};
 use peers::PeersService;
 use raft::{Dialer, Raft};
-use reports::ReportHandler;
 use store::Store;
 
 /// Size limit for messages between nodes. The largest are assignments of nodes with many tasks, and lists of services.
@@ -447,13 +441,13 @@ impl Manager {
         if cluster.is_some_and(|cluster| cluster.generation_base > leader.generation_base)
             && let Ok(address) = leader.address.parse::<std::net::SocketAddr>()
         {
-            announcement::announce_at(&self.control, Some(node_id), address.ip()).await;
+            nodes::announcement::announce_at(&self.control, Some(node_id), address.ip()).await;
         }
     }
 
     /// Proofs that this manager has the cluster's state, each with its Raft id; see [`ca::has_state`]. Empty until it has joined.
     pub fn proofs(&self) -> Vec<(u64, Vec<u8>)> {
-        let requests = announcement::requests(&self.control).unwrap_or_default();
+        let requests = nodes::announcement::requests(&self.control).unwrap_or_default();
         requests.into_iter().map(|request| (request.raft_id, request.proof.to_vec())).collect()
     }
 
@@ -481,7 +475,7 @@ impl Manager {
         let peers = PeersServer::new(peers).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let members = raft_auth::MemberAuthorizer::new(Arc::clone(&self.store), Arc::clone(&self.control.dialer));
         let raft = self.raft.service(Arc::new(members));
-        let ca = ca::service(Arc::new(node_registry::ReplicatedRegistry(self.control.clone())));
+        let ca = ca::service(Arc::new(nodes::node_registry::ReplicatedRegistry(self.control.clone())));
         // Callers are checked before their message is read, so that a refused one can't use much memory.
         let caller_check = |callers| CallerCheck { store: Arc::clone(&self.store), callers };
         let mut raft_check = caller_check(Callers::Managers);

@@ -3,7 +3,7 @@
 //! The entry that raises the cluster's wire version comes before all entries with newer fields. A manager that reads it applies no
 //! further entry and writes no snapshot. It can't lead either, because a leader first applies its whole log.
 
-use skep_plan::wire_version;
+use skep_plan::cluster::wire_version;
 use skep_proto::formats;
 use skep_state::State;
 

@@ -5,7 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_plan::{validate, wire_version};
+use skep_plan::cluster::wire_version;
+use skep_plan::validate;
 use skep_proto::v1::action::Kind;
 use skep_proto::v1::{
     Action, Empty, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LocateImageResponse, LogBatch, ManagerInfo,
@@ -17,10 +18,10 @@ use tonic::{Request, Response, Status};
 use crate::control::{Control, invalid, now_ns, raft_error, store_error};
 use crate::dispatch::Dispatcher;
 use crate::images::Images;
+use crate::nodes::reports::ReportHandler;
+use crate::nodes::silent_nodes;
 use crate::peer::require_manager;
 use crate::raft;
-use crate::reports::ReportHandler;
-use crate::silent_nodes;
 use crate::store;
 
 /// The error message of a manager that does not lead.

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::BoxFuture;
 use http::HeaderValue;
+use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use skep_proto::v1::Node;
 use tonic::transport::Channel;
@@ -50,7 +51,7 @@ impl raft::Dialer for ProvingDialer {
     fn proof(&self) -> Option<HeaderValue> {
         let cluster = self.store.view().state.cluster()?;
         let root = cluster.root_ca.as_ref()?;
-        let mut last = self.proof.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.proof.lock();
         if let Some((_, proof)) = last.as_ref().filter(|(made_for, _)| *made_for == root.certificate_pem) {
             return Some(proof.clone());
         }
@@ -105,7 +106,7 @@ impl MemberAuthorizer {
 
     fn is_proven(&self, node_id: &str, raft_id: u64, proof: &HeaderValue) -> bool {
         let cluster = self.store.view().state.cluster().unwrap_or_default();
-        let mut accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accepted = self.accepted.lock();
         if accepted.ca_version != cluster.ca_version || accepted.proofs.len() >= MAX_CACHED_PROOFS {
             *accepted = Accepted { ca_version: cluster.ca_version, ..Accepted::default() };
         }

@@ -3,9 +3,10 @@
 //! Raft orders the commands, and `skep-state` applies them. Readers get a [`View`]: a snapshot of the tables that never
 //! changes.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use prost::Message;
 use skep_proto::v1::{Action, Command, CommandReply, Refusal, RefusalReason};
 use skep_state::{Change, State};
@@ -60,7 +61,7 @@ impl Default for Store {
 impl Store {
     /// The current state. Cheap: the tables are shared, not copied.
     pub fn view(&self) -> View {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// Wakes after each applied command, and has its index.
@@ -71,7 +72,7 @@ impl Store {
     /// The changes from now on, in order. A reader that is too slow gets `Lagged`. The stream ends when this manager
     /// restores a snapshot of another one, because the changes before the snapshot are unknown.
     pub fn events(&self) -> broadcast::Receiver<Applied> {
-        self.events.read().unwrap_or_else(PoisonError::into_inner).subscribe()
+        self.events.read().subscribe()
     }
 }
 
@@ -91,7 +92,7 @@ impl raft::StateMachine for Store {
             }
         };
         let (reply, changes) = {
-            let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.current.write();
             let outcome = current.state.apply(index, &command);
             outdated::check(&current.state)?;
             current.index = index;
@@ -101,7 +102,7 @@ impl raft::StateMachine for Store {
         if !changes.is_empty() {
             let applied = Applied { index, at_ns: command.at_ns, changes: Arc::new(changes) };
             // Fails if there is no reader.
-            let _ = self.events.read().unwrap_or_else(PoisonError::into_inner).send(applied);
+            let _ = self.events.read().send(applied);
         }
         Ok(reply.encode_to_vec())
     }
@@ -114,8 +115,8 @@ impl raft::StateMachine for Store {
     fn restore(&self, snapshot: &mut dyn std::io::Read) -> std::io::Result<()> {
         let (index, state) = State::decode_snapshot(snapshot).map_err(std::io::Error::other)?;
         outdated::check(&state)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = View { index, state };
-        *self.events.write().unwrap_or_else(PoisonError::into_inner) = broadcast::Sender::new(EVENT_BACKLOG);
+        *self.current.write() = View { index, state };
+        *self.events.write() = broadcast::Sender::new(EVENT_BACKLOG);
         self.applied.send_replace(index);
         Ok(())
     }

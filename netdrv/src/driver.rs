@@ -2,9 +2,10 @@
 //! the kernel reports changes, or a timer expires.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{Balancing, Desired};
@@ -128,7 +129,7 @@ impl Driver {
 
     /// Stops the loop. The kernel's state and the processes are kept, so containers keep their connections and names.
     pub async fn stop(self) {
-        let task = self.inner.task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let task = self.inner.task.lock().take();
         // An error means that the loop has already stopped.
         let _ = self.inner.requests.send(DriverRequest::Stop).await;
         if let Some(mut task) = task

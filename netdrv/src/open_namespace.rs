@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::link::{self, Handle, Link};
 use skep_net_kernel::nft::{self, Batch};
@@ -130,7 +131,7 @@ impl OpenNamespace {
     ) -> Result<T> {
         let nft = self.nft.clone();
         // A panic leaves the socket in the same state as an error.
-        let result = spawn_blocking(move || work(&mut nft.lock().unwrap_or_else(PoisonError::into_inner))).await?;
+        let result = spawn_blocking(move || work(&mut nft.lock())).await?;
         Ok(result?)
     }
 

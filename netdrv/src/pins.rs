@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use skep_net_kernel::link::{Handle, absent_is_fine};
 use skep_net_kernel::ns::{self, Namespace};
 use tokio::task::spawn_blocking;
@@ -81,7 +82,7 @@ impl Opening {
 
     /// A panic can't leave the set in an invalid state.
     fn ids(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 
 /// Whether [`shift`] works on this machine. Prints `UNTESTED` if not.
 #[expect(clippy::print_stdout, reason = "tells what a test leaves out")]

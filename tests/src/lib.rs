@@ -13,13 +13,14 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use skep_deploy::lab::layout::OUTSIDE;
-use skep_deploy::lab::{Lab, Plan, Stage, leftovers};
+use parking_lot::{Mutex, MutexGuard};
+use skep_lab::layout::OUTSIDE;
+use skep_lab::{Lab, Plan, Stage, leftovers};
 
 /// The longest that any expected change may take. Long, because it only limits failures.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -38,7 +39,7 @@ pub struct ClusterPermit {
 impl ClusterPermit {
     /// Waits for the permission. A failed test releases it as well.
     pub fn wait() -> Rc<Self> {
-        Rc::new(Self { _guard: CLUSTERS.lock().unwrap_or_else(PoisonError::into_inner) })
+        Rc::new(Self { _guard: CLUSTERS.lock() })
     }
 }
 
@@ -343,7 +344,7 @@ pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T
 
 /// Like [`eventually`], with the given time limit and interval between attempts.
 pub fn retry<T>(limit: Duration, interval: Duration, what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    skep_deploy::lab::poll(limit, interval, attempt).with_context(|| format!("{what}: not within {limit:?}"))
+    skep_lab::poll(limit, interval, attempt).with_context(|| format!("{what}: not within {limit:?}"))
 }
 
 /// Continuous requests in the background.

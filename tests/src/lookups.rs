@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 use skep_net_kernel::ns::Namespace;
 
 use crate::{DEADLINE, eventually};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Result, bail};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 
 use crate::{api, eventually};
 

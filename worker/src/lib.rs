@@ -29,8 +29,8 @@ mod translate;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
@@ -117,7 +117,7 @@ struct Inner {
     description: NodeDescription,
     allowed: Vec<Permission>,
     /// The file with the stored assignments; `None` once the node leaves its swarm.
-    file: Arc<std::sync::Mutex<Option<PathBuf>>>,
+    file: Arc<parking_lot::Mutex<Option<PathBuf>>>,
     assigned: watch::Sender<Arc<Assignments>>,
     link: ManagerSession,
     removed_nodes: RemovedNodes,
@@ -186,7 +186,7 @@ impl Worker {
     pub fn start(config: Config, engine: Engine, connector: Arc<dyn Connector>) -> Self {
         let file = config.run_dir.join(ASSIGNMENTS);
         let unconfirmed = load_assignments(&file);
-        let file = Arc::new(std::sync::Mutex::new(Some(file)));
+        let file = Arc::new(parking_lot::Mutex::new(Some(file)));
         let assigned = watch::Sender::new(Arc::new(unconfirmed));
         let statuses = Arc::new(Statuses::default());
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
@@ -444,7 +444,7 @@ impl Worker {
         self.0.background.tasks.wait().await;
         let assignments = self.assignments();
         // Taking the path prevents an earlier write, which may still wait for its thread, from overwriting this one.
-        if let Some(path) = self.0.file.lock().unwrap_or_else(PoisonError::into_inner).take()
+        if let Some(path) = self.0.file.lock().take()
             && assignments.generation > 0
             && let Err(error) = save_assignments(&path, &assignments)
         {
@@ -476,7 +476,7 @@ impl Worker {
         let mut applied = self.0.applied.clone();
         let cut_off = applied.wait_for(|generation| *generation == after_leaving.generation);
         self.0.assigned.send_replace(Arc::clone(&after_leaving));
-        let file = self.0.file.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let file = self.0.file.lock().take();
         if let Some(file) = file {
             let _ = std::fs::remove_file(file);
         }

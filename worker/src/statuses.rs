@@ -1,8 +1,8 @@
 //! The statuses of this node's tasks. Stores the latest status of each task, and which of them must still be reported.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use skep_proto::v1::{TaskState, TaskStatus, TaskStatusReport};
 use tokio::sync::watch;
 
@@ -28,7 +28,7 @@ impl Default for Statuses {
 impl Statuses {
     /// Stores the status of a task. Does nothing if it hasn't changed.
     pub(crate) fn set(&self, task_id: &str, status: TaskStatus) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let same = state.latest.get(task_id).is_some_and(|old| {
             old.state == status.state
                 && old.message == status.message
@@ -47,19 +47,19 @@ impl Statuses {
 
     /// The latest status of a task.
     pub(crate) fn get(&self, task_id: &str) -> Option<TaskStatus> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).latest.get(task_id).cloned()
+        self.state.lock().latest.get(task_id).cloned()
     }
 
     /// Removes a task that the managers have removed.
     pub(crate) fn forget(&self, task_id: &str) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.latest.remove(task_id);
         state.unsent.remove(task_id);
     }
 
     /// Marks all statuses as unreported, for a new session.
     pub(crate) fn report_all(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.unsent = state.latest.keys().cloned().collect();
         drop(state);
         self.changes.send_modify(|n| *n += 1);
@@ -68,7 +68,7 @@ impl Statuses {
     /// Returns up to `limit` unreported statuses, and marks them as reported. If sending fails, call
     /// [`Statuses::report_all`].
     pub(crate) fn take(&self, limit: usize) -> Vec<TaskStatusReport> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let ids: Vec<String> = state.unsent.iter().take(limit).cloned().collect();
         ids.into_iter()
             .filter_map(|task_id| {
@@ -86,7 +86,7 @@ impl Statuses {
     }
 
     fn is_any_starting(&self) -> bool {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         state.latest.values().any(|status| status.state() < TaskState::Running)
     }
 

@@ -2,9 +2,10 @@
 //! credentials for registries are not stored.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use skep_common::{file, record};
 use skep_proto::v1::AssignmentChange;
@@ -55,7 +56,7 @@ pub(crate) async fn save_changes(file: Arc<Mutex<Option<PathBuf>>>, mut assigned
         let (file, current) = (Arc::clone(&file), Arc::clone(&assigned.borrow_and_update()));
         let written = tokio::task::spawn_blocking(move || {
             // Locked during the write, so that no write can follow the removal of the file.
-            let file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let file = file.lock();
             let Some(path) = file.as_deref() else { return };
             if let Err(error) = save_assignments(path, &current) {
                 tracing::warn!(error = %error, file = %path.display(), "the assignments can't be stored for a restart of the daemon");

@@ -14,7 +14,6 @@ use skep_common::Hinted;
 use skep_engine::{Engine, Error};
 use skep_proto::v1;
 
-use super::body::JsonBody;
 use super::containers::{Container, Containers};
 use super::convert::local_container;
 use super::convert::network::{
@@ -23,10 +22,12 @@ use super::convert::network::{
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
 use super::facilities::Control;
-use super::filters::Filters;
-use super::params::{Params, Path};
-use super::warning::with_warning;
-use super::{ApiError, EventHub, Swarm, clock, events};
+use super::{ApiError, EventHub, Swarm, events};
+use crate::protocol::body::JsonBody;
+use crate::protocol::clock;
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
+use crate::protocol::warning::with_warning;
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 

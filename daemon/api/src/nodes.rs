@@ -8,10 +8,10 @@ use http::StatusCode;
 use serde_json::Value;
 use skep_proto::v1;
 
-use super::body::JsonBody;
-use super::filters::Filters;
-use super::params::{Params, Path};
 use super::{ApiError, Swarm, convert};
+use crate::protocol::body::JsonBody;
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
 

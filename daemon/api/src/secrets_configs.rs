@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use skep_common::versions::VERSION_OF_LABEL;
 use skep_proto::v1;
 
-use super::body::JsonBody;
 use super::convert::secret as convert;
-use super::filters::Filters;
-use super::params::{Params, Path};
 use super::serve::Caller;
 use super::{ApiError, Swarm};
+use crate::protocol::body::JsonBody;
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
 
 const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 

@@ -21,9 +21,11 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use super::facilities::OtherNodes;
-use super::json::UnknownFields;
-use super::request_line::Escaping;
-use super::{forward, negotiate, unsupported};
+use super::forward;
+use crate::protocol::json::UnknownFields;
+use crate::protocol::negotiate;
+use crate::protocol::request_line::Escaping;
+use crate::system::unsupported;
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,14 +8,15 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::Value;
-use skep_plan::update;
+use skep_plan::orchestrate::update;
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
 
 use super::facilities::{Control, TaskLogs};
-use super::filters::Filters;
-use super::params::{Params, Path};
-use super::{ApiError, ApiVersion, Swarm, convert, logs, networks, nodes};
+use super::{ApiError, ApiVersion, Swarm, convert, networks, nodes};
+use crate::containers::logs;
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
 
 const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "label", "runtime", "_up-to-date"];
 /// The label with the name of a service's stack.

@@ -1,5 +1,5 @@
 //! Tests of the Engine API over a unix socket, with an in-memory node. The routes that need a container engine are tested
-//! with a daemon, in `tests/tests/clusters/api.rs`.
+//! with a daemon, in `tests/tests/clusters/engine/api.rs`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod api_fake;

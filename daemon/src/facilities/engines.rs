@@ -11,9 +11,9 @@ use skep_proto::v1::{self, Task, TaskState};
 use skep_state::FindError;
 use skep_worker::images::PORT;
 
-use crate::engine_server;
 use crate::identity::{self, Dialer};
 use crate::node::Node;
+use crate::servers::engine as engine_server;
 
 /// How long the kernel of another node may take to accept a connection. Users learn within a second that a node can't be reached, and
 /// a second attempt still succeeds with a round trip of 600 ms.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
+use crate::addresses;
+use crate::host::docker_paths;
 use crate::node::Node;
-use crate::{addresses, docker_paths};
 use skep_api::ApiError;
 use skep_api::facilities::{Counts, GatewayFacts, NodeFacts, NodeInfo, Software};
 

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The most connections, in total and from one address.
@@ -54,7 +55,7 @@ impl ConnectionSlots {
     pub(super) fn take(&self, address: IpAddr) -> ConnectionSlot {
         let evicted = CancellationToken::new();
         let connection = SlotEntry { origin: origin(address), is_active: false, evicted: evicted.clone() };
-        let id = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(connection);
+        let id = self.0.lock().insert(connection);
         ConnectionSlot { slots: self.clone(), id, evicted }
     }
 }
@@ -62,7 +63,7 @@ impl ConnectionSlots {
 impl ConnectionSlot {
     /// Call this when the client has sent data.
     pub(super) fn mark_active(&self) {
-        let mut table = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.slots.0.lock();
         if let Some(connection) = table.connections.get_mut(&self.id) {
             connection.is_active = true;
         }
@@ -76,7 +77,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.0.lock().unwrap_or_else(PoisonError::into_inner).connections.remove(&self.id);
+        self.slots.0.lock().connections.remove(&self.id);
     }
 }
 

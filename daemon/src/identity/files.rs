@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 use super::{Clock, Error, Identity};
-use crate::seal::Seal;
+use crate::data_dir::seal::Seal;
 
 const ROOT_CERTIFICATE: &str = "ca.crt";
 const NODE_CERTIFICATE: &str = "node.crt";

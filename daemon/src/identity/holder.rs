@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::{Clock, Error, Identity};
-use crate::seal::Seal;
+use crate::data_dir::seal::Seal;
 
 /// Holds the current identity and replaces it, in memory and on disk. Clones share the identity.
 #[derive(Debug, Clone)]
@@ -70,7 +71,7 @@ impl Holder {
     /// # Errors
     /// The identity belongs to another node or cluster, or can't be written. The old identity then stays current.
     pub fn replace(&self, identity: Identity) -> Result<(), Error> {
-        let _guard = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.writing.lock();
         let current = self.current();
         let (new, old) = (&identity.subject, &current.subject);
         if new.node_id != old.node_id || new.cluster_id != old.cluster_id {
@@ -85,12 +86,12 @@ impl Holder {
     /// Sets the advertised address of this node's manager and the one to connect to instead, if the machine does not have the first
     /// one: behind NAT, a machine often can't reach itself there.
     pub(crate) fn set_detour(&self, detour: Option<(String, String)>) {
-        *self.0.detour.lock().unwrap_or_else(PoisonError::into_inner) = detour;
+        *self.0.detour.lock() = detour;
     }
 
     /// Where to connect for the manager with this address.
     pub(crate) fn detour(&self, address: &str) -> String {
-        let detour = self.0.detour.lock().unwrap_or_else(PoisonError::into_inner);
+        let detour = self.0.detour.lock();
         detour.as_ref().filter(|(own, _)| own == address).map_or(address, |(_, listen)| listen).to_owned()
     }
 
@@ -101,7 +102,7 @@ impl Holder {
 
     /// Writes the identity to disk again, after a change of [`Holder::seal`].
     pub(crate) fn save_again(&self) -> Result<(), Error> {
-        let _guard = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.writing.lock();
         self.current().save_sealed(&self.0.dir, &self.0.seal)
     }
 

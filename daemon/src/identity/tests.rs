@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::*;
 use crate::config::Tls;
-use crate::tls_listener::TlsListener;
+use crate::listeners::tls_listener::TlsListener;
 
 mod joining;
 mod time;

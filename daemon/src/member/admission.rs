@@ -2,7 +2,7 @@
 //! before the restart. Also announces a new address.
 
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -14,8 +14,8 @@ use super::leave::remove_dir;
 use super::{ManagerStart, Member, RunningManager, start_manager};
 use crate::addresses;
 use crate::config::Config;
+use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::Holder;
-use crate::swarm_record::{self, SwarmRecord};
 
 /// How often a manager checks whether it is in the Raft group.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -110,20 +110,20 @@ impl Member {
         }
         self.stop_manager().await;
         let resumed = resume(&self.config, &self.identity, self.membership(), None, &self.stop).await?;
-        *self.membership.write().unwrap_or_else(PoisonError::into_inner) = resumed.membership;
+        *self.membership.write() = resumed.membership;
         self.set_group_error(|_| resumed.group_error);
-        *self.manager.write().unwrap_or_else(PoisonError::into_inner) = Some(resumed.manager);
+        *self.manager.write() = Some(resumed.manager);
         Ok(())
     }
 
     fn set_group_error(&self, next: impl FnOnce(Option<String>) -> Option<String>) {
-        let mut group_error = self.group_error.write().unwrap_or_else(PoisonError::into_inner);
+        let mut group_error = self.group_error.write();
         *group_error = next(group_error.take());
     }
 
     /// Why this manager is not in the Raft group, for `info`. Empty if there is no problem.
     pub(crate) fn group_error(&self) -> String {
-        self.group_error.read().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
+        self.group_error.read().clone().unwrap_or_default()
     }
 }
 

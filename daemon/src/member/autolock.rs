@@ -8,8 +8,8 @@ use skep_common::timer;
 use skep_manager::Manager;
 
 use super::Member;
-use crate::seal::{self, Key};
-use crate::swarm_record;
+use crate::data_dir::seal::{self, Key};
+use crate::data_dir::swarm_record;
 
 /// How often a worker checks whether it has become a manager, and how often a failed change is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

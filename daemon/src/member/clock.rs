@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::SignedDuration;
 use skep_manager::{Manager, ca, clocks};
-use skep_plan::clocks::{Verdict, agree};
+use skep_plan::cluster::clocks::{Verdict, agree};
 
 use super::Member;
 use crate::identity::{self, Dialer, Holder};

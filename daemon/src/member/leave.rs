@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Member;
 use super::admission::DAMAGED_LOG;
-use crate::swarm_record;
+use crate::data_dir::swarm_record;
 
 /// How long it may take to disconnect the tasks of this node from their networks, and to tell a manager that it leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

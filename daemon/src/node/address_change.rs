@@ -12,8 +12,8 @@ use skep_common::timer;
 
 use super::Node;
 use crate::addresses;
+use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::member::{ManagerStart, Member};
-use crate::swarm_record::{self, SwarmRecord};
 
 /// How often the node checks that it still has its addresses. Managers replace the tasks of a node that is silent for
 /// three seconds.

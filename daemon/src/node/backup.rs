@@ -23,9 +23,9 @@ use tokio::net::TcpStream;
 
 use super::{Node, internal};
 use crate::backup::plan::{self, Chosen, NewManager, RestorePlan, Survey};
+use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Dialer, Identity};
 use crate::member::{self, ManagerStart};
-use crate::swarm_record::{self, SwarmRecord};
 
 /// How long former managers may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

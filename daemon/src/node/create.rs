@@ -13,12 +13,12 @@ use tokio::net::TcpListener;
 
 use super::{Node, internal};
 use crate::addresses::Addresses;
+use crate::data_dir::seal;
+use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Identity};
 use crate::import::{self, Imported};
 use crate::member::{self, ManagerStart};
 use crate::new_cluster::{self, NewCluster};
-use crate::seal;
-use crate::swarm_record::{self, SwarmRecord};
 
 impl Node {
     /// Creates a swarm. Validates the request and binds the port before it writes to the disk.

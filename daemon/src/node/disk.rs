@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 use skep_worker::netdrv;
 
 use crate::config::Config;
+use crate::data_dir::swarm_record;
 use crate::identity::{Clock, Identity};
-use crate::swarm_record;
 use skep_api::facilities::{SwarmFacts, SwarmState};
 
 /// The settings of encrypted networks; `None` if this node has no TUN devices.
@@ -54,7 +54,7 @@ pub(super) fn engine_id(data_dir: &Path) -> Result<String> {
 mod tests {
     use super::*;
     use crate::addresses::{Addresses, Origins};
-    use crate::swarm_record::SwarmRecord;
+    use crate::data_dir::swarm_record::SwarmRecord;
 
     #[test]
     fn a_node_with_a_swarm_record_is_pending_until_its_member_has_started() -> Result<()> {

@@ -4,16 +4,15 @@
 //! Decides whether this node may do so; `skep_manager` does the work. Called by `init`, and at the daemon's start if it stopped
 //! during an earlier attempt.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::Result;
 
 use super::{Node, internal};
 use crate::addresses;
+use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::identity::{Clock, Holder, Identity};
 use crate::member::{self, ManagerStart, Member};
-use crate::swarm_record::{self, SwarmRecord};
 use skep_api::ApiError;
 use skep_api::facilities::Init;
 
@@ -45,7 +44,7 @@ impl Node {
         let membership = old.for_new_cluster(addresses, swarm_record::new_raft_id());
         if let Some(member) = member {
             // Stopped before `swarm.json` is written: the member writes this file too.
-            *self.member.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.member.write() = None;
             member.shutdown().await;
         }
         let started = match swarm_record::save(&self.config.data_dir, &membership) {
@@ -57,7 +56,7 @@ impl Node {
                 "the new cluster could not be created: {error:#}; run `swarm init --force-new-cluster` again, or restart the \
                  daemon"
             );
-            *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = Some(message);
+            *self.swarm_error.write() = Some(message);
         }
         started.map(|()| node_id).map_err(internal)
     }

@@ -2,7 +2,7 @@
 //!
 //! Call [`FormerTasks::release`] before the node enters the next swarm, and before the daemon stops.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -12,7 +12,7 @@ use crate::member::Member;
 
 /// The tasks that are not stopped yet.
 #[derive(Debug, Default)]
-pub(super) struct FormerTasks(std::sync::Mutex<Option<Stopping>>);
+pub(super) struct FormerTasks(parking_lot::Mutex<Option<Stopping>>);
 
 #[derive(Debug)]
 struct Stopping {
@@ -30,13 +30,13 @@ impl FormerTasks {
         self.release().await;
         let released = CancellationToken::new();
         let task = tokio::spawn(stop(released.clone()));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Stopping { released, task });
+        *self.0.lock() = Some(Stopping { released, task });
     }
 
     /// Stops waiting for the remaining tasks. The next worker, in this daemon or after a restart, stops them within the same
     /// grace period.
     pub(super) async fn release(&self) {
-        let stopping = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stopping = self.0.lock().take();
         if let Some(Stopping { released, task }) = stopping {
             released.cancel();
             if let Err(error) = task.await {

@@ -3,7 +3,7 @@
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Node, internal};
 use crate::addresses::{self, Addresses};
+use crate::data_dir::swarm_record;
 use crate::identity::{self, Clock, Identity, JoinError};
 use crate::member::{self, ManagerStart, Withdrawn};
-use crate::swarm_record;
 
 /// How long a client waits for a manager, as with Docker. An attempt that has found one is not interrupted.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -165,7 +165,7 @@ impl Node {
                 Err(JoinFailure::Final(error)) => {
                     let message = error.to_string();
                     tracing::error!(error = message, "this node could not join the swarm");
-                    *self.swarm_error.write().unwrap_or_else(PoisonError::into_inner) = Some(message);
+                    *self.swarm_error.write() = Some(message);
                 }
                 Ok(()) => tracing::info!("this node has joined the swarm"),
             }
@@ -183,7 +183,7 @@ impl Node {
         let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));
         let identity = identity.ok_or_else(stopped)??;
         // From now on, `swarm leave` waits until the node has joined.
-        self.pending_join.write().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(stopped)?;
+        self.pending_join.write().take().ok_or_else(stopped)?;
         let listener = (identity.subject.role == Role::Manager).then_some(listener);
         let membership = self.new_membership(plan.addresses.clone(), swarm_record::new_raft_id(), plan.remotes.clone());
         let node_id = identity.subject.node_id.clone();
@@ -230,11 +230,11 @@ impl Node {
     }
 
     fn set_pending(&self, pending: Option<PendingJoin>) {
-        *self.pending_join.write().unwrap_or_else(PoisonError::into_inner) = pending;
+        *self.pending_join.write() = pending;
     }
 
     fn note_error(&self, error: String) {
-        if let Some(pending) = &mut *self.pending_join.write().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(pending) = &mut *self.pending_join.write() {
             pending.facts.error = error;
         }
     }
@@ -250,13 +250,13 @@ impl Node {
 
     /// Stops a join that has found no manager, until [`Node::resume_join`]. Returns whether there was one.
     pub(super) fn pause_join(&self) -> bool {
-        let pending = self.pending_join.write().unwrap_or_else(PoisonError::into_inner).take();
+        let pending = self.pending_join.write().take();
         pending.inspect(|pending| pending.cancel.cancel()).is_some()
     }
 
     /// The state of a node that waits for a manager.
     pub(super) fn pending_join(&self) -> Option<SwarmFacts> {
-        let pending = self.pending_join.read().unwrap_or_else(PoisonError::into_inner);
+        let pending = self.pending_join.read();
         pending.as_ref().map(|pending| pending.facts.clone())
     }
 }

@@ -1,12 +1,11 @@
 //! `swarm unlock`: gives a locked manager its unlock key.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 
 use super::{Node, internal};
-use crate::seal;
+use crate::data_dir::seal;
 use skep_api::ApiError;
 
 impl Node {
@@ -21,12 +20,12 @@ impl Node {
                         switched off since then";
             ApiError::bad_request(text)
         };
-        let unlock_key = skep_api::unlock_key::parse(unlock_key).ok_or_else(invalid)?;
+        let unlock_key = skep_api::swarm::unlock_key::parse(unlock_key).ok_or_else(invalid)?;
         let key = seal::unlock(&self.config.data_dir, &unlock_key).map_err(internal)?.ok_or_else(invalid)?;
         // Boxed with a type: otherwise the compiler exceeds its recursion limit.
         let resumed: BoxFuture<'_, ()> = Box::pin(self.resume_with(Some(key)));
         resumed.await;
-        let error = self.swarm_error.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let error = self.swarm_error.read().clone();
         error.map_or(Ok(()), |error| Err(ApiError::internal(error)))
     }
 

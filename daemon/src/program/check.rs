@@ -13,7 +13,7 @@ pub(super) fn compatible(new: &ProgramVersion, running: &ProgramVersion, cluster
              newer version"
         ));
     }
-    match skep_plan::wire_version::refusal(cluster, new.wire_version) {
+    match skep_plan::cluster::wire_version::refusal(cluster, new.wire_version) {
         Some(reason) => Err(format!("nothing was changed: {reason}")),
         None => Ok(()),
     }

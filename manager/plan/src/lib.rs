@@ -10,31 +10,21 @@
 
 mod allocate;
 pub mod assignment;
-pub mod clocks;
+pub mod cluster;
 mod constraint;
-mod cron;
 mod defaults;
 mod dirty;
 mod draft;
 mod drain;
-mod host_ports;
-mod job;
 pub mod nodes;
-mod orchestrate;
+pub mod orchestrate;
 pub mod progress;
 mod reap;
 pub mod rebalance;
-mod reserved;
-mod restart;
-pub mod rotation;
-pub mod runs;
 mod schedule;
-mod slots;
 pub mod untrusted;
-pub mod update;
 pub mod validate;
 pub mod versions;
-pub mod wire_version;
 
 pub use schedule::unreachable_volumes;
 
@@ -120,8 +110,8 @@ impl Planner {
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);
         versions::reap(&mut draft);
-        rotation::run(&mut draft);
-        wire_version::run(&mut draft);
+        cluster::rotation::run(&mut draft);
+        cluster::wire_version::run(&mut draft);
         draft.finish()
     }
 }

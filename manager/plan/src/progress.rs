@@ -9,7 +9,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use crate::nodes::node_state;
-use crate::{restart, runs, update};
+use crate::orchestrate::{restart, runs, update};
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;

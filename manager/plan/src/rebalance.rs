@@ -13,7 +13,8 @@ use crate::defaults::{self, SECOND};
 use crate::dirty::DirtyObjects;
 use crate::draft::{Draft, PROVISIONAL};
 use crate::nodes::node_state;
-use crate::{schedule, update};
+use crate::orchestrate::update;
+use crate::schedule;
 
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
 /// comes and goes then gets no tasks.

@@ -1,4 +1,4 @@
-//! Starts a rotation of the root CA when a client requests it. [`skep_plan::rotation`] ends it when all nodes are ready for that.
+//! Starts a rotation of the root CA when a client requests it. [`skep_plan::cluster::rotation`] ends it when all nodes are ready for that.
 //!
 //! The new CA signs all certificates from the start. At that time, nodes trust the old root only. So each new certificate comes
 //! with an intermediate certificate: the name and key of the new CA, signed by the old one. Nodes that trust the old root accept it

@@ -32,8 +32,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::clocks::Clocks;
-use crate::leader_channel::LeaderChannel;
-use crate::liveness::Liveness;
+use crate::leader::channel::LeaderChannel;
+use crate::nodes::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
 use crate::raft::{self, Dialer, Raft};
 use crate::store::{self, Store, View};

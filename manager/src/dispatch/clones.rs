@@ -13,7 +13,7 @@ use skep_proto::v1::{CurrentManagerRequest, Node, NodeDescription};
 use tonic::Status;
 
 use crate::control::Control;
-use crate::silent_nodes::NODE_PORT;
+use crate::nodes::silent_nodes::NODE_PORT;
 
 /// How long a machine that has accepted the connection may take to answer. Workers wait 15 s for a session.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

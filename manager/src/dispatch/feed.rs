@@ -5,17 +5,18 @@
 //! dispatcher runs [`Feed::run`]; sessions subscribe.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use skep_common::debounce::Debounce;
 use skep_plan::assignment::{self, Delta};
 use skep_state::State;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
-use crate::liveness::Liveness;
+use crate::nodes::liveness::Liveness;
 use crate::store::{Store, View};
 
 /// The number of states that a session may be behind. Enough for the time in which one message waits for a slow worker
@@ -82,7 +83,7 @@ impl Feed {
 
     /// The complete description of a network in a published state, encoded.
     pub(super) fn network(&self, view: &View, id: &str) -> Vec<Bytes> {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if newest.published.view.index != view.index {
             return assignment::encoded_network(&view.state, id);
         }
@@ -91,7 +92,7 @@ impl Feed {
 
     /// Publishes the newest state, unless that is done already.
     fn advance(&self) -> MutexGuard<'_, Newest> {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         let view = self.store.view();
         let last = &newest.published;
         if view.index == last.view.index {

@@ -5,9 +5,10 @@
 //! could be reached; [`super::relay`] uses this.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_common::debounce::Debounce;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{NodeBeat, RelayRequest};
@@ -15,9 +16,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-use crate::leader_channel::LeaderChannel;
+use crate::leader::channel::LeaderChannel;
+use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
-use crate::reports::ReportHandler;
 
 /// Deadline for the leader's answer. Long, because the TLS handshake alone takes seconds on a busy machine. A change of leader
 /// ends the wait earlier.
@@ -50,14 +51,14 @@ struct Reported {
 impl Heartbeats {
     /// Records a heartbeat of a node.
     pub(crate) fn record(&self, node_id: &str) {
-        self.0.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id.to_owned());
+        self.0.pending.lock().insert(node_id.to_owned());
         self.0.has_pending.notify_one();
     }
 
     /// Records that the leader has received these generations. Generations without a heartbeat are skipped: a new
     /// leader ignores them if it has not heard of the node yet.
     pub(super) fn record_reported(&self, leadership: u64, beats: &[NodeBeat]) {
-        let mut reported = self.0.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.0.reported.lock();
         if reported.leadership != leadership {
             *reported = Reported { leadership, ..Reported::default() };
         }
@@ -67,29 +68,29 @@ impl Heartbeats {
 
     /// Whether the leader knows that the node has applied `generation`. Then heartbeats are enough.
     pub(super) fn is_reported(&self, node_id: &str, generation: u64) -> bool {
-        let reported = self.0.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let reported = self.0.reported.lock();
         reported.leadership != 0 && reported.generations.get(node_id) == Some(&generation)
     }
 
     /// Forgets a node whose session has ended.
     pub(super) fn forget(&self, node_id: &str) {
-        self.0.reported.lock().unwrap_or_else(PoisonError::into_inner).generations.remove(node_id);
+        self.0.reported.lock().generations.remove(node_id);
     }
 
     /// How long no leader could be reached.
     pub(crate) fn leader_unreachable_for(&self) -> Option<Duration> {
-        self.0.unreachable_since.lock().unwrap_or_else(PoisonError::into_inner).map(|since| since.elapsed())
+        self.0.unreachable_since.lock().map(|since| since.elapsed())
     }
 
     fn take(&self) -> Vec<NodeBeat> {
-        let pending = std::mem::take(&mut *self.0.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        let pending = std::mem::take(&mut *self.0.pending.lock());
         let beat = |node_id| NodeBeat { node_id, applied_generation: 0, heard: true, left: false };
         pending.into_iter().map(beat).collect()
     }
 
     /// Records the result of an attempt to reach the leader.
     fn record_attempt(&self, started: Instant, result: &Result<u64, Status>) {
-        let mut unreachable_since = self.0.unreachable_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unreachable_since = self.0.unreachable_since.lock();
         match result {
             Ok(leadership) => {
                 *unreachable_since = None;

@@ -3,9 +3,10 @@
 //! continue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use skep_plan::untrusted;
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, TaskLogsRequest};
@@ -13,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
 
 use super::Dispatcher;
-use crate::log_queue::{self, Receiver, Sender, WeakSender};
+use crate::logs::queue::{self as log_queue, Receiver, Sender, WeakSender};
 
 /// How long a worker may take until its stream begins.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -90,7 +91,7 @@ impl Subscriptions {
 
     /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's tasks.
     fn begin(&self, id: &str, node_id: &str) -> Option<(bool, BTreeSet<String>)> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.lock();
         let subscription = open.get_mut(id)?;
         let asked = subscription.pending.get(node_id)?.clone();
         let is_first = subscription.begun.insert(node_id.to_owned());
@@ -99,13 +100,13 @@ impl Subscriptions {
 
     /// The reader of a subscription, while it waits for the node.
     fn reader(&self, id: &str, node_id: &str) -> Option<Sender> {
-        let open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.0.lock();
         open.get(id).filter(|found| found.pending.contains_key(node_id)).map(|found| found.reader.clone())
     }
 
     /// The stream of a node has ended. The last one ends the subscription.
     fn finish(&self, id: &str, node_id: &str) {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.lock();
         if let Some(subscription) = open.get_mut(id) {
             subscription.pending.remove(node_id);
             if subscription.pending.is_empty() {
@@ -129,7 +130,7 @@ impl Subscriptions {
         next: impl Fn(&str, &BTreeMap<String, BTreeSet<String>>, &BTreeSet<String>) -> Option<String>,
         reason: &str,
     ) {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.0.lock();
         open.retain(|id, subscription| {
             while let Some(node_id) = next(id, &subscription.pending, &subscription.begun) {
                 let tasks = subscription.pending.remove(&node_id).unwrap_or_default();
@@ -166,7 +167,7 @@ impl Dispatcher {
         }
         let id = skep_proto::id::new();
         {
-            let mut open = self.subscriptions.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut open = self.subscriptions.0.lock();
             open.retain(|_, s| !s.reader.is_closed());
             if open.len() >= MAX_OPEN {
                 return Err(Status::resource_exhausted(format!(
@@ -210,7 +211,7 @@ impl Dispatcher {
                 _ = tick.tick() => {}
                 () = self.stop.cancelled() => return,
             }
-            if !self.subscriptions.0.lock().unwrap_or_else(PoisonError::into_inner).contains_key(id) {
+            if !self.subscriptions.0.lock().contains_key(id) {
                 return;
             }
             if reader.is_closed() {
@@ -225,7 +226,7 @@ impl Dispatcher {
                 );
             }
         }
-        self.subscriptions.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
+        self.subscriptions.0.lock().remove(id);
         for node_id in nodes {
             if let Some(session) = self.session_of(node_id) {
                 let close = SessionMessage { kind: Some(Kind::CloseLogSubscriptionId(id.to_owned())) };

@@ -16,9 +16,10 @@ mod session;
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use skep_plan::untrusted::{self, Checked, Registration, Reporter, Untrusted};
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
@@ -36,7 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::control::Control;
 use crate::images::Images;
-use crate::liveness::Liveness;
+use crate::nodes::liveness::Liveness;
 use crate::peer::require_node;
 use crate::raft::Raft;
 use crate::store::Store;
@@ -119,13 +120,13 @@ impl Dispatcher {
     }
 
     fn session_of(&self, node_id: &str) -> Option<Arc<WorkerSession>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).get(node_id).cloned()
+        self.sessions.lock().get(node_id).cloned()
     }
 
     /// Asks the connected nodes whether they have an image. `answer_always`: nodes without the image must answer too. Nodes
     /// whose queue is full are not asked.
     pub(crate) fn want_image(&self, digest: &str, answer_always: bool) {
-        for session in self.sessions.lock().unwrap_or_else(PoisonError::into_inner).values() {
+        for session in self.sessions.lock().values() {
             let kind = match answer_always {
                 true => session_message::Kind::AskedImageDigest(digest.to_owned()),
                 false => session_message::Kind::WantedImageDigest(digest.to_owned()),
@@ -142,7 +143,7 @@ impl Dispatcher {
             generations: Mutex::default(),
             to_worker,
         });
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         let older = sessions.insert(node_id.to_owned(), Arc::clone(&session));
         drop(sessions);
         if let Some(older) = older {
@@ -155,7 +156,7 @@ impl Dispatcher {
 
     /// Removes an ended session, unless the node has a newer one.
     fn close(&self, node_id: &str, session: &WorkerSession) {
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.lock();
         if sessions.get(node_id).is_some_and(|s| s.id == session.id) {
             sessions.remove(node_id);
             drop(sessions);
@@ -239,7 +240,6 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         let acknowledged = session
             .generations
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .record_applied(message.applied_generation.saturating_sub(generation_base(&this.store.view().state)));
         if !message.leaving {
             // A report counts as a heartbeat, even if it can't be forwarded.

@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
 use super::heartbeat::Heartbeats;
-use crate::leader_channel::LeaderChannel;
+use crate::leader::channel::LeaderChannel;
+use crate::nodes::reports::ReportHandler;
 use crate::raft::Raft;
-use crate::reports::ReportHandler;
 
 /// Size limit of the queue, in items.
 const QUEUE_SIZE: usize = 8192;

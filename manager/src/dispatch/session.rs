@@ -1,6 +1,6 @@
 //! The manager's side of a session: sends a complete assignment to the node, and then the changes.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -91,7 +91,7 @@ async fn send_assignments(dispatcher: &Dispatcher, node_id: &str, session: &Work
         match change {
             Some(change) => {
                 let generation = generation_base(&view.state) + view.index;
-                session.generations.lock().unwrap_or_else(PoisonError::into_inner).record_sent(view.index);
+                session.generations.lock().record_sent(view.index);
                 for message in split_by_size(AssignmentChange { generation, ..change }, MAX_MESSAGE_BYTES) {
                     send(session, Kind::Assignment(message)).await?;
                 }
@@ -124,7 +124,7 @@ fn heartbeat_ns(state: &State) -> i64 {
 /// Acknowledges a generation for a node whose assignment it does not change.
 fn acknowledge_unchanged(dispatcher: &Dispatcher, node_id: &str, session: &WorkerSession, index: u64) {
     let (before, now) = {
-        let mut generations = session.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut generations = session.generations.lock();
         (generations.acknowledged(), generations.record_unchanged(index))
     };
     if before != now {

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -18,6 +18,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
+use parking_lot::Mutex;
 use skep_proto::v1;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -147,12 +148,12 @@ impl FailureDetector {
 
     /// The time of the last probe of a manager, if its port did not accept the connection.
     pub(crate) fn down_since(&self, id: u64) -> Option<Instant> {
-        self.down.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied()
+        self.down.lock().get(&id).copied()
     }
 
     /// Records the result of a probe.
     fn record_port(&self, id: u64, port: PortState) {
-        let mut down = self.down.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut down = self.down.lock();
         if port == PortState::Open {
             down.remove(&id);
         } else {

@@ -7,19 +7,11 @@
 //! The manager's API and the leader's loops call [`Raft::propose`], [`Raft::read_barrier`] and [`Raft::leadership`]. The daemon
 //! serves [`Raft::service`] and provides the [`Dialer`].
 
-mod admission;
-mod anchor;
 mod codec;
 mod config;
-mod crypt;
-mod disk;
-mod disk_storage;
 mod error;
 mod failure_detector;
-mod log_state;
-mod log_store;
-mod log_writer;
-mod member_status;
+mod log;
 mod membership;
 mod monitor;
 mod network;
@@ -33,8 +25,6 @@ mod service;
 mod sim;
 mod snapshot;
 mod state_machine;
-mod storage;
-mod supersede;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -61,11 +51,11 @@ pub use service::RaftService;
 #[cfg(test)]
 pub(crate) use types::Runtime;
 
-use crypt::Cipher;
-use disk::REJOIN;
 use failure_detector::FailureDetector;
-use log_store::{Closer, LogStore};
-use member_status::MemberStatus;
+use log::crypt::Cipher;
+use log::disk::REJOIN;
+use log::store::{Closer, LogStore};
+use membership::status::MemberStatus;
 use monitor::{Leaderless, Transfer};
 use network::{ClientFactory, Connect, ConnectionPool};
 use progress::ReplicationProgress;

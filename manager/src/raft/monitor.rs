@@ -4,15 +4,16 @@
 //! more (check-quorum), so that the leader's loops stop. This module also requests a snapshot when the log has grown by many
 //! bytes but few entries.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::{Error, Result};
-use super::supersede::{Decision, LeaderHistory};
 use super::types::Metrics;
 use super::{Inner, Leader, Leadership};
+use crate::raft::membership::supersede::{Decision, LeaderHistory};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How often the size of the log and the free space of the disk are checked.
@@ -33,12 +34,12 @@ pub(crate) struct Transfer(Mutex<Option<(u64, Instant)>>);
 impl Transfer {
     /// Records that a transfer begins in this term.
     pub(crate) fn record(&self, term: u64) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((term, Instant::now()));
+        *self.0.lock() = Some((term, Instant::now()));
     }
 
     /// Whether the transfer has failed: after [`TRANSFER_TIMEOUT`], this manager still leads in the same term. True only once.
     fn has_failed(&self, term: u64, now: Instant) -> bool {
-        let mut begun = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut begun = self.0.lock();
         begun.take_if(|(begun_in, at)| *begun_in == term && now.duration_since(*at) > TRANSFER_TIMEOUT).is_some()
     }
 }
@@ -306,12 +307,12 @@ impl Default for Leaderless {
 impl Leaderless {
     /// When the last leader was lost. Meaningless while there is a leader.
     fn since(&self) -> Instant {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn record(&self, before: &Leadership, now: &Leadership) {
         if before.leader.is_some() && now.leader.is_none() {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.0.lock() = Instant::now();
         }
     }
 }

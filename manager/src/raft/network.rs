@@ -33,10 +33,10 @@ use self::connections::CALL_DEADLINE;
 pub(crate) use self::connections::{Connect, Connection, ConnectionPool, Health, Purpose, connect_with};
 use self::heartbeats::HeartbeatStream;
 use super::codec;
-use super::log_store::LogStore;
 use super::offload::offload;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::types::{LogId, Node, TypeConfig, Vote};
+use crate::raft::log::store::LogStore;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 

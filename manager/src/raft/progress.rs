@@ -2,9 +2,9 @@
 //! acknowledged ones.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::types::{LogId, Metrics};
@@ -38,7 +38,7 @@ impl ReplicationProgress {
     }
 
     fn update(&self, replication: Vec<(u64, Option<u64>)>, committed: Option<u64>, now: Instant) {
-        let mut observed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observed = self.0.lock();
         let before = std::mem::take(&mut observed.matched);
         if observed.acknowledged.len() > MAX_MEMBERS {
             observed.acknowledged.clear();
@@ -53,7 +53,7 @@ impl ReplicationProgress {
 
     /// Records a committed entry that is on the leader's disk. The leader acknowledges its own entries to nobody else.
     pub(crate) fn record_leader(&self, id: u64, index: u64) {
-        let mut observed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut observed = self.0.lock();
         if observed.acknowledged.len() > MAX_MEMBERS {
             observed.acknowledged.clear();
         }
@@ -63,13 +63,13 @@ impl ReplicationProgress {
 
     /// Index of the newest committed entry that a manager has acknowledged. 0: none.
     pub(crate) fn acknowledged(&self, id: u64) -> u64 {
-        let observed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = self.0.lock();
         observed.acknowledged.get(&id).copied().unwrap_or_default()
     }
 
     /// Whether a manager lacks committed entries and has received none for some time.
     pub(crate) fn is_stuck(&self, id: u64, now: Instant) -> bool {
-        let observed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = self.0.lock();
         observed.matched.get(&id).is_some_and(|(_, since)| now.saturating_duration_since(*since) > STUCK_AFTER)
     }
 }
@@ -87,7 +87,7 @@ struct AcknowledgedEntry {
 
 impl AcknowledgedEntries {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, AcknowledgedEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that manager `id` has acknowledged an entry to the leader of `term`.

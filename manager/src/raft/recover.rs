@@ -11,12 +11,12 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt as _;
 
-use super::crypt::Cipher;
 use super::error::{Error, Result};
-use super::log_store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::types::{Entry, LeaderId, LogId, Membership, Node, Payload, TypeConfig, Vote};
 use super::{Config, Dialer, Raft, StateMachine, close};
+use crate::raft::log::crypt::Cipher;
+use crate::raft::log::store::LogStore;
 
 impl Raft {
     /// Opens this node as the only manager of a new cluster, and waits until it leads. Changes that only the other managers had

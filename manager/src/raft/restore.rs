@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
 
-use super::crypt::Cipher;
 use super::error::{Error, Result};
-use super::log_store::{Closer, LogStore};
 use super::snapshot::SnapshotStore;
 use super::types::{LeaderId, LogId, Membership, Node, SnapshotMeta, StoredMembership, Vote};
 use super::{Config, Dialer, Raft, SOLE_LEADER_TIMEOUT, SnapshotFn, StateMachine, close};
+use crate::raft::log::crypt::Cipher;
+use crate::raft::log::store::{Closer, LogStore};
 
 /// The term of the snapshot. The first election has a higher one.
 const TERM: u64 = 1;

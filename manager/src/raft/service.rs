@@ -1,7 +1,7 @@
 //! The gRPC service for the other managers.
 //!
 //! Each request contains the Raft ids of its sender and of its receiver. The [`Authorizer`] checks the sender's id with the
-//! client certificate, and [`super::admission`] decides whether its calls are accepted. A request for another receiver is
+//! client certificate, and [`crate::raft::membership::admission`] decides whether its calls are accepted. A request for another receiver is
 //! refused. Streams have a deadline for each message, and only one snapshot is received at a time.
 
 use std::io::Write as _;
@@ -19,8 +19,6 @@ use skep_proto::v1::raft_server;
 use skep_proto::v1::raft_snapshot_chunk::Kind;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::admission::LocalState;
-use super::anchor::LogPosition;
 use super::error::Error;
 use super::failure_detector::WHILE_LEADING_KEY;
 use super::network::SUPERSEDED_KEY;
@@ -28,6 +26,8 @@ use super::offload::offload;
 use super::snapshot::{CHUNK_BYTES, FrameWriter, Snapshot, SnapshotData, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::{Authorizer, Inner, codec};
+use crate::raft::log::anchor::LogPosition;
+use crate::raft::membership::admission::LocalState;
 
 /// Deadline for the next message of a snapshot.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
@@ -391,12 +391,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use raft_server::Raft as _;
 
-    use super::super::crypt::Cipher;
     use super::super::snapshot::SnapshotStore;
     use super::super::tests::HangingStorage;
     use super::super::types::{Entry, LeaderId, Payload, Runtime};
     use super::super::{Config, Dialer, Parts, Raft, SnapshotFn, StateMachine, network};
     use super::*;
+    use crate::raft::log::crypt::Cipher;
 
     /// An empty state machine, no connections, and no authorization.
     struct Nothing;

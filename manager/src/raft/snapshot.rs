@@ -9,14 +9,15 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use skep_proto::v1;
 
 use super::codec;
-use super::crypt::{self, Cipher};
 use super::types::{LeaderId, LogId, Node, SnapshotMeta};
+use crate::raft::log::crypt::{self, Cipher};
 
 /// Size limit of a frame in bytes, in files and in messages.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
@@ -94,7 +95,7 @@ impl SnapshotStore {
     }
 
     pub(crate) fn current(&self) -> Option<Arc<SnapshotFile>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     /// Creates a temporary file.
@@ -134,7 +135,7 @@ impl SnapshotStore {
     /// `only_newer`, a file that is not newer than the current snapshot is ignored.
     pub(crate) fn set_current(&self, file: Arc<SnapshotFile>, only_newer: bool) -> io::Result<Arc<SnapshotFile>> {
         let file = if file.dir().as_deref() == Some(&self.dir) { file } else { self.copy(&file)? };
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         if let Some(old) = current.as_ref()
             && (Arc::ptr_eq(old, &file) || (only_newer && old.meta.last_log_id >= file.meta.last_log_id))
         {
@@ -210,8 +211,8 @@ impl SnapshotFile {
         self.name().path.parent().map(Path::to_path_buf)
     }
 
-    fn name(&self) -> std::sync::MutexGuard<'_, FileName> {
-        self.name.lock().unwrap_or_else(PoisonError::into_inner)
+    fn name(&self) -> parking_lot::MutexGuard<'_, FileName> {
+        self.name.lock()
     }
 
     fn rename(&self, path: PathBuf) -> io::Result<()> {
@@ -353,6 +354,6 @@ fn frame_aad(id: &FileId, number: u64, last: bool) -> Vec<u8> {
 }
 
 fn damaged(path: &Path, reason: &str) -> io::Error {
-    let message = format!("the snapshot {} is damaged: {reason}; {}", path.display(), super::disk::REJOIN);
+    let message = format!("the snapshot {} is damaged: {reason}; {}", path.display(), crate::raft::log::disk::REJOIN);
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

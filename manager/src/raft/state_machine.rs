@@ -3,11 +3,12 @@
 //! The state machine is in memory. After a restart, it is restored from the newest snapshot and the entries after it.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 
 use super::offload::{offload, offload_low_priority};
 use super::snapshot::{Snapshot, SnapshotData, SnapshotStore};
@@ -43,7 +44,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let encode = self.encode.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        let encode = self.encode.get_mut().take();
         let encode = encode.ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, snapshots) = (self.meta.clone(), Arc::clone(&self.snapshots));
         let write = move || snapshots.write(&meta, encode).and_then(|file| snapshots.set_current(file, true));

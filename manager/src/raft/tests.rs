@@ -14,15 +14,15 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::{RaftLogReader, SnapshotMeta, StoredMembership};
 use tempfile::TempDir;
 
-use super::crypt::Cipher;
-use super::disk::Disk;
-use super::disk_storage::DiskStorage;
-use super::log_store::{Closer, LogStore};
 use super::snapshot::{CHUNK_BYTES, SnapshotStore};
 use super::state_machine::StateMachineAdapter;
-use super::storage::{Changes, Storage};
 use super::types::{Blob, Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 use super::{SnapshotFn, StateMachine};
+use crate::raft::log::crypt::Cipher;
+use crate::raft::log::disk::Disk;
+use crate::raft::log::disk_storage::DiskStorage;
+use crate::raft::log::storage::{Changes, Storage};
+use crate::raft::log::store::{Closer, LogStore};
 
 #[derive(Default)]
 struct Recorder(Mutex<Vec<u8>>);

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn};
 use boringtun::x25519::{PublicKey, StaticSecret};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::settings::{Own, Peer};
 
@@ -26,7 +27,7 @@ pub(crate) struct Remote {
 
 impl Remote {
     pub(crate) fn tunnel(&self) -> MutexGuard<'_, Tunn> {
-        self.tunnel.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tunnel.lock()
     }
 }
 
@@ -58,7 +59,7 @@ impl Peers {
 
     /// Sets the peers. Tunnels to unchanged peers are not interrupted.
     pub(crate) fn set(&self, wanted: &[Peer]) {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         table.peers.retain(|peer, _| wanted.contains(peer));
         for peer in wanted {
             if !table.peers.contains_key(peer) {
@@ -79,8 +80,8 @@ impl Peers {
         *by_key = peers.iter().map(|(peer, remote)| (peer.key, Arc::clone(remote))).collect();
     }
 
-    fn table(&self) -> std::sync::RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> parking_lot::RwLockReadGuard<'_, Table> {
+        self.table.read()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Remote>> {

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use skep_deploy::lab::layout::{OUTSIDE, SWITCH};
-use skep_deploy::lab::{Lab, Plan, Stage, leftovers, machine};
+use skep_lab::layout::{OUTSIDE, SWITCH};
+use skep_lab::{Lab, Plan, Stage, leftovers, machine};
 use skep_net_kernel::nft;
 use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, program};
 

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use skep_deploy::lab::Impairment;
-use skep_deploy::lab::layout::OUTSIDE;
+use skep_lab::Impairment;
+use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, eventually, program};
 
 /// Emulated processors are slow.

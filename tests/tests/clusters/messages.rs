@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use regex_lite::Regex;
-use skep_deploy::lab::Stage;
+use skep_lab::Stage;
 use skep_tests::{Cluster, eventually, program};
 use tempfile::TempDir;
 

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use skep_image::{CacheEntry, Digest, Limits, Snapshot, Workspace};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
@@ -222,8 +223,8 @@ async fn stage_result(context: Arc<Context>, index: usize) -> Result<Arc<StageSt
 }
 
 impl Context {
-    fn stages(&self) -> std::sync::MutexGuard<'_, Vec<Stage>> {
-        self.stages.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stages(&self) -> parking_lot::MutexGuard<'_, Vec<Stage>> {
+        self.stages.lock()
     }
 
     /// The build context as a source of files.
@@ -232,7 +233,7 @@ impl Context {
     }
 
     fn take_results(&self) -> Vec<(Digest, CacheEntry)> {
-        std::mem::take(&mut *self.results.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.results.lock())
     }
 
     fn finish(&self, target: Result<Arc<StageState>, Error>) -> Result<Built, Error> {
@@ -486,7 +487,7 @@ impl Context {
         }
         let snapshot = work.await?;
         let entry = CacheEntry { snapshot, note: String::new(), description, created: Timestamp::now() };
-        self.results.lock().unwrap_or_else(PoisonError::into_inner).push((key, entry.clone()));
+        self.results.lock().push((key, entry.clone()));
         Ok((entry, false))
     }
 }

@@ -7,7 +7,6 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use crate::blob;
 use crate::codec::{Compression, Hashing};
 use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
@@ -15,6 +14,7 @@ use crate::limits::{LimitExceeded, Limits};
 use crate::manifest::{Descriptor, layer_media_type};
 use crate::reference::Reference;
 use crate::snapshot::{Snapshot, Workspace};
+use crate::store::blob;
 use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store};
 use crate::unpack::{self, Budgets};
 

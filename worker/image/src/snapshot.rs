@@ -8,13 +8,13 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use skep_common::record;
 
-use crate::blob;
 use crate::codec::{Compression, Hashing, decompress};
 use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
@@ -22,7 +22,8 @@ use crate::limits::{LimitExceeded, Limits};
 use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
 use crate::pack::{self, PackEntry};
 use crate::reference::Reference;
-use crate::staging::{Staging, sync_parent};
+use crate::store::blob;
+use crate::store::staging::{Staging, sync_parent};
 use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Record, Store, write_json};
 use crate::unpack::{self, Budgets, Owners};
 
@@ -116,8 +117,7 @@ impl Store {
 
 impl Workspace {
     fn staging(&self) -> MutexGuard<'_, Staging> {
-        // The value is valid after a panic: it only counts paths.
-        self.staging.lock().unwrap_or_else(PoisonError::into_inner)
+        self.staging.lock()
     }
 
     /// A guard that cancels the work when it is dropped.

@@ -1,5 +1,5 @@
 //! Restart policies: whether a node restarts a container after its exit, and after which delay. The replacement of
-//! tasks is decided by the managers, in `manager/plan/src/restart.rs`.
+//! tasks is decided by the managers, in `manager/plan/src/orchestrate/restart.rs`.
 
 use std::time::Duration;
 

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// Locks by key. Unused locks are removed.
@@ -20,7 +21,7 @@ impl<K: Clone + Eq + Hash> KeyedLocks<K> {
     /// Waits until no other caller holds the lock of the key.
     pub async fn wait(&self, key: &K) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
             let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
             locks.insert(key.clone(), Arc::downgrade(&lock));

@@ -9,8 +9,6 @@
 //! This crate contains unsafe code, because namespaces, exec and signals need it. Each block has a reason.
 
 mod allocator;
-mod apparmor;
-mod caps;
 mod cdi;
 mod cgroup;
 mod client;
@@ -21,8 +19,7 @@ mod limits;
 mod log_reader;
 mod output;
 mod rootfs;
-mod seccomp;
-mod selinux;
+mod security;
 mod shim;
 mod spec;
 mod state;
@@ -30,8 +27,6 @@ mod usage;
 mod volume;
 
 pub use allocator::release_large_blocks;
-pub use apparmor::Error as AppArmorError;
-pub use caps::Error as CapabilityError;
 pub use cdi::{DIRECTORIES as DEVICE_DESCRIPTIONS, Error as DeviceError};
 pub use cgroup::Error as CgroupError;
 pub use client::{ANSWER_TIMEOUT, Config, Error, Runtime, Started, State};
@@ -40,8 +35,10 @@ pub use isolation::network_files;
 pub use log_reader::{LogLine, LogReader, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};
-pub use seccomp::Error as SeccompError;
-pub use selinux::{Error as SeLinuxError, Labels, Relabel};
+pub use security::apparmor::Error as AppArmorError;
+pub use security::caps::Error as CapabilityError;
+pub use security::seccomp::Error as SeccompError;
+pub use security::selinux::{Error as SeLinuxError, Labels, Relabel};
 pub use shim::protocol::Attach;
 pub use shim::shim_main;
 pub use shim::user_namespace::creating_as;

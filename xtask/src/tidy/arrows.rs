@@ -46,9 +46,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-netdrv", &["skep-net-plan", "skep-net-kernel", "skep-resolver", "skep-tunnel"]),
     ("skep-net-testkit", &["skep-net-kernel"]),
     ("skep-doctor", &["skep-net-kernel"]),
+    ("skep-model", &[]),
+    ("skep-client", &["skep-model"]),
     (
         "skep-api",
         &[
+            "skep-model",
             "skep-proto",
             "skep-plan",
             "skep-backup",
@@ -64,6 +67,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "skep-daemon",
         &[
             "skep-api",
+            "skep-model",
             "skep-doctor",
             "skep-proto",
             "skep-manager",
@@ -87,8 +91,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "skep-daemon",
             "skep-api",
+            "skep-client",
+            "skep-model",
             "skep-compose",
-            "skep-deploy",
+            "skep-lab",
             "skep-migrate",
             "skep-build",
             "skep-runtime",
@@ -98,7 +104,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("skep-migrate", &["skep-image", "skep-tree", "skep-net-kernel"]),
-    ("skep-deploy", &["skep-proto", "skep-net-kernel", "skep-tree", "skep-guest"]),
+    ("skep-lab", &["skep-proto", "skep-net-kernel", "skep-tree", "skep-guest"]),
     ("skep-guest", &[]),
     ("skep-machine", &["skep-guest"]),
     ("skep-whoami", &[]),

@@ -22,7 +22,8 @@ use super::download::download;
 use super::git;
 use crate::buildkit::ActiveBuilds;
 use crate::facilities::Upload;
-use crate::{ApiError, Images, pipe};
+use crate::protocol::pipe;
+use crate::{ApiError, Images};
 
 /// A received build context.
 #[derive(Clone, Debug)]

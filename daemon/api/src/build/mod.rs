@@ -8,8 +8,8 @@ pub(super) mod options;
 mod transcript;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -18,6 +18,7 @@ use axum::routing::post;
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::{HeaderMap, header};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_build::{Dockerfile, Event, Plan, Progress};
 use skep_image::{CacheItem, Store};
@@ -28,8 +29,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::buildkit::query;
 use super::images::SharedBody;
-use super::params::Params;
-use super::{ApiError, clock, events};
+use super::{ApiError, events};
+use crate::protocol::clock;
+use crate::protocol::params::Params;
 pub(crate) use builder::{BuildContext, Builder, fetch_files};
 use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
@@ -77,7 +79,7 @@ impl OutputSender {
 
 impl Progress for OutputSender {
     fn event(&self, step: usize, event: Event) {
-        let mut transcript = self.transcript.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut transcript = self.transcript.lock();
         let text = transcript.push(step, event);
         if !self.quiet && self.unread.load(Ordering::Relaxed) < MAX_UNREAD {
             // Sent while the lock is held, to keep the order of events.
@@ -126,7 +128,7 @@ async fn build(State(builder): State<Builder>, params: Params, request: Request)
                 built.names.iter().for_each(|name| sender.text(&format!("Successfully tagged {name}\n")));
             }
             Err(error) => {
-                let text = sender.transcript.lock().unwrap_or_else(PoisonError::into_inner).end();
+                let text = sender.transcript.lock().end();
                 sender.text(&text);
                 sender.send(&error_message(&error));
             }

@@ -5,7 +5,7 @@ use skep_image::{Platform, Reference};
 
 use super::{list, object};
 use crate::ApiError;
-use crate::params::Params;
+use crate::protocol::params::Params;
 
 /// Parses the options of a build.
 ///

@@ -18,7 +18,7 @@ mod session;
 mod solve;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -32,14 +32,16 @@ use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::ApiError;
 use super::build::Builder;
 use super::build::client::BuildClient;
 use super::facilities::Upload;
-use super::{ApiError, body};
+use crate::protocol::body;
 use history::BuildHistory;
 use session::Session;
 use solve::Build;
@@ -76,7 +78,7 @@ struct Maps {
 impl ActiveBuilds {
     fn maps(&self) -> MutexGuard<'_, Maps> {
         // No statement can panic between two related changes of the maps, so they stay consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits until `find` returns an object that another connection registers.

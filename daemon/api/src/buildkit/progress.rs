@@ -1,12 +1,13 @@
 //! Reports the progress of a build in BuildKit's messages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog};
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use skep_build::{Event, Output, PlannedStep, Progress};
 use skep_image::Digest;
 use tokio::sync::mpsc;
@@ -51,7 +52,7 @@ impl ProgressSender {
     /// The stream of all messages. Only the first call returns it.
     pub(super) fn read(&self) -> Option<impl Stream<Item = StatusResponse> + Send + 'static> {
         let unread = Arc::clone(&self.unread);
-        let reader = self.reader.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let reader = self.reader.lock().take()?;
         Some(UnboundedReceiverStream::new(reader).map(move |message| {
             unread.fetch_sub(size(&message), Ordering::Relaxed);
             message
@@ -60,23 +61,23 @@ impl ProgressSender {
 
     /// Whether a client has taken the stream.
     pub(super) fn is_read(&self) -> bool {
-        self.reader.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        self.reader.lock().is_none()
     }
 
     /// Ends the stream of messages.
     pub(super) fn end(&self) {
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.messages.lock().take();
     }
 
     /// Takes the messages for the history of builds.
     pub(super) fn take_kept(&self) -> Vec<StatusResponse> {
-        std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner)).messages
+        std::mem::take(&mut *self.kept.lock()).messages
     }
 
     fn send(&self, message: StatusResponse) {
         let size = size(&message);
         {
-            let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = self.kept.lock();
             if size == 0 || kept.bytes + size <= MAX_KEPT {
                 kept.bytes += size;
                 kept.messages.push(message.clone());
@@ -86,7 +87,7 @@ impl ProgressSender {
             return;
         }
         self.unread.fetch_add(size, Ordering::Relaxed);
-        if let Some(messages) = &*self.messages.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(messages) = &*self.messages.lock() {
             // Ignored: the client may have disconnected.
             let _ = messages.send(message);
         }
@@ -158,7 +159,7 @@ impl Progress for StepProgress {
         let name = step_title(step);
         let digest = self.progress.digest(&format!("{number} {name}"));
         let started = {
-            let mut all = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.started.lock();
             if all.len() <= number {
                 all.resize(number + 1, None);
             }

@@ -22,12 +22,13 @@ use tonic::Status;
 use super::control::BuildRegistration;
 use super::solve::Build;
 use super::{ActiveBuilds, SESSION_WAIT, export};
+use crate::ApiError;
 use crate::build::options::allows_host_network;
 use crate::build::{Builder, list, object};
 use crate::facilities::Upload;
 use crate::images::SharedBody;
-use crate::params::Params;
-use crate::{ApiError, body};
+use crate::protocol::body;
+use crate::protocol::params::Params;
 
 /// Prefix of `buildid` in a second request that uploads the build context.
 pub(crate) const UPLOAD_PREFIX: &str = "upload-request";

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bollard_buildkit_proto::moby::buildkit::secrets::v1::GetSecretRequest;
@@ -14,6 +14,7 @@ use bollard_buildkit_proto::moby::sshforward::v1::ssh_client::SshClient;
 use bollard_buildkit_proto::moby::sshforward::v1::{BytesMessage, CheckAgentRequest};
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use skep_registry::Credentials;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
@@ -50,7 +51,7 @@ impl Session {
         let connection = TrackedConnection { inner: connection, _unregister: Unregister { active, id } };
         let connection = Arc::new(Mutex::new(Some(connection)));
         let connect = tower::service_fn(move |_: Uri| {
-            let connection = connection.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let connection = connection.lock().take();
             // Only one connection exists; the client has to open a new session after an error.
             std::future::ready(connection.map(TokioIo::new).ok_or(io::ErrorKind::NotConnected.into()) as io::Result<_>)
         });

@@ -1,7 +1,16 @@
 //! `/containers`: lists and inspects containers.
 
+pub(crate) mod archive;
+pub(crate) mod attach;
 mod description;
+pub(crate) mod detach;
 mod endpoints;
+pub(crate) mod exec;
+pub(crate) mod lifecycle;
+pub(crate) mod logs;
+pub(crate) mod port_forward;
+pub(crate) mod stats;
+pub(crate) mod top;
 
 use std::collections::BTreeMap;
 
@@ -14,9 +23,10 @@ use skep_image::ImageConfig;
 use skep_proto::v1;
 
 use super::convert::inspect;
-use super::filters::Filters;
-use super::params::{Params, Path};
-use super::{ApiError, Images, clock};
+use super::{ApiError, Images};
+use crate::protocol::clock;
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
 use description::MountPoint;
 pub(crate) use description::{Container, ContainerState, Containers};
 pub(crate) use endpoints::ContainerNetwork;

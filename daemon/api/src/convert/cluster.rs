@@ -6,7 +6,7 @@ use bollard_stubs::models::{self, SwarmSpecCaConfigExternalCasProtocolEnum as Pr
 use serde_json::{Value, json};
 use skep_proto::v1;
 
-use crate::unlock_key;
+use crate::swarm::unlock_key;
 
 use super::{
     Error, annotations, created, labels_of, lossless, map_in, name_of, signed, some_map, some_number, some_text,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_common::schedule_labels::{SCHEDULE, TIME_ZONE};
 use skep_proto::v1;
 
-use crate::clock::rfc3339;
+use crate::protocol::clock::rfc3339;
 
 /// Formats a time. Returns `None` for zero, which means that there is no time.
 fn time(ns: i64) -> Option<String> {
@@ -36,7 +36,7 @@ pub fn out(service: &v1::Service) -> Value {
         })
     });
     let label = |name: &str| service.labels().get(name);
-    let next_ns = if skep_plan::runs::is_paused(service) { 0 } else { service.runs().next_ns };
+    let next_ns = if skep_plan::orchestrate::runs::is_paused(service) { 0 } else { service.runs().next_ns };
     json!({
         "Schedule": label(SCHEDULE), "TimeZone": label(TIME_ZONE).map_or("UTC", String::as_str),
         "NextRun": time(next_ns), "Runs": runs.collect::<Vec<_>>(),

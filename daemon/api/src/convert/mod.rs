@@ -27,7 +27,7 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_proto::v1;
 
-use super::clock::rfc3339;
+use crate::protocol::clock::rfc3339;
 
 /// Why a request can't be converted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

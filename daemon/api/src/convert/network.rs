@@ -9,7 +9,7 @@ use skep_proto::network::subnet_of;
 use skep_proto::v1;
 
 use super::{Error, lossless, map_in, map_out, some_map, some_text, write};
-use crate::clock::rfc3339;
+use crate::protocol::clock::rfc3339;
 
 /// The swarm's networks by id.
 pub type Networks = BTreeMap<String, v1::Network>;

@@ -9,7 +9,7 @@ use super::{
     Error, annotations, created, endpoint, job_runs, labels_of, lossless, name_of, signed, task_spec, unsigned,
     updated, version, write,
 };
-use crate::clock::rfc3339;
+use crate::protocol::clock::rfc3339;
 
 /// Converts a service's spec.
 ///

@@ -6,7 +6,7 @@ use skep_proto::v1;
 
 use super::network::Networks;
 use super::{created, endpoint, network, service, signed, some_text, task_spec, updated, version, write};
-use crate::clock::rfc3339;
+use crate::protocol::clock::rfc3339;
 
 /// A task as in `GET /tasks/{id}`. `networks`: the swarm's networks by id, for the task's addresses.
 pub fn task_out(view: &v1::TaskView, networks: &Networks) -> Value {

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::network::Networks;
 use super::*;
-use crate::json;
+use crate::protocol::json;
 
 /// Parses JSON like a request body, and converts it.
 fn parsed<M: DeserializeOwned, T>(convert: fn(M) -> Result<T, Error>, given: &Value) -> Result<T, String> {

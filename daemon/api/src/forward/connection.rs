@@ -1,7 +1,7 @@
 //! Sends requests to the Engine API of another node, and passes on its validated responses, streams included.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -12,11 +12,12 @@ use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::Forwarder;
 use super::answer::{self, Expected};
-use crate::attach::copy_streams;
+use crate::containers::attach::copy_streams;
 use crate::facilities::EngineNode;
 use crate::{ApiError, ApiVersion};
 
@@ -47,14 +48,14 @@ pub(super) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
 
 impl SilentNodes {
     fn check(&self, node_id: &str, now: Instant) -> Result<(), ApiError> {
-        let mut silent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.0.lock();
         silent.retain(|_, (at, _)| now.duration_since(*at) < SILENCE);
         silent.get(node_id).map_or(Ok(()), |(_, error)| Err(ApiError::unavailable(error.clone())))
     }
 
     fn record(&self, node_id: &str, error: &str, began: Instant, now: Instant) {
         if now.duration_since(began) > SILENCE {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id.to_owned(), (now, error.to_owned()));
+            self.0.lock().insert(node_id.to_owned(), (now, error.to_owned()));
         }
     }
 }

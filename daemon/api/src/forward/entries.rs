@@ -13,7 +13,8 @@ use skep_proto::id::is_container_id;
 use super::Forwarder;
 use super::target::SHORT_ID;
 use crate::facilities::EngineNode;
-use crate::{Event, Scope, clock};
+use crate::protocol::clock;
+use crate::{Event, Scope};
 
 /// The most elements of one node's list.
 pub(super) const MAX_ENTRIES: usize = 10_000;

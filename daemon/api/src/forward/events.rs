@@ -23,8 +23,9 @@ use super::entries;
 use super::lists::{NODE_LABEL, failure};
 use super::target::{change_filters, has_parameter, parameter, set_parameter, take_filter};
 use crate::facilities::{BoxStream, EngineNode};
-use crate::warning::with_warning;
-use crate::{ApiError, ApiVersion, clock};
+use crate::protocol::clock;
+use crate::protocol::warning::with_warning;
+use crate::{ApiError, ApiVersion};
 
 /// The longest event, in bytes.
 const MAX_EVENT: usize = 1 << 20;

@@ -13,8 +13,8 @@ use super::answer::invalid;
 use super::connection::{document, get};
 use super::entries::{self, MAX_ENTRIES, Owners};
 use crate::facilities::EngineNode;
-use crate::params::Params;
-use crate::warning::with_warning;
+use crate::protocol::params::Params;
+use crate::protocol::warning::with_warning;
 use crate::{ApiError, ApiVersion};
 
 /// Label in lists: the host name of the container's node.

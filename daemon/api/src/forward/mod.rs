@@ -12,20 +12,21 @@ mod search;
 mod target;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{Method, Uri, header};
+use parking_lot::Mutex;
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use crate::body::JsonBody;
 use crate::facilities::{EngineNode, OtherNodes};
+use crate::protocol::body::JsonBody;
 use crate::{ApiError, ApiVersion};
 use connection::{SilentNodes, forward};
 use target::{
@@ -58,7 +59,7 @@ struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
 impl ExecNodes {
     /// Returns `false` if another node has a process with this id.
     fn insert(&self, exec_id: &str, node_id: &str) -> bool {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         if known.iter().any(|(id, owner)| id == exec_id && owner != node_id) {
             return false;
         }
@@ -68,7 +69,7 @@ impl ExecNodes {
     }
 
     fn get(&self, exec_id: &str) -> Option<String> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.iter().find(|(id, _)| id == exec_id).map(|(_, node_id)| node_id.clone())
     }
 }

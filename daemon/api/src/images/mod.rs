@@ -1,12 +1,15 @@
 //! `/images`: the node's image store. Image names contain slashes, so all requests for one image share a wildcard route,
 //! and the end of the path selects the operation.
 
+pub(crate) mod commit;
+pub(crate) mod disk_usage;
+pub(crate) mod registries;
 mod store;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
@@ -18,15 +21,18 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyDataStream;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_build::Pattern;
 use skep_engine::ContainerInfo;
 use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
 
 use super::facilities::Upload;
-use super::filters::Filters;
-use super::params::{Params, Path};
-use super::{ApiError, ApiVersion, body, clock, disk_usage, events, pipe, registries};
+use super::{ApiError, ApiVersion, events};
+use crate::images::{disk_usage, registries};
+use crate::protocol::filters::Filters;
+use crate::protocol::params::{Params, Path};
+use crate::protocol::{body, clock, pipe};
 pub use store::Images;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
@@ -147,7 +153,7 @@ impl hyper::body::Body for SharedBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<hyper::body::Frame<Bytes>, axum::Error>>> {
-        let mut body = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut body = self.0.lock();
         Pin::new(&mut *body).poll_frame(cx)
     }
 }

@@ -12,7 +12,8 @@ use skep_proto::time::unix_ns;
 use skep_registry::Registries;
 
 use crate::facilities::{OtherNodes, Upload};
-use crate::{ApiError, Event, EventHub, Scope, pipe};
+use crate::protocol::pipe;
+use crate::{ApiError, Event, EventHub, Scope};
 
 /// The images of this node. A `name` is a reference, an id or a prefix of an id.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use skep_state::State;
 
 use super::{Error, check_upgraded, invalid};
 use crate::allocate::is_mesh;
-use crate::reserved::{self, Reserved};
+use crate::allocate::reserved::{self, Reserved};
 
 /// Maximum number of ports of a service.
 const MAX_PORTS: usize = 1000;

@@ -15,8 +15,8 @@ use super::{
     network, ports,
 };
 use crate::constraint::Constraint;
-use crate::cron::Schedule;
 use crate::defaults::TASKS_PER_NODE;
+use crate::orchestrate::cron::Schedule;
 use crate::rebalance;
 
 /// Maximum number of replicas of a service.

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::base::BoxFuture;
+use parking_lot::Mutex;
 use skep_proto::v1::raft_client::RaftClient;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -164,7 +165,7 @@ impl ConnectionPool {
 
     /// Aborts all calls.
     pub(crate) fn close(&self) {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
+        self.calls.lock().abort_all();
     }
 
     /// Runs a call in its own task, so that it continues if the caller stops waiting. `None` if there are too many calls.
@@ -172,7 +173,7 @@ impl ConnectionPool {
         &self,
         call: impl Future<Output = T> + Send + 'static,
     ) -> Option<oneshot::Receiver<T>> {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.calls.lock();
         while calls.try_join_next().is_some() {}
         if calls.len() >= MAX_CALLS {
             return None;
@@ -184,14 +185,14 @@ impl ConnectionPool {
 
     /// The last error of a manager that refused this node as a non-member, unless it is too old.
     pub(crate) fn refusal(&self) -> Option<String> {
-        let last = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.refusal.lock();
         last.as_ref().filter(|(at, _)| at.elapsed() <= REFUSAL_TTL).map(|(_, message)| message.clone())
     }
 
     /// Records that a manager refused this node as a non-member.
     pub(crate) fn record_refusal(&self, address: &str, status: &tonic::Status) {
         let message = format!("answer of the manager at {address}: {}", status.message());
-        let mut last = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.refusal.lock();
         if last.as_ref().is_none_or(|(at, _)| at.elapsed() > REFUSAL_TTL) {
             tracing::warn!(
                 peer.address = address,
@@ -237,7 +238,7 @@ impl ConnectionPool {
 
     /// A client for one call.
     pub(crate) fn client(&self, address: &str, purpose: Purpose) -> io::Result<(RaftClient<Connection>, Arc<Health>)> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         let key = (address.to_owned(), purpose);
         if open.get(&key).is_some_and(|(_, health)| health.is_stale()) {
             tracing::debug!(peer.address = address, ?purpose, "calls get no answer; opening a new connection");

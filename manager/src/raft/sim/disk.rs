@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::disk::Loaded;
-use crate::raft::log_writer::{BatchWriter, FULL_DISK_RETRY_DELAY};
-use crate::raft::storage::{Changes, Storage};
+use crate::raft::log::disk::Loaded;
+use crate::raft::log::storage::{Changes, Storage};
+use crate::raft::log::writer::{BatchWriter, FULL_DISK_RETRY_DELAY};
 use crate::raft::types::{Entry, LogId, Vote, entry_bytes};
 
 /// Duration of a write on a healthy disk.

@@ -16,11 +16,12 @@ mod route;
 mod socket;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use netlink_packet_route::RouteNetlinkMessage;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use self::socket::{Failed, Socket};
@@ -168,9 +169,8 @@ impl Handle {
         Ok(Self { socket: Arc::new(Mutex::new(Socket::here().map_err(Error::Socket)?)) })
     }
 
-    /// Ignores a poisoned lock: the socket is usable after a panic.
     fn socket(&self) -> MutexGuard<'_, Socket> {
-        self.socket.lock().unwrap_or_else(PoisonError::into_inner)
+        self.socket.lock()
     }
 
     /// Sends a request, together with others that are polled at the same time.

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use skep_deploy::lab::Lab;
-use skep_deploy::lab::layout::OUTSIDE;
+use skep_lab::Lab;
+use skep_lab::layout::OUTSIDE;
 use skep_tests::request;
 
 use crate::outage::InjectedFault;

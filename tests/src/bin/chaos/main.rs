@@ -30,7 +30,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 use skep_tests::Cluster;
 
 use events::EventResults;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use skep_deploy::lab::{ContainerProcess, Lab, machine};
+use skep_lab::{ContainerProcess, Lab, machine};
 use skep_tests::Cluster;
 
 /// The pause between two observations.

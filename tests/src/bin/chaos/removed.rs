@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use skep_deploy::lab::Lab;
-use skep_deploy::lab::layout::OUTSIDE;
+use parking_lot::Mutex;
+use skep_lab::Lab;
+use skep_lab::layout::OUTSIDE;
 
 use crate::outage::{InjectedFault, SLOW_RECOVERY_TIME};
 
@@ -47,11 +47,11 @@ pub(crate) struct StaleAnswer {
 
 impl Removals {
     fn latest(&self) -> Vec<Removed> {
-        self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner).iter().copied().collect()
+        self.0.lock().iter().copied().collect()
     }
 
     fn add(&self, removed: Removed) {
-        let mut latest = self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut latest = self.0.lock();
         if latest.len() == MAX_CHECKED_PORTS {
             latest.pop_front();
         }

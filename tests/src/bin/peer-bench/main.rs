@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::json;
-use skep_deploy::lab::{Lab, Plan, Stage};
+use skep_lab::{Lab, Plan, Stage};
 use skep_tests::{released, request, retry, shell_archive};
 
 /// The longest wait. Docker Swarm is known to need more than a minute for some steps.

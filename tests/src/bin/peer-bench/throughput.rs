@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 
 use crate::{Contestant, on_stage};
 

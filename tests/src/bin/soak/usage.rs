@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 
 /// A measured resource: a column of the table.
 pub(crate) struct Kind {

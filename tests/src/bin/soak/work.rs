@@ -1,7 +1,7 @@
 //! Creates, uses and removes one object of each kind.
 
 use anyhow::{Result, ensure};
-use skep_deploy::lab::layout::OUTSIDE;
+use skep_lab::layout::OUTSIDE;
 use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually};
 
 const NODE: &str = "n1";

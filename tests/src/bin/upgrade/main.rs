@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use serde_json::json;
-use skep_deploy::lab::layout::Layout;
-use skep_deploy::lab::{Lab, Plan, Stage};
+use skep_lab::layout::Layout;
+use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
 use skep_tests::{Cluster, Load, eventually, program, request};
 

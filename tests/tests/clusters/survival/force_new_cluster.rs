@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Result, bail};
-use skep_deploy::lab::Stage;
-use skep_deploy::lab::layout::OUTSIDE;
+use skep_lab::Stage;
+use skep_lab::layout::OUTSIDE;
 use skep_net_kernel::ns::Namespace;
 use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually};
 

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use skep_deploy::lab::Lab;
+use skep_lab::Lab;
 use skep_tests::Cluster;
 
 /// How long the daemons are stopped, and how long they run, in turns.

@@ -19,7 +19,7 @@ const GRACE: Duration = Duration::from_secs(10);
 impl Engine {
     /// Stops the containers with damaged records, and registers them with the data that the runtime has.
     pub(crate) async fn restore_lost(&self) {
-        let lost = std::mem::take(&mut *self.0.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        let lost = std::mem::take(&mut *self.0.lost.lock());
         for id in lost {
             match self.0.runtime.stop(&id, GRACE).await {
                 Ok(_) | Err(skep_runtime::Error::NotFound(_)) => {}

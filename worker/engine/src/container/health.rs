@@ -1,9 +1,10 @@
 //! Runs the health checks of containers. `skep-lifecycle` decides when a probe runs, and evaluates the results.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::{Check, Health, HealthStatus, Probe};
 use skep_proto::time::unix_ns;
 use skep_runtime::{ExecSpec, Runtime};
@@ -30,12 +31,11 @@ struct RunningCheck {
 
 impl Checks {
     fn all(&self) -> MutexGuard<'_, HashMap<String, RunningCheck>> {
-        // The map is still valid after a panic.
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 
     fn ended(&self) -> MutexGuard<'_, HashMap<String, Health>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ended.lock()
     }
 
     /// The health of a container that has a check and runs.

@@ -30,9 +30,10 @@ pub(crate) mod supervisor;
 pub(crate) mod update;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::MutexGuard;
 use skep_image::Image;
 use skep_lifecycle::{Health, Lifecycle, Owner, Phase, Refusal, Request, RequestAction, answer};
 use skep_proto::time::unix_ns;
@@ -66,8 +67,7 @@ pub enum WaitCondition {
 
 impl Engine {
     pub(crate) fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
-        // The map is still valid after a panic.
-        self.0.containers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.containers.lock()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<ContainerEntry>> {

@@ -1,7 +1,8 @@
 //! One container: its owner, its specification and its state.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::{Check, Exit, Owner, Phase, Process, Request};
 use skep_proto::v1::LocalContainer;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
@@ -90,8 +91,7 @@ impl ContainerEntry {
     }
 
     fn supervisor_inputs(&self) -> MutexGuard<'_, SupervisorInputs> {
-        // Each field is still valid after a panic.
-        self.supervisor_inputs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.supervisor_inputs.lock()
     }
 
     /// Waits until no other request or change has the container's lock.

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_common::{Ipv6Range, Subnet};
 use skep_net_plan::{Bridge, Direct, Ipv4Net, Ipv6Net, IpvlanMode, MacvlanMode, Network, Sharing};
 use skep_proto::time::unix_ns;
@@ -110,8 +111,7 @@ impl Networks {
     }
 
     fn table(&self) -> MutexGuard<'_, NetworkTable> {
-        // The maps are still valid after a panic.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     pub(crate) fn list(&self) -> Vec<Arc<LocalNetwork>> {

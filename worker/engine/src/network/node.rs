@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_common::Subnet as _;
 use skep_net_plan::{
     Attachment, BoundPort, Bridge, Desired, Direct, HostPort, Network, Overlay, Protocol, PublishedPort, Sandbox,
@@ -481,8 +482,7 @@ impl NodeNetwork {
     }
 
     fn parts(&self) -> MutexGuard<'_, Parts> {
-        // Each part is still valid after a panic.
-        self.0.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.parts.lock()
     }
 
     /// Waits until a sandbox is on all of its networks.

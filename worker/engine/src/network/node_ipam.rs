@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_net_plan::Attachment;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork};
 
@@ -39,8 +40,7 @@ impl TaskAttachments {
     }
 
     fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
-        // The map is still valid after a panic.
-        self.by_task.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_task.lock()
     }
 }
 

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::Owner;
 use skep_proto::v1::{ContainerSpec, LocalContainer};
 
@@ -34,8 +35,7 @@ impl TaskChanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
-        // The map is still valid after a panic.
-        self.by_container.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_container.lock()
     }
 
     /// Stores a change of a task's container, if it affects the changeable part.

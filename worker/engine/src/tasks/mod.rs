@@ -12,9 +12,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
 use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
@@ -125,8 +126,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
     }
 
     fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        // The map is still valid after a panic.
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.wanted.lock()
     }
 
     /// Starts supervisors for new tasks, and marks tasks that are no longer assigned for removal.
@@ -204,7 +204,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             let supervisor = Supervisor::new(executor, Lifecycle { goal, facts }, Some(link), context.stop.clone());
             if supervisor.run().await == Ended::Gone {
                 context.agent.forget(&id);
-                all.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+                all.lock().remove(&id);
             }
         });
     }

@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use skep_lifecycle::{
     AfterRun, Condition, Container, Delay, Exit, Facts, Health, HealthStatus, Process, RECONNECT_GRACE, Sandbox,
 };
@@ -45,7 +45,7 @@ struct Fake {
 
 impl Fake {
     fn note(&self, step: &'static str) -> Result<()> {
-        self.done.lock().unwrap().push(step);
+        self.done.lock().push(step);
         if self.failing == Some(step) { Err(Error::Conflict(format!("{step} has failed"))) } else { Ok(()) }
     }
 }
@@ -85,7 +85,7 @@ impl Steps for Fake {
         self.note("wires")
     }
     async fn create(&self, entry: &Arc<ContainerEntry>, _: Option<&AssignedTask>) -> Result<()> {
-        *self.created.lock().unwrap() = Some(Arc::clone(entry));
+        *self.created.lock() = Some(Arc::clone(entry));
         self.note("create")?;
         if let Some(gate) = &self.gate {
             let making = self.making.fetch_add(1, Ordering::SeqCst) + 1;
@@ -141,7 +141,7 @@ struct Memory(Mutex<Vec<Action>>);
 impl Observer for Memory {
     fn event(&self, event: Event) {
         assert_eq!(event.container.id, task_container_id("t"));
-        self.0.lock().unwrap().push(event.action);
+        self.0.lock().push(event.action);
     }
 }
 
@@ -159,7 +159,7 @@ impl Default for Statuses {
 
 impl Statuses {
     fn get(&self, task_id: &str) -> Option<TaskStatus> {
-        self.latest.lock().unwrap().get(task_id).cloned()
+        self.latest.lock().get(task_id).cloned()
     }
 
     fn news(&self) -> watch::Receiver<()> {
@@ -169,12 +169,12 @@ impl Statuses {
 
 impl Agent for Statuses {
     fn report(&self, task_id: &str, status: TaskStatus) {
-        self.latest.lock().unwrap().insert(task_id.to_owned(), status);
+        self.latest.lock().insert(task_id.to_owned(), status);
         self.news.send_replace(());
     }
 
     fn forget(&self, task_id: &str) {
-        self.latest.lock().unwrap().remove(task_id);
+        self.latest.lock().remove(task_id);
     }
 
     fn image<'a>(&'a self, _: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>> {
@@ -244,7 +244,7 @@ impl World {
     }
 
     fn told(&self) -> Vec<Action> {
-        self.memory.0.lock().unwrap().clone()
+        self.memory.0.lock().clone()
     }
 }
 
@@ -261,7 +261,7 @@ async fn stopping_a_container_emits_events_in_order() {
     world.gone().await;
     let end = [Kill { signal: 3 }, Die { exit_code: 0 }, Stop, Destroy];
     assert_eq!(world.told()[2..], end);
-    let done = world.steps.done.lock().unwrap().clone();
+    let done = world.steps.done.lock().clone();
     assert_eq!(done, ["image", "open", "wires", "create", "start", "stop", "close", "remove"]);
 }
 
@@ -290,7 +290,7 @@ async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
         }
     };
     tokio::time::timeout(Duration::from_secs(30), again).await.expect("it was not started again");
-    let done = world.steps.done.lock().unwrap().clone();
+    let done = world.steps.done.lock().clone();
     assert_eq!(done[4..], ["start", "wait", "recreate", "start"], "the sandbox stays");
     assert_eq!(world.told()[2..], [Oom, Die { exit_code: 137 }, Start], "it is the same container");
     // With a manager that can replace the task, its end is reported.
@@ -306,7 +306,7 @@ async fn leftover_tasks_are_stopped_and_removed() {
     assert!(world.supervisors.remove_leftovers().await);
     assert!(!world.supervisors.idle());
     world.gone().await;
-    assert_eq!(*world.steps.done.lock().unwrap(), ["stop", "remove", "close"]);
+    assert_eq!(*world.steps.done.lock(), ["stop", "remove", "close"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,7 +320,7 @@ async fn a_container_that_can_not_be_created_again_has_failed_for_that_reason() 
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
     assert_eq!(world.statuses.get("t").map(|s| s.error), Some("the disk is full".to_owned()));
-    let done = world.steps.done.lock().unwrap().clone();
+    let done = world.steps.done.lock().clone();
     assert_eq!(done[4..], ["start", "wait", "recreate", "close"], "its log stays");
 }
 
@@ -375,7 +375,7 @@ async fn a_stop_request_survives_a_restart_of_the_daemon() {
     world.connected.send_replace(None);
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Shutdown).await;
-    assert_eq!(*world.steps.done.lock().unwrap(), ["close"]);
+    assert_eq!(*world.steps.done.lock(), ["close"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,17 +384,17 @@ async fn a_container_that_can_not_be_read_is_looked_at_again_and_never_started()
     let world = World::new(Fake { found: running, unreadable: AtomicBool::new(true), ..Fake::default() });
     world.want(Some(TaskState::Running));
     tokio::time::sleep(RECOVERY_TIMEOUT / 2).await;
-    assert!(world.steps.done.lock().unwrap().is_empty());
+    assert!(world.steps.done.lock().is_empty());
     world.steps.unreadable.store(false, Ordering::Relaxed);
     world.reach(TaskState::Running).await;
-    assert!(world.steps.done.lock().unwrap().is_empty(), "it runs on");
+    assert!(world.steps.done.lock().is_empty(), "it runs on");
 
     let world = World::new(Fake { unreadable: AtomicBool::new(true), ..Fake::default() });
     world.want(Some(TaskState::Running));
     tokio::time::sleep(RECOVERY_TIMEOUT).await;
     world.reach(TaskState::Failed).await;
     assert_eq!(world.statuses.get("t").map(|s| s.error), Some("its record is torn".to_owned()));
-    assert_eq!(*world.steps.done.lock().unwrap(), ["remove", "close"]);
+    assert_eq!(*world.steps.done.lock(), ["remove", "close"]);
 }
 
 /// Ignores all events.
@@ -444,7 +444,7 @@ async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
     world.supervisors.reconcile(&assigned(0..permits() + 1, TaskState::Running));
     let mut news = world.statuses.news();
     let started = async {
-        while world.steps.done.lock().unwrap().iter().filter(|step| **step == "start").count() <= permits() {
+        while world.steps.done.lock().iter().filter(|step| **step == "start").count() <= permits() {
             news.changed().await.unwrap();
         }
     };
@@ -466,7 +466,7 @@ async fn concurrent_starts_are_limited() {
         };
         tokio::time::timeout(Duration::from_secs(10), waited).await.unwrap_or_else(|_| panic!("not {what}"));
     };
-    let done = |step: &str| steps.done.lock().unwrap().iter().filter(|done| **done == step).count();
+    let done = |step: &str| steps.done.lock().iter().filter(|done| **done == step).count();
     let all = limit * 3;
     // Permits are granted in order, but tasks that are assigned together start in any order.
     supervisors.reconcile(&assigned(0..limit, TaskState::Running));
@@ -484,7 +484,7 @@ async fn concurrent_starts_are_limited() {
 
 /// Counts how often a step was begun.
 fn begun(steps: &Fake, step: &str) -> usize {
-    steps.done.lock().unwrap().iter().filter(|done| **done == step).count()
+    steps.done.lock().iter().filter(|done| **done == step).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -568,7 +568,7 @@ async fn an_unhealthy_task_leaves_the_balancers_before_it_is_stopped() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let told = status(&world);
     assert!(told.unready && told.unhealthy && told.state() == TaskState::Running, "{told:?}");
-    assert!(!world.steps.done.lock().unwrap().contains(&"stop"));
+    assert!(!world.steps.done.lock().contains(&"stop"));
     world.reach(TaskState::Failed).await;
     assert_eq!(status(&world).error, "task: unhealthy container: the health check exited with 7: no answer");
 }
@@ -595,7 +595,7 @@ async fn a_successor_starts_after_the_task_that_had_its_volume_has_ended() {
     world.supervisors.reconcile(&[with_data("t0", TaskState::Shutdown), new]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.statuses.get("t1").map(|status| status.state()), Some(TaskState::Running));
-    let steps = world.steps.done.lock().unwrap().clone();
+    let steps = world.steps.done.lock().clone();
     let at = |step| steps.iter().rposition(|done| *done == step).unwrap();
     assert!(at("stop") < at("close") && at("close") < at("start"), "{steps:?}");
 }

@@ -9,12 +9,12 @@ use std::path::Path;
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 
-use crate::blob::{self, Staged};
 use crate::codec::{Metered, decompress};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{Budget, Limits};
 use crate::manifest;
-use crate::staging::Staging;
+use crate::store::blob::{self, Staged};
+use crate::store::staging::Staging;
 use crate::tarstream::{self, EntryKind, TarReader};
 
 use super::shorten;

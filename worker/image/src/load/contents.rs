@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::blob::Staged;
 use crate::config::host_architecture;
 use crate::digest::Digest;
 use crate::error::{Error, Result};
@@ -12,7 +11,8 @@ use crate::manifest::{
     Platform, blob_path, layer_media_type,
 };
 use crate::reference::Reference;
-use crate::staging::Staging;
+use crate::store::blob::Staged;
+use crate::store::staging::Staging;
 
 use super::bundle::Bundle;
 use super::{Candidate, LayerBlob, Origin, parse, shorten, stage_document};

@@ -9,10 +9,11 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -20,11 +21,11 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::zygote::{Zygote, readable};
 use super::{Config, Error, KILL_TIMEOUT, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
 use crate::cgroup::Cgroups;
+use crate::security::{apparmor, caps, seccomp, selinux};
 use crate::shim::protocol::{CreateRequest, ShimResponse};
 use crate::shim::security::SecurityContext;
 use crate::spec::{self, ContainerSpec, Namespace, Seccomp, valid_id};
 use crate::state::{Dirs, EXIT, Exit, ProcessId, Record, read, write_atomic};
-use crate::{apparmor, caps, seccomp, selinux};
 
 /// An empty cgroup without a container is removed when it is older than this: a shim may still need a younger one.
 pub(super) const ORPHAN_AGE: Duration = Duration::from_secs(60);
@@ -61,7 +62,7 @@ pub(super) struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         // The zygote removes the cgroups when it exits, but not when it is killed.
-        *self.zygote.get_mut().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.zygote.get_mut() = None;
         self.cgroups.remove_parent_if_empty(&self.cgroup_parent);
     }
 }
@@ -221,7 +222,7 @@ impl Inner {
             Seccomp::Unconfined => None,
             Seccomp::Profile(profile) => Some(seccomp::compile_profile(profile, &caps)?),
             Seccomp::Default => {
-                let mut filters = self.filters.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut filters = self.filters.lock();
                 if filters.len() >= MAX_FILTERS {
                     filters.clear();
                 }
@@ -300,7 +301,7 @@ impl Inner {
     /// Sends a request to the zygote, and starts a new zygote if the old one has exited. A failed request is not
     /// repeated, because the zygote may have executed it.
     pub(super) fn zygote<T>(&self, ask: impl FnOnce(&Zygote) -> io::Result<T>) -> io::Result<T> {
-        let mut zygote = self.zygote.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut zygote = self.zygote.lock();
         let known = match zygote.take().filter(|known| !known.has_exited()) {
             Some(known) => known,
             None => Zygote::start(&self.exe, &self.cgroup_parent, &self.config)?,

@@ -3,8 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::seccomp;
-use crate::{apparmor, cdi, cgroup, selinux, spec};
+use crate::security::seccomp;
+use crate::security::{apparmor, selinux};
+use crate::{cdi, cgroup, spec};
 
 /// Why an operation on a container failed.
 #[derive(Debug, thiserror::Error)]

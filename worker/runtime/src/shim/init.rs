@@ -30,7 +30,7 @@ use super::{Error, devices, failed, files, hooks, verify};
 use crate::cgroup::Cgroups;
 use crate::isolation::{self, MountKind, PlannedMount};
 use crate::rootfs::{Root, attach, map_owners, mount_overlay, set_attributes};
-use crate::selinux;
+use crate::security::selinux;
 use crate::spec::{ContainerSpec, Mount, Namespace, Tree};
 
 /// Message to the shim: the container is ready to start. Any other message is an error.

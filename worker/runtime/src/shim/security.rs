@@ -12,7 +12,7 @@ use skep_common::container::CAPABILITIES;
 use skep_tree::user::Identity;
 
 use super::{Error, failed};
-use crate::selinux::Labels;
+use crate::security::selinux::Labels;
 
 /// The security settings of a container's processes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use skep_common::container::{self as rules, MAX_FILES, normalize};
 
 use super::{ContainerSpec, FileSystem, MAX_FILES_BYTES, MAX_LAYERS, Mount, ProcessSpec};
-use crate::caps;
 use crate::device_filter;
+use crate::security::caps;
 
 /// Why a specification is invalid.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -4,9 +4,9 @@
 //! or both versions. `make setup-test` downloads what is needed; without it, the tests print UNTESTED.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 use crate::fixture::BINARY;
 use skep_guest::Tree;
@@ -111,7 +111,7 @@ fn tests_pass_with_selinux() -> Result<()> {
 /// Boots the virtual machine, runs the tests that `filter` selects, and checks the result.
 fn run(what: &str, layout: &str, kernel_words: &str, filter: &str, proof: &[&str]) -> Result<()> {
     let Some(kernel) = find_kernel(Path::new(env!("CARGO_TARGET_TMPDIR")), what)? else { return Ok(()) };
-    let _turn = TURN.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let _turn = TURN.lock();
     let mut tree = Tree::with_busybox()?;
     let this = std::env::current_exe()?;
     tree.program(&this)?;

@@ -1,0 +1,336 @@
+//! `skep lab`: clusters of many nodes on one machine. The crate `skep-lab` implements them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use skep_lab::{Impairment, Lab, NodeStatus, Plan, Stage, demo, guest, layout, leftovers, machine};
+
+use crate::flags::parse;
+use crate::ui::output;
+
+/// The subcommands of `skep lab`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Args {
+    /// Create a lab: nodes in namespaces on a virtual switch, with a swarm; repair one that exists
+    Up {
+        #[command(flatten)]
+        lab: Name,
+        /// Number of nodes [default: 3, or what the lab has]
+        #[arg(long)]
+        nodes: Option<usize>,
+        /// How many of them are managers [default: 3 or all if there are fewer, 1 with --vm, or what the lab has]
+        #[arg(long)]
+        managers: Option<usize>,
+        /// Start the daemons only; make no swarm
+        #[arg(long)]
+        no_swarm: bool,
+        /// Give each node a data disk of this size, such as 1g, that `lab fill` can fill
+        #[arg(long, value_name = "SIZE")]
+        disk: Option<String>,
+        /// Make the nodes virtual machines, each with its own kernel, memory and disk
+        #[arg(long)]
+        vm: bool,
+        /// Put these nodes behind 1:1 NAT, as on a cloud: n1,n3 or all
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        nat: Vec<String>,
+    },
+    /// Show the nodes of a lab
+    Status {
+        #[command(flatten)]
+        lab: Name,
+        /// table or json
+        #[arg(long, default_value = "table")]
+        format: String,
+    },
+    /// Run a command on a machine of a lab (n1, n2, … or outside), told where its daemon is
+    Exec {
+        #[command(flatten)]
+        lab: Name,
+        /// The machine
+        node: String,
+        /// Command and arguments
+        #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+        command: Vec<String>,
+    },
+    /// Stop nodes at once, as a power failure does
+    Kill {
+        #[command(flatten)]
+        lab: Name,
+        /// The nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Kill their daemons only
+        #[arg(long)]
+        daemon: bool,
+        /// Their disks lose what was not synced; needs a lab with --disk
+        #[arg(long, conflicts_with = "daemon")]
+        lose_cache: bool,
+    },
+    /// Start stopped nodes; the daemon of a running node is killed and started again
+    Restart {
+        #[command(flatten)]
+        lab: Name,
+        /// The nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
+    /// Cut the network between groups of machines, for instance: n1,n2 n3; one group alone is cut off from all others
+    Partition {
+        #[command(flatten)]
+        lab: Name,
+        /// Groups; machines that are named nowhere stay with the first
+        #[arg(required = true)]
+        groups: Vec<String>,
+        /// Drop only what the first group sends to the second one, or to all others
+        #[arg(long)]
+        one_way: bool,
+    },
+    /// Fill the data disks of nodes, in a lab that was made with --disk
+    Fill {
+        #[command(flatten)]
+        lab: Name,
+        /// The nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Free the space again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Delay or lose what two nodes send to each other, for instance: n1 n2 --delay 20ms --loss 1
+    Link {
+        #[command(flatten)]
+        lab: Name,
+        /// A node
+        one: String,
+        /// Another node
+        other: String,
+        /// How much later packets arrive, in each direction
+        #[arg(long, default_value = "0ms")]
+        delay: String,
+        /// Percentage of packets that get lost, in each direction
+        #[arg(long, default_value = "0")]
+        loss: String,
+        /// Make the connection normal again
+        #[arg(long, conflicts_with_all = ["delay", "loss"])]
+        undo: bool,
+    },
+    /// Limit the processor time of nodes' daemons, as on a busy machine: n1 n2 --cpu 1 (percent of one processor)
+    Throttle {
+        #[command(flatten)]
+        lab: Name,
+        /// The nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Percentage of one processor that each daemon gets, until it is started again
+        #[arg(long, default_value = "1")]
+        cpu: String,
+        /// End the limit
+        #[arg(long, conflicts_with = "cpu")]
+        undo: bool,
+    },
+    /// Undo every partition
+    Heal {
+        #[command(flatten)]
+        lab: Name,
+    },
+    /// Remove a lab with everything that belongs to it
+    Down {
+        #[command(flatten)]
+        lab: Name,
+    },
+    /// Demonstrate Skep on a temporary lab, in about a minute
+    Demo {
+        /// Number of nodes
+        #[arg(long, default_value_t = 3)]
+        nodes: usize,
+        /// Archive of the whoami image [default: whoami.tar beside this program]
+        #[arg(long, value_name = "FILE")]
+        image: Option<PathBuf>,
+    },
+}
+
+/// Selects a lab.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Name {
+    /// Name of the lab
+    #[arg(long = "name", env = "SKEP_LAB", default_value = "lab")]
+    name: String,
+}
+
+/// Runs the command.
+pub(crate) fn run(args: Args) -> Result<ExitCode> {
+    match args {
+        Args::Up { lab, nodes, managers, no_swarm, disk, vm, nat } => {
+            let there = Lab::open(&lab.name).ok().map(|lab| lab.size());
+            let nodes = nodes.or(there.map(|(nodes, _)| nodes)).unwrap_or(3);
+            let of_there = there.filter(|(there, _)| *there == nodes).map(|(_, managers)| managers);
+            // Emulated virtual machines are too slow for the short timeouts between managers.
+            let managers = managers.or(of_there).unwrap_or(if vm { 1 } else { nodes.min(3) });
+            let stage = if no_swarm { Stage::Daemons } else { Stage::Swarm };
+            let disk = disk.map(|size| parse::bytes(&size)).transpose()?.map(i64::cast_unsigned);
+            let nat = if nat == ["all"] { layout::nodes(nodes).collect() } else { nat.into_iter().collect() };
+            up(&Plan { name: lab.name, nodes, managers, stage, disk, virtual_machines: vm }, &nat)?;
+        }
+        Args::Status { lab, format } => status(&lab.name, &format)?,
+        Args::Exec { lab, node, command } => return exec(&lab.name, &node, &command),
+        Args::Kill { lab, nodes, lose_cache: true, .. } => {
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| lab.known_node(node))?;
+            nodes.iter().try_for_each(|node| lab.cut_power(node))?;
+        }
+        Args::Kill { lab, nodes, daemon, lose_cache: false } => {
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| if daemon { lab.known_node(node) } else { lab.known(node) })?;
+            nodes.iter().try_for_each(|node| if daemon { lab.kill_daemon(node) } else { lab.kill(node) })?;
+        }
+        Args::Restart { lab, nodes } => {
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| lab.known(node))?;
+            nodes.iter().try_for_each(|node| lab.restart(node))?;
+        }
+        Args::Partition { lab, groups, one_way: true } => {
+            partition_one_way(&lab.name, &groups)?;
+        }
+        Args::Partition { lab, groups, one_way: false } => {
+            output::line(describe_partition(&lab.name, &Lab::open(&lab.name)?.partition(&groups)?))?;
+        }
+        Args::Link { lab, one, other, delay, loss, undo } => {
+            let loss = loss.trim_end_matches('%').parse().ok().filter(|loss| (0.0..=100.0).contains(loss));
+            let loss: f64 = loss.context("--loss is a percentage from 0 to 100, such as 0.5")?;
+            let delay = std::time::Duration::from_nanos(parse::duration(&delay)?.cast_unsigned());
+            let impairment = (!undo).then_some(Impairment { delay, loss });
+            Lab::open(&lab.name)?.link(&one, &other, impairment)?;
+        }
+        Args::Throttle { lab, nodes, cpu, undo } => {
+            let percent: f64 = cpu.trim_end_matches('%').parse().context("--cpu is a percentage, such as 0.5")?;
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| lab.known_node(node))?;
+            nodes.iter().try_for_each(|node| lab.throttle(node, (!undo).then_some(percent / 100.0)))?;
+        }
+        Args::Heal { lab } => output::line(describe_partition(&lab.name, &[Lab::open(&lab.name)?.heal()?]))?,
+        Args::Fill { lab, nodes, undo } => {
+            let lab = Lab::open(&lab.name)?;
+            nodes.iter().try_for_each(|node| lab.known_node(node))?;
+            nodes.iter().try_for_each(|node| if undo { lab.free_disk(node) } else { lab.fill_disk(node) })?;
+        }
+        Args::Down { lab } => {
+            if leftovers(&lab.name).is_empty() {
+                output::note(format!("there is no lab {}, nor anything left of one", lab.name));
+            }
+            Lab::down_reporting(&lab.name, &mut |line| output::note(line))?;
+        }
+        Args::Demo { nodes, image } => {
+            let exe = std::env::current_exe()?;
+            let image = image.unwrap_or_else(|| exe.with_file_name("whoami.tar"));
+            demo::run(&exe, &image, "demo", nodes, &mut |text| {
+                // If the reader has closed standard output, the demonstration continues, and removes its lab.
+                let _ = output::line(text);
+            })?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn partition_one_way(name: &str, groups: &[String]) -> Result<()> {
+    let (from, to) = match groups {
+        [from] => (from.as_str(), ""),
+        [from, to] => (from.as_str(), to.as_str()),
+        _ => bail!("a one-way partition has one or two groups, such as: partition --one-way n1 n2,n3"),
+    };
+    let [from, to] = Lab::open(name)?.partition_one_way(from, to)?;
+    output::line(format!("dropped: {}  ->  {}\nundo with: skep lab heal --name {name}", names(&from), names(&to)))
+}
+
+/// Creates or completes a lab, and prints how to use it.
+fn up(plan: &Plan, behind_nat: &BTreeSet<String>) -> Result<()> {
+    let lab = Lab::up_behind_nat(plan, behind_nat, &std::env::current_exe()?, &mut |line| output::note(line))?;
+    show(&lab)?;
+    let in_swarm = matches!(plan.stage, Stage::Swarm);
+    // Nodes that have left the swarm on purpose are not joined again.
+    let is_out = |node: &NodeStatus| in_swarm && node.state == "up" && node.role == "-";
+    let out: Vec<String> = lab.status()?.into_iter().filter(is_out).map(|node| node.name).collect();
+    if !out.is_empty() {
+        output::note(format!(
+            "\nnot in the swarm yet: {}; if they have left it, `skep swarm join` lets them join again",
+            out.join(", ")
+        ));
+    }
+    let first = if in_swarm { "node ls" } else { "swarm init" };
+    output::note(format!("\nA node's daemon: skep lab exec --name {} n1 -- skep {first}", plan.name));
+    output::note(format!("What it logs:    {}", lab.log("n1").display()));
+    Ok(())
+}
+
+fn status(name: &str, format: &str) -> Result<()> {
+    let lab = Lab::open(name)?;
+    match format {
+        "json" => output::line(serde_json::to_string_pretty(&serde_json::to_value(lab.status()?)?)?),
+        "table" => {
+            show(&lab)?;
+            let lacks: Vec<String> = lab.lacks().iter().map(ToString::to_string).collect();
+            if !lacks.is_empty() {
+                output::note(format!("\nincomplete: {}; to repair it: skep lab up --name {name}", lacks.join(", ")));
+            }
+            Ok(())
+        }
+        other => bail!("unknown format {other:?}: use table or json"),
+    }
+}
+
+fn names(machines: &BTreeSet<String>) -> String {
+    machines.iter().cloned().collect::<Vec<_>>().join(", ")
+}
+
+/// Describes which nodes can reach each other after a partition.
+fn describe_partition(lab: &str, sides: &[BTreeSet<String>]) -> String {
+    match sides {
+        [all] => format!("connected: {}", names(all)),
+        parted => {
+            let groups: Vec<String> = parted.iter().filter(|side| !side.is_empty()).map(names).collect();
+            format!("cut off from each other: {}\nundo with: skep lab heal --name {lab}", groups.join("  |  "))
+        }
+    }
+}
+
+fn exec(name: &str, node: &str, command: &[String]) -> Result<ExitCode> {
+    let (program, args) = command.split_first().context("give a command")?;
+    // On a lab's node, `skep` is this program, even if it isn't in PATH.
+    let program =
+        if program == "skep" { std::env::current_exe()?.to_string_lossy().into_owned() } else { program.clone() };
+    let status = Lab::open(name)?.exec(node, &program)?.args(args).status()?;
+    Ok(ExitCode::from(status.code().and_then(|c| u8::try_from(c).ok()).unwrap_or(1)))
+}
+
+fn show(lab: &Lab) -> Result<()> {
+    output::line(format!("{:<6} {:<16} {:<9} {:<12} SOCKET", "NAME", "ADDRESS", "ROLE", "STATE"))?;
+    lab.status()?.into_iter().try_for_each(|node| {
+        let socket = node.socket.display();
+        output::line(format!("{:<6} {:<16} {:<9} {:<12} {socket}", node.name, node.address, node.role, node.state))
+    })
+}
+
+/// Runs a helper process of a lab; `None` if the arguments are for no helper. Called while the process has one thread.
+pub(crate) fn helper(args: &[String]) -> Option<Result<u8>> {
+    let (verb, rest) = args.split_first()?;
+    match verb.as_str() {
+        machine::INIT => Some(machine::init_main(rest).map(|()| 0)),
+        guest::GUEST => Some(guest::guest_main(rest)),
+        machine::ENTER => Some(machine::enter_main(rest)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_are_reported() {
+        let side = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<BTreeSet<_>>();
+        let parted = describe_partition("x", &[side(&["n1"]), side(&["n2", "n3", "outside"])]);
+        assert_eq!(parted, "cut off from each other: n1  |  n2, n3, outside\nundo with: skep lab heal --name x");
+        assert_eq!(describe_partition("x", &[side(&["n1", "n2"])]), "connected: n1, n2");
+    }
+}

@@ -1,0 +1,205 @@
+//! Takes over what belongs to this machine: images, volumes, networks and containers.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use skep_migrate::engine::{Container, Engine, Image};
+use skep_migrate::takeover::{self, Journal, MovedVolume};
+
+use crate::client::{Client, container_path, escape, is_not_found};
+use crate::ui::output::{self, error_text, line};
+use crate::value::At;
+
+/// The advice for images that are not found.
+pub(super) const UNKNOWN_IMAGE_STORE: &str = "Docker's images were not found. Those in a registry are pulled when a task needs them; for \
+                                              others, while Docker runs: docker save IMAGE | skep load";
+
+/// Gives the images to Skep. An image that can't be taken over is reported, and pulled or copied when a task needs it.
+pub(super) fn images(engine: &Engine, data_dir: &Path) -> Result<()> {
+    if engine.has_unknown_image_store() {
+        output::note(format!("WARNING: {UNKNOWN_IMAGE_STORE}"));
+    }
+    let store = takeover::open_store(data_dir)?;
+    let mut adoption = store.adoption()?;
+    let (mut count, mut failed) = (0, 0);
+    let unpacked = used_images(engine)?.into_iter();
+    let unpacked = unpacked.map(|image| image.and_then(|image| takeover::adopt_image(&mut adoption, &image)));
+    let stored = engine.stored_images()?.into_iter();
+    let stored = stored.map(|image| image.and_then(|image| takeover::load_image(&store, data_dir, &image)));
+    for result in unpacked.chain(stored) {
+        match result {
+            Ok(()) => count += 1,
+            Err(error) => {
+                failed += 1;
+                output::note(format!("WARNING: {}", error_text(&error.into())));
+            }
+        }
+    }
+    line(format!(
+        "Took over {count} images.{}",
+        if failed > 0 { format!(" {failed} could not be read.") } else { String::new() }
+    ))
+}
+
+/// The images that have a name or a container. Others are steps of builds.
+pub(super) fn used_images(engine: &Engine) -> Result<Vec<skep_migrate::Result<Image>>> {
+    let containers = engine.containers()?;
+    let is_used = |image: &Image| !image.names.is_empty() || containers.iter().any(|c| c.image == image.id);
+    Ok(engine.images()?.into_iter().filter(|image| image.as_ref().map_or(true, is_used)).collect())
+}
+
+/// Ends the containers that Docker left running: two containers must never write to one volume.
+pub(super) fn end_containers(engine: &Engine) -> Result<()> {
+    let running = takeover::running(engine);
+    if running.is_empty() {
+        return Ok(());
+    }
+    let count = running.len();
+    let left = takeover::end(running);
+    if !left.is_empty() {
+        let ids: Vec<&str> = left.iter().map(|container| &container.id[..12.min(container.id.len())]).collect();
+        bail!(
+            "these containers of Docker can't be ended: {}; restart the machine and repeat the command",
+            ids.join(", ")
+        );
+    }
+    line(format!("Ended {count} containers that Docker left running."))
+}
+
+/// Creates the volumes, and moves their content.
+pub(super) async fn volumes(
+    client: &Client,
+    engine: &Engine,
+    journal: &mut Journal,
+    data_dir: &Path,
+    copy: bool,
+) -> Result<()> {
+    let mut count = 0;
+    for volume in engine.volumes()? {
+        if !volume.is_local() {
+            output::note(format!(
+                "WARNING: volume {} has the driver {}, which Skep does not have",
+                volume.name, volume.driver
+            ));
+            continue;
+        }
+        if journal.volumes.iter().any(|moved| moved.name == volume.name) {
+            continue;
+        }
+        let path = format!("/volumes/{}", escape(&volume.name));
+        let is_new = client.get(&path, &[]).await.is_err_and(|error| is_not_found(&error));
+        let created = client.post("/volumes/create", &[], Some(&volume.request())).await?;
+        count += 1;
+        let Some(original) = volume.content.filter(|_| volume.options.is_empty()) else { continue };
+        let current = created.text("Mountpoint").into();
+        let moved = MovedVolume { name: volume.name, original, current, pending: false };
+        journal.volumes.push(MovedVolume { pending: true, ..moved.clone() });
+        journal.write(data_dir)?;
+        if let Err(error) = takeover::move_volume(&moved.original, &moved.current, copy) {
+            // Remove the new volume, or `--undo` would leave it empty. The error of the move is reported, even if the
+            // removal fails too.
+            if is_new {
+                let _ = client.delete(&path, &[]).await;
+            }
+            return Err(error).with_context(|| format!("the volume {} can't be taken over", moved.name));
+        }
+        journal.volumes.pop();
+        journal.volumes.push(moved);
+        journal.write(data_dir)?;
+    }
+    journal.write(data_dir)?;
+    line(format!("Took over {count} volumes."))
+}
+
+/// Removes Docker's firewall rules and links.
+pub(super) async fn clean_up(engine: &Engine, exec_root: &Path) -> Result<()> {
+    let networks = engine.networks()?;
+    let bridges: Vec<String> = networks.iter().map(skep_migrate::engine::Network::bridge).collect();
+    let firewall = takeover::remove_firewall(&bridges)?;
+    let links = takeover::remove_links(engine, &networks, exec_root).await?;
+    line(format!("Removed {} firewall rules and {} bridges of Docker.", firewall.removed, links.len()))?;
+    for rule in &firewall.kept {
+        output::note(format!("WARNING: your own firewall rule stays, and applies to the containers of Skep: {rule}"));
+    }
+    if firewall.drops_forwarded {
+        output::note(
+            "WARNING: the firewall drops forwarded packets unless a rule allows them. Docker has set this, and your own rules may rely \
+             on it. If containers have no connection: iptables -P FORWARD ACCEPT",
+        );
+    }
+    Ok(())
+}
+
+/// Creates the networks and containers of users. Returns those that were not created, with the reasons.
+pub(super) async fn networks_and_containers(
+    client: &Client,
+    engine: &Engine,
+    journal: &mut Journal,
+    data_dir: &Path,
+) -> Result<Vec<String>> {
+    let mut failed = Vec::new();
+    for network in engine.networks()?.into_iter().filter(|network| !network.is_predefined()) {
+        if journal.networks.contains(&network.name) {
+            continue;
+        }
+        match client.post("/networks/create", &[], Some(&network.request())).await {
+            Ok(_) => journal.networks.push(network.name),
+            Err(error) => failed.push(format!("network {}: {}", network.name, error_text(&error))),
+        }
+        journal.write(data_dir)?;
+    }
+    let existing = client.get("/containers/json", &[("all", "1"), ("filters", r#"{"scope":["local"]}"#)]).await;
+    let existing = existing.unwrap_or_default();
+    let exists = |name: &str| {
+        let names = existing.as_array().into_iter().flatten().flat_map(|container| container.list("Names"));
+        names.filter_map(Value::as_str).any(|other| other.trim_start_matches('/') == name)
+    };
+    let mut count = 0;
+    for container in engine.containers()?.into_iter().filter(|container| !container.is_task) {
+        if exists(&container.name) {
+            continue;
+        }
+        match create(client, &container).await {
+            Ok(id) => {
+                count += 1;
+                journal.containers.push(id);
+                journal.write(data_dir)?;
+            }
+            Err(error) => failed.push(format!("container {}: {}", container.name, error_text(&error))),
+        }
+    }
+    if count + journal.networks.len() > 0 {
+        line(format!("Created {} networks and {count} containers.", journal.networks.len()))?;
+    }
+    Ok(failed)
+}
+
+/// Creates a container with the same settings, and starts it if it ran. Removes it if that fails. Returns its id.
+async fn create(client: &Client, container: &Container) -> Result<String> {
+    let mut request = container.request.clone();
+    // The name may belong to a newer image by now, such as the next major version of a database.
+    let id_of = async |image: &str| Some(client.get(&format!("/images/{image}/json"), &[]).await.ok()?["Id"].take());
+    let own = id_of(&container.image).await;
+    if own.is_some() && own != id_of(request.text("Image")).await {
+        request.set("Image", json!(container.image));
+    }
+    let created = client.post("/containers/create", &[("name", &container.name)], Some(&request)).await?;
+    let id = created.text("Id").to_owned();
+    let complete = async {
+        for (network, settings) in &container.networks {
+            let body = json!({ "Container": id, "EndpointConfig": settings });
+            client.post(&format!("/networks/{}/connect", escape(network)), &[], Some(&body)).await?;
+        }
+        if container.is_started {
+            client.post(&container_path(&id, "start"), &[], None).await?;
+        }
+        Ok::<(), anyhow::Error>(())
+    };
+    if let Err(error) = complete.await {
+        // The first error is more useful than an error of the removal.
+        let _ = client.delete(&format!("/containers/{id}"), &[("force", "1")]).await;
+        return Err(error);
+    }
+    Ok(id)
+}

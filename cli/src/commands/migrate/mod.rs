@@ -1,0 +1,260 @@
+//! `skep migrate`: takes over what Docker's engine has on this machine: a swarm, images, volumes, networks and containers.
+//!
+//! `skep-migrate` reads Docker's files and changes the machine. This module decides the order of the steps, asks the user, and creates
+//! the objects through the node's API.
+
+mod engine;
+mod report;
+mod start;
+mod undo;
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+use skep_migrate::engine::Engine;
+use skep_migrate::swarm::{Hold, ImportRequest, Store, request};
+use skep_migrate::takeover::Journal;
+
+use crate::client::Client;
+use crate::commands::network::confirmed;
+use crate::ui::output::{self, line};
+use crate::value::At;
+
+/// The port of managers.
+const PORT: u16 = 2377;
+/// The error if the user declines, so that a script does not continue as if the migration had succeeded.
+const DECLINED: &str = "nothing was changed; in a script, confirm with --yes";
+
+/// Flags of `skep migrate`.
+#[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+pub(crate) struct Args {
+    /// Show what carries over and what will be different; change nothing
+    #[arg(long, conflicts_with_all = ["undo", "start", "images"])]
+    check: bool,
+    /// Only take over the images, while Docker is still running; this shortens the interruption
+    #[arg(long)]
+    images: bool,
+    /// Join the swarm that was taken over on another machine, at this address, instead of creating one
+    #[arg(long, value_name = "HOST[:PORT]")]
+    join: Option<String>,
+    /// Join token for --join; a manager finds it in its own files
+    #[arg(long, requires = "join")]
+    token: Option<String>,
+    /// Start services that were created with --replicas 0: all of them, or those of the given stacks and services
+    #[arg(long, value_name = "NAME", num_args = 0.., conflicts_with = "undo")]
+    start: Option<Vec<String>>,
+    /// Give everything back to Docker, with all changes to volumes
+    #[arg(long)]
+    undo: bool,
+    /// Create the services without running tasks; `--start` starts them
+    #[arg(long, value_name = "0", value_parser = clap::value_parser!(u64).range(0..=0))]
+    replicas: Option<u64>,
+    /// Copy of the directory `swarm` of a manager, instead of this machine's own
+    #[arg(long, value_name = "DIRECTORY")]
+    store: Option<PathBuf>,
+    /// Key of a swarm with locked managers, SWMKEY-1-…; `-` reads it from standard input
+    #[arg(long, value_name = "KEY")]
+    unlock_key: Option<String>,
+    /// Leave out objects that Skep does not support
+    #[arg(long)]
+    skip_refused: bool,
+    /// Copy volumes if Docker's data is on another file system
+    #[arg(long)]
+    copy: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Data directory of Docker's engine
+    #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/docker")]
+    docker_root: PathBuf,
+    /// Directory of the running state of Docker's engine
+    #[arg(long, value_name = "DIRECTORY", default_value = "/run/docker")]
+    docker_exec_root: PathBuf,
+    /// Advertised address of the new manager (format: <ip|interface>[:port])
+    #[arg(long, default_value = "")]
+    advertise_addr: String,
+}
+
+/// Runs the command.
+pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
+    if let Some(names) = &args.start {
+        return start::run(client, names).await;
+    }
+    if args.undo {
+        return undo::run(client, args.yes).await;
+    }
+    let engine = match Engine::open(&args.docker_root) {
+        Ok(engine) => Some(engine),
+        // A machine without Docker can take over the swarm of another one.
+        Err(_) if args.store.is_some() => None,
+        Err(error) => return Err(error.into()),
+    };
+    // Images need no unlock key.
+    let swarm = if args.images { None } else { read_swarm(&args, engine.as_ref())? };
+    if args.check {
+        return report::print(engine.as_ref(), swarm.as_ref());
+    }
+    let info = client.get("/info", &[]).await.context("the daemon of Skep must run: systemctl start skep")?;
+    let data_dir = PathBuf::from(info.text("DockerRootDir"));
+    if !data_dir.is_dir() {
+        bail!("{} is not on this machine: run this command on the node itself, as root", data_dir.display());
+    }
+    if args.images {
+        let Some(engine) = &engine else { bail!("{} does not exist", args.docker_root.display()) };
+        return engine::images(engine, &data_dir);
+    }
+    if let Some(engine) = &engine
+        && engine.is_running()?
+    {
+        bail!(
+            "Docker is running with {}\nHint: stop it first: systemctl stop docker.socket docker",
+            engine.root().display()
+        );
+    }
+    let in_swarm = info.text("Swarm.LocalNodeState") != "inactive";
+    let manager = args.join.as_deref().filter(|_| !in_swarm);
+    let join = manager.map(|manager| join_request(&args, swarm.as_ref(), manager)).transpose()?;
+    let swarm = swarm.filter(|_| args.join.is_none() && !in_swarm);
+    if let Some(swarm) = &swarm {
+        let refused = skep_daemon::review_import(swarm.request.body.clone())?;
+        if !refused.is_empty() && !args.skip_refused {
+            let refused: Vec<String> = refused.iter().map(ToString::to_string).collect();
+            bail!(
+                "Skep does not support these objects of the swarm:\n{}\nHint: change them in Docker first, or leave them out with \
+                 --skip-refused; nothing was changed",
+                refused.join("\n")
+            );
+        }
+    }
+    if !args.yes && !confirmed(&plan(&args, engine.as_ref(), swarm.as_ref())?)? {
+        bail!(DECLINED);
+    }
+    let mut journal = Journal::read(&data_dir)?.unwrap_or_default();
+    if let Some(engine) = &engine {
+        engine::end_containers(engine)?;
+        engine::images(engine, &data_dir)?;
+        engine.root().clone_into(&mut journal.engine);
+        engine::volumes(client, engine, &mut journal, &data_dir, args.copy).await?;
+        engine::clean_up(engine, &args.docker_exec_root).await?;
+    }
+    let mut failed = Vec::new();
+    if let Some(swarm) = swarm {
+        journal.swarm = true;
+        journal.write(&data_dir)?;
+        create_swarm(client, &args, swarm).await?;
+    } else if let Some(request) = &join {
+        journal.swarm = true;
+        journal.write(&data_dir)?;
+        client.post("/swarm/join", &[], Some(request)).await?;
+        line("Joined the swarm.")?;
+    }
+    if let Some(engine) = &engine {
+        failed = engine::networks_and_containers(client, engine, &mut journal, &data_dir).await?;
+    }
+    if !journal.swarm
+        && engine.as_ref().is_some_and(|engine| engine.is_in_swarm() && engine.manager().is_none())
+        && !in_swarm
+    {
+        line("This machine was a worker. Join the new swarm: skep migrate --join MANAGER --token SWMTKN-1-…")?;
+    }
+    if !failed.is_empty() {
+        bail!("these objects were not created; create them by hand:\n{}", failed.join("\n"));
+    }
+    line(
+        "Docker's files stay where they are, except for volumes. `skep migrate --undo` gives everything back to Docker.",
+    )?;
+    line(
+        "Remove the package of Docker's engine, but not its data: then Skep offers its socket at /var/run/docker.sock.",
+    )
+}
+
+/// The swarm of a manager, and the request that creates it in Skep.
+struct DockerSwarm {
+    store: Store,
+    request: ImportRequest,
+}
+
+fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<DockerSwarm>> {
+    let own = engine.and_then(Engine::manager);
+    let Some(directory) = args.store.clone().or(own) else { return Ok(None) };
+    let key = match args.unlock_key.as_deref() {
+        Some("-") => {
+            let mut key = String::new();
+            std::io::stdin().read_line(&mut key)?;
+            Some(key.trim().to_owned())
+        }
+        key => key.map(str::to_owned),
+    };
+    let store = Store::read(&directory, key.as_deref())?;
+    let hold = if args.replicas.is_some() { Hold::All } else { Hold::CompletedJobs };
+    // A copy can be from another machine.
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hostname = args.store.as_ref().map(|_| hostname.as_str());
+    let request = request(&store, hostname, hold);
+    Ok(Some(DockerSwarm { store, request }))
+}
+
+/// Says what the command is about to do.
+fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<String> {
+    let mut lines = Vec::new();
+    if let Some(engine) = engine {
+        let running = skep_migrate::takeover::running(engine).len();
+        if running > 0 {
+            lines.push(format!("- end {running} containers that Docker left running"));
+        }
+        lines.push(format!("- take over the images, volumes, networks and containers in {}", engine.root().display()));
+        lines.push("- remove Docker's firewall rules and network interfaces".to_owned());
+    }
+    if let Some(swarm) = swarm {
+        let [services, ..] = swarm.store.counts();
+        lines.push(format!("- create a swarm with {services} services"));
+    }
+    if let Some(manager) = &args.join {
+        lines.push(format!("- join the swarm at {manager}"));
+    }
+    Ok(format!("This will:\n{}", lines.join("\n")))
+}
+
+async fn create_swarm(client: &Client, args: &Args, swarm: DockerSwarm) -> Result<()> {
+    let mut body = swarm.request.body;
+    body.set("AdvertiseAddr", json!(args.advertise_addr));
+    body.set("SkipRefused", json!(args.skip_refused));
+    let answer = client.post("/swarm/import", &[], Some(&body)).await?;
+    for refused in answer.list("Refused") {
+        output::note(format!(
+            "left out: {} {}: {}",
+            refused.text("Kind"),
+            refused.text("Name"),
+            refused.text("Reason")
+        ));
+    }
+    let [services, networks, configs, secrets] = swarm.store.counts();
+    line(format!(
+        "Created the swarm with {services} services, {networks} networks, {configs} configs and {secrets} secrets."
+    ))?;
+    if body.list("Nodes").len() > 1 {
+        let own = client.get("/info", &[]).await?;
+        let address = own.text("Swarm.NodeAddr").to_owned();
+        line(format!("On the other nodes: skep migrate --join {address} (workers also need --token)"))?;
+    }
+    if args.replicas.is_some() {
+        line("No task runs yet. Once the other nodes have joined: skep migrate --start")?;
+    }
+    Ok(())
+}
+
+/// The body of the request that joins the swarm. A former manager has the token in its own store.
+fn join_request(args: &Args, swarm: Option<&DockerSwarm>, manager: &str) -> Result<Value> {
+    let own = swarm.filter(|_| args.store.is_none()).map(|swarm| swarm.store.manager_token());
+    let Some(token) = args.token.clone().or(own) else {
+        bail!("a worker needs a join token: `skep swarm join-token worker` on a manager shows it; use --token")
+    };
+    let address = match manager.parse() {
+        Ok(address) => std::net::SocketAddr::new(address, PORT).to_string(),
+        Err(_) if manager.contains(':') => manager.to_owned(),
+        Err(_) => format!("{manager}:{PORT}"),
+    };
+    Ok(json!({ "RemoteAddrs": [address], "JoinToken": token, "AdvertiseAddr": args.advertise_addr }))
+}

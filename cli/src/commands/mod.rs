@@ -1,0 +1,21 @@
+//! One module for each noun of the command line. A command uses the client, `ui` and `flags`, and never another command.
+
+pub(crate) mod build;
+pub(crate) mod container;
+pub(crate) mod context;
+pub(crate) mod daemon;
+pub(crate) mod doctor;
+pub(crate) mod image;
+pub(crate) mod lab;
+pub(crate) mod migrate;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod secret;
+pub(crate) mod service;
+pub(crate) mod stack;
+pub(crate) mod status;
+pub(crate) mod swarm;
+pub(crate) mod system;
+pub(crate) mod task;
+pub(crate) mod upgrade;
+pub(crate) mod volume;

@@ -1,0 +1,241 @@
+//! `skep swarm backup` and `skep swarm restore`. The node sends and receives the state of the swarm; this program encrypts it, so
+//! that the password stays here.
+
+mod age;
+
+use std::fs::File;
+use std::io::{IsTerminal as _, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use skep_api::facilities::Restored;
+use skep_daemon::backup::{Contents, read};
+
+use crate::client::Client;
+use crate::commands::swarm::AddressFlags;
+use crate::ui::human;
+use crate::ui::output::{line, note};
+use crate::value::At;
+
+/// Environment variable with the password.
+const PASSWORD: &str = "SKEP_BACKUP_PASSWORD";
+/// The name of standard input and standard output.
+const STREAM: &str = "-";
+/// Size limit of a file in bytes. The node accepts a little less.
+const MAX_FILE: u64 = 300 << 20;
+
+/// Flags of `swarm backup`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Backup {
+    /// The file; `-` writes to standard output
+    file: PathBuf,
+    /// Check an existing backup, and show what it contains
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    password: Password,
+}
+
+/// Flags of `swarm restore`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Restore {
+    /// The backup; `-` reads it from standard input
+    file: PathBuf,
+    #[command(flatten)]
+    password: Password,
+    #[command(flatten)]
+    addresses: AddressFlags,
+    /// Remove this node from the restored swarm, repeatable
+    #[arg(long, value_name = "NODE")]
+    without: Vec<String>,
+    /// Admit this node although it was removed after the backup, repeatable
+    #[arg(long, value_name = "NODE")]
+    with: Vec<String>,
+}
+
+/// Where the password of a backup comes from.
+#[derive(Debug, clap::Args)]
+struct Password {
+    /// File whose first line is the password, `-` for standard input. Without it, the password is the environment variable
+    /// SKEP_BACKUP_PASSWORD, or you are asked for it
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+}
+
+impl Password {
+    /// Reads the password. `is_new`: prompt for it twice.
+    fn read(&self, is_new: bool) -> Result<String> {
+        let given = match &self.password_file {
+            Some(file) => Some(first_line(file)?),
+            None => std::env::var(PASSWORD).ok(),
+        };
+        let password = match given {
+            Some(password) => password,
+            None => ask(is_new)?,
+        };
+        ensure!(!password.is_empty(), "the password is empty");
+        Ok(password)
+    }
+}
+
+fn first_line(file: &Path) -> Result<String> {
+    let text = String::from_utf8(read_file(file)?).context("the password is not text")?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
+}
+
+fn ask(is_new: bool) -> Result<String> {
+    let prompt = |text: &str| {
+        rpassword::prompt_password(text).with_context(|| {
+            format!("there is no terminal to ask for the password: use --password-file, or set {PASSWORD}")
+        })
+    };
+    let password = prompt("Password of the backup: ")?;
+    if is_new && prompt("The same password again: ")? != password {
+        bail!("the passwords are different");
+    }
+    Ok(password)
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>> {
+    let mut content = Vec::new();
+    let source: Box<dyn std::io::Read> = match path == Path::new(STREAM) {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(File::open(path).with_context(|| format!("{} can't be opened", path.display()))?),
+    };
+    source.take(MAX_FILE + 1).read_to_end(&mut content).with_context(|| format!("{} can't be read", path.display()))?;
+    ensure!(content.len() as u64 <= MAX_FILE, "{} is larger than {} MiB", path.display(), MAX_FILE >> 20);
+    Ok(content)
+}
+
+/// Decrypts a backup and checks it completely.
+fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Contents)> {
+    let backup = age::decrypt(file, password)?;
+    let contents = read(&backup).map_err(anyhow::Error::msg)?;
+    Ok((backup, contents))
+}
+
+/// Makes or checks a backup.
+pub(crate) async fn backup(client: &Client, args: Backup) -> Result<()> {
+    let to_stream = args.file == Path::new(STREAM);
+    if args.check {
+        require_one_stream(&args.file, &args.password)?;
+        let password = args.password.read(false)?;
+        let (_, contents) =
+            open(&read_file(&args.file)?, &password).with_context(|| args.file.display().to_string())?;
+        return show(&contents);
+    }
+    ensure!(
+        !to_stream || !std::io::stdout().is_terminal(),
+        "a backup is not text: give a file, or redirect the output"
+    );
+    let password = args.password.read(true)?;
+    let state = client.post_bytes("/swarm/backup", &[], Vec::new()).await?;
+    let encrypted = age::encrypt(&state, &password)?;
+    let (contents, size) = if to_stream {
+        let (_, contents) = open(&encrypted, &password)?;
+        std::io::stdout().write_all(&encrypted).context("standard output")?;
+        (contents, encrypted.len())
+    } else {
+        (write(&args.file, &encrypted, &password)?, encrypted.len())
+    };
+    note(format!(
+        "Saved the swarm with {} and {} ({}), and checked the backup.\nKeep it and its password outside of the swarm's nodes.",
+        count(contents.nodes.len(), "node"),
+        count(contents.services.len(), "service"),
+        human::decimal_size(size as f64),
+    ));
+    Ok(())
+}
+
+/// Replaces the file once the new content was read back and checked. Only its owner can read it.
+fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
+    // A link may lead to the disk for backups.
+    let path = &if path.is_symlink() { link_target(path)? } else { path.to_owned() };
+    if path.metadata().is_ok_and(|existing| !existing.is_file()) {
+        let text = format!("{} is not a regular file, so the backup can't be read back from it", path.display());
+        anyhow::bail!(skep_common::Hinted::new(text, "give a file, or - and redirect the output"));
+    }
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let failed = || format!("{} can't be written", path.display());
+    let mut file = tempfile::NamedTempFile::new_in(dir).with_context(failed)?;
+    file.write_all(encrypted).and_then(|()| file.as_file().sync_all()).with_context(failed)?;
+    let (_, contents) = open(&read_file(file.path())?, password).context("the backup was not written correctly")?;
+    file.persist(path).with_context(failed)?;
+    File::open(dir).and_then(|dir| dir.sync_all()).with_context(failed)?;
+    Ok(contents)
+}
+
+fn link_target(link: &Path) -> Result<PathBuf> {
+    link.canonicalize().with_context(|| format!("the symbolic link {} leads to no file", link.display()))
+}
+
+/// Makes a swarm from a backup.
+pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
+    require_one_stream(&args.file, &args.password)?;
+    // Check the node's state before the user has to type a password.
+    let info = client.get("/info", &[]).await?;
+    if !matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
+        bail!(
+            "this node is already part of a swarm; restore on a new machine, or use `skep swarm leave --force` first"
+        );
+    }
+    let file = read_file(&args.file)?;
+    let (backup, contents) =
+        open(&file, &args.password.read(false)?).with_context(|| args.file.display().to_string())?;
+    let mut query = args.addresses.query().to_vec();
+    query.extend(args.with.iter().map(|node| ("with", node.as_str())));
+    query.extend(args.without.iter().map(|node| ("without", node.as_str())));
+    let restored: Restored = serde_json::from_slice(&client.post_bytes("/swarm/restore", &query, backup).await?)?;
+    line(format!(
+        "Restored the swarm as it was at {}: current node ({}) is its only manager.\n\n\
+         Nodes that still run connect within a minute; `skep node ls` shows them. To add managers, run `skep node promote` for some \
+         of them, or `skep swarm join-token manager` and follow the instructions.",
+        contents.header.created, restored.node_id
+    ))?;
+    if contents.autolock {
+        line(
+            "\nThe swarm has autolock: after a restart, this manager needs the key that `skep swarm unlock-key` shows now.",
+        )?;
+    }
+    for warning in restored.warnings {
+        note(format!("WARNING: {warning}"));
+    }
+    Ok(())
+}
+
+/// Gives up this manager's swarm for the one that has replaced it.
+pub(crate) async fn follow(client: &Client) -> Result<()> {
+    client.post("/swarm/follow", &[], None).await?;
+    line(
+        "This manager stops. Run the same command on the other managers of its swarm. After that, their nodes become workers of \
+         the other swarm within a minute.",
+    )
+}
+
+fn require_one_stream(file: &Path, password: &Password) -> Result<()> {
+    let both = file == Path::new(STREAM) && password.password_file.as_deref() == Some(Path::new(STREAM));
+    ensure!(!both, "the backup and its password can't both come from standard input");
+    Ok(())
+}
+
+/// Prints what a backup contains, without secrets.
+fn show(contents: &Contents) -> Result<()> {
+    let Contents { header, swarm, nodes, services, networks, secrets, configs, .. } = contents;
+    line("The backup is complete.")?;
+    line(format!("Created:  {} by {}, Skep {}", header.created, header.created_by, header.version))?;
+    line(format!("Swarm:    {swarm}"))?;
+    let lists =
+        [("Nodes", nodes), ("Services", services), ("Networks", networks), ("Secrets", secrets), ("Configs", configs)];
+    for (kind, names) in lists {
+        line(format!(
+            "{:<9} {}",
+            format!("{kind}:"),
+            if names.is_empty() { "-".to_owned() } else { names.join(", ") }
+        ))?;
+    }
+    Ok(())
+}
+
+fn count(number: usize, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}

@@ -1,0 +1,5 @@
+//! Flags that several commands share, and parsers for the values of flags.
+
+pub(crate) mod health;
+pub(crate) mod input;
+pub(crate) mod parse;

@@ -1,0 +1,13 @@
+//! What commands show and ask: tables, templates, progress and prompts.
+
+pub(crate) mod changes;
+pub(crate) mod download;
+pub(crate) mod failure;
+pub(crate) mod human;
+pub(crate) mod logs;
+pub(crate) mod missing;
+pub(crate) mod names;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod template;
+pub(crate) mod terminal;

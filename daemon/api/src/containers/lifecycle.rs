@@ -1,0 +1,293 @@
+//! `/containers`: creates, changes and waits for containers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Extension, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, post};
+use axum::{Json, Router};
+use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
+use http::{StatusCode, header};
+use serde_json::{Value, json};
+use skep_engine::{ContainerInfo, Engine, WaitCondition};
+use skep_proto::v1::{LocalAttachment, MountType};
+
+use super::exec::terminal_size;
+use crate::convert::{container_update, inspect, local_container, refusals};
+use crate::protocol::body::{self, JsonBody};
+use crate::protocol::json::UnknownFields;
+use crate::protocol::params::{Params, Path};
+use crate::{ApiError, EventHub, Images, events};
+
+/// Default signal of `docker kill`.
+const SIGKILL: i32 = 9;
+
+pub(crate) fn routes(engine: Engine, images: Images, events: Arc<EventHub>) -> Router {
+    Router::new()
+        .route("/containers/create", post(create).with_state((engine.clone(), images)))
+        .route("/containers/prune", post(prune).with_state((engine.clone(), events)))
+        .route("/containers/{id}", delete(remove))
+        .route("/containers/{id}/start", post(start))
+        .route("/containers/{id}/stop", post(stop))
+        .route("/containers/{id}/restart", post(restart))
+        .route("/containers/{id}/kill", post(kill))
+        .route("/containers/{id}/rename", post(rename))
+        .route("/containers/{id}/pause", post(pause))
+        .route("/containers/{id}/unpause", post(unpause))
+        .route("/containers/{id}/resize", post(resize))
+        .route("/containers/{id}/update", post(update))
+        .route("/containers/{id}/wait", post(wait))
+        .with_state(engine)
+}
+
+async fn create(
+    State((engine, images)): State<(Engine, Images)>,
+    Extension(ignored): Extension<UnknownFields>,
+    params: Params,
+    JsonBody(mut given): JsonBody<Value>,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let mac = given.as_object_mut().and_then(|members| members.remove("MacAddress"));
+    local_container::texts_to_lists(&mut given);
+    let mut body: ContainerCreateBody = body::convert(given, &ignored)?;
+    refusals::check(&body)?;
+    let mut warnings = refusals::warnings(&body);
+    if let Some(host) = &mut body.host_config {
+        warnings.extend(block_weights(&engine, &mut host.blkio_weight, &mut host.blkio_weight_device).await?);
+    }
+    let mode = body.host_config.as_ref().and_then(|host| host.network_mode.as_deref()).unwrap_or_default();
+    if mac.as_ref().is_some_and(|mac| *mac != json!("")) && mode.starts_with("container:") {
+        return Err(ApiError::bad_request("conflicting options: mac-address and the network mode"));
+    }
+    let others = body.host_config.as_ref().and_then(|host| host.volumes_from.clone()).unwrap_or_default();
+    let (image, platform) = (body.image.as_deref().unwrap_or_default(), params.text("platform"));
+    let mut parts = platform.splitn(3, '/');
+    if let Some(os) = parts.next().filter(|os| !os.is_empty())
+        && let Ok(found) = images.inspect(image).await
+        && (found.os != os || parts.next().is_some_and(|architecture| found.architecture != architecture))
+    {
+        // On "not found", clients pull the image for the right platform.
+        let own = format!("{}/{}", found.os, found.architecture);
+        let text = format!("image {image} is for {own}, not for {platform}: pull it with --platform {platform}");
+        return Err(ApiError::not_found(text));
+    }
+    // If the image is missing, `create` below returns the error.
+    if let Ok(image) = images.inspect(body.image.as_deref().unwrap_or_default()).await {
+        body.exposed_ports.get_or_insert_default().extend(image.config.exposed_ports);
+        // An empty list removes the image's entry point, but not its command.
+        if body.entrypoint.as_ref().is_some_and(Vec::is_empty) {
+            body.entrypoint = Some(vec![String::new()]);
+            body.cmd = body.cmd.take().filter(|cmd| !cmd.is_empty()).or(image.config.cmd);
+        }
+    }
+    let mut inherited = Vec::new();
+    for other in &others {
+        let (name, mode) = other.split_once(':').unwrap_or((other, ""));
+        if mode.split(',').any(|mode| !["", "ro", "rw", "z", "Z"].contains(&mode)) {
+            return Err(ApiError::bad_request(format!("invalid mode: {mode}")));
+        }
+        // Not 404: clients would then pull the image.
+        let found = engine.inspect(name);
+        let found = found.map_err(|_| ApiError::bad_request(format!("No such container: {name} (--volumes-from)")))?;
+        let mounts: Vec<skep_proto::v1::Mount> = found
+            .record
+            .spec
+            .iter()
+            .flat_map(|spec| spec.mounts.clone())
+            .filter(|mount| mount.r#type() != MountType::Tmpfs)
+            .collect();
+        inherited.push((mounts, mode.split(',').any(|mode| mode == "ro")));
+    }
+    // `--volume /path` needs no new volume if an inherited mount has that path.
+    let is_inherited = |path: &String| {
+        let mut mounts = inherited.iter().flat_map(|(mounts, _)| mounts);
+        mounts.any(|mount| local_container::same_path(&mount.target, path))
+    };
+    body.volumes.iter_mut().for_each(|volumes| volumes.retain(|path| !is_inherited(path)));
+    let mut container = local_container::from_model(params.text("name"), body)?;
+    if let Some(mac) = mac.as_ref().and_then(Value::as_str).filter(|mac| !mac.is_empty()) {
+        local_container::set_mac(&mut container, mac)?;
+    }
+    for (mounts, read_only) in inherited {
+        local_container::add_mounts(&mut container, mounts, read_only);
+    }
+    // Store the id of the other container, because it may be renamed.
+    if let Ok(other) = engine.inspect(&container.network_container) {
+        container.network_container.clone_from(&other.record.id);
+    }
+    for mode in container.spec.iter_mut().flat_map(|spec| [&mut spec.pid_mode, &mut spec.ipc_mode]) {
+        if let Some(name) = mode.strip_prefix("container:")
+            && let Ok(other) = engine.inspect(name)
+        {
+            *mode = format!("container:{}", other.record.id);
+        }
+    }
+    // On networks of users, the other container may be created later.
+    for link in &container.links {
+        let name = link.split(':').next().unwrap_or_default();
+        if engine.inspect(name).is_err() {
+            return Err(ApiError::bad_request(format!(
+                "could not get container for {name}: No such container: {name}"
+            )));
+        }
+    }
+    let local = container.networks.iter().filter(|network| !network.link_local_addresses.is_empty());
+    let text = |network: &LocalAttachment| format!("link-local addresses on {} have no effect", network.network_id);
+    warnings.extend(local.map(text));
+    let id = engine.create(container).await?;
+    Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warnings": warnings }))))
+}
+
+/// Removes weights for the I/O of block devices that this node's kernel can't apply. Returns the warnings about them.
+async fn block_weights(
+    engine: &Engine,
+    weight: &mut Option<u16>,
+    devices: &mut Option<Vec<ResourcesBlkioWeightDevice>>,
+) -> Result<Vec<String>, ApiError> {
+    if weight.unwrap_or(0) == 0 && devices.as_ref().is_none_or(Vec::is_empty) {
+        return Ok(Vec::new());
+    }
+    let supported = engine.runtime().weighs_block_devices().await;
+    Ok(refusals::block_weights(weight, devices, supported)?)
+}
+
+async fn start(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.start(&name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Parses the `t` parameter: seconds before the container is killed. Negative: never.
+fn grace(params: &Params) -> Result<Option<Duration>, ApiError> {
+    let text = params.text("t");
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let seconds: i64 = text.parse().map_err(|_| ApiError::bad_request(format!("invalid t {text:?}: give seconds")))?;
+    Ok(Some(u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)))
+}
+
+fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
+    let parse = |text| {
+        skep_common::container::signal(text).ok_or_else(|| ApiError::bad_request(format!("Invalid signal: {text}")))
+    };
+    params.get("signal").filter(|text| !text.is_empty()).map(parse).transpose()
+}
+
+async fn stop(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.stop(&name, signal(&params)?, grace(&params)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn restart(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.restart(&name, signal(&params)?, grace(&params)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn kill(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    engine.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn rename(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    let wanted = params.text("name").trim_start_matches('/');
+    if wanted.is_empty() {
+        return Err(ApiError::bad_request("Neither old nor new names may be empty"));
+    }
+    if engine.inspect(&name)?.record.name == wanted {
+        return Err(ApiError::bad_request("Renaming a container with the same name as its current name"));
+    }
+    engine.rename(&name, wanted).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    if params.flag("link") {
+        return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
+    }
+    engine.remove(&name, params.flag("force"), params.flag("v")).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn pause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.pause(&name, true).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn unpause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+    engine.pause(&name, false).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn resize(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    let (rows, columns) = terminal_size(&params)?;
+    engine.resize(&name, rows, columns).await?;
+    Ok(StatusCode::OK)
+}
+
+async fn update(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    JsonBody(mut body): JsonBody<ContainerUpdateBody>,
+) -> Result<Json<Value>, ApiError> {
+    let before = inspect::given_host_config(&engine.inspect(&name)?.record).to_string();
+    let warnings = block_weights(&engine, &mut body.blkio_weight, &mut body.blkio_weight_device).await?;
+    let update = container_update::update_from_model(&before, body)?;
+    engine.update(&name, update).await?;
+    Ok(Json(json!({ "Warnings": warnings })))
+}
+
+/// `POST /containers/prune`: removes all stopped containers.
+async fn prune(
+    State((engine, events)): State<(Engine, Arc<EventHub>)>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let filters = params.filters(&["until", "label", "label!"])?;
+    let until = filters
+        .get("until")
+        .first()
+        .map(|t| crate::protocol::clock::parse("until", t))
+        .transpose()?
+        .unwrap_or(i64::MAX);
+    let (mut deleted, mut freed) = (Vec::new(), 0);
+    for ContainerInfo { record, run_state, .. } in engine.list() {
+        let labels = record.spec.clone().unwrap_or_default().labels;
+        let kept = filters.has("label!") && filters.labels("label!", &labels);
+        if kept || record.created_ns > until || !filters.labels("label", &labels) || run_state.phase.is_running() {
+            continue;
+        }
+        let size = engine.size(&record.id).await.unwrap_or(0);
+        // The engine refuses to remove a container that runs by now.
+        if engine.remove(&record.id, false, false).await.is_ok() {
+            deleted.push(record.id.clone());
+            freed += size;
+        }
+    }
+    events::pruned(&events, "container", freed);
+    let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
+    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": freed })))
+}
+
+/// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start
+/// the container.
+async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+    let condition = match params.text("condition") {
+        "" | "not-running" => WaitCondition::NotRunning,
+        "next-exit" => WaitCondition::NextExit,
+        "removed" => WaitCondition::Removed,
+        other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
+    };
+    // Check the name first: after the response headers, an error can't be reported.
+    let container = engine.inspect(&name)?.record;
+    let ended = async move {
+        let waited = engine.wait(&container.id, condition).await;
+        // A failed start was already reported to the start request.
+        let (code, error) = match waited {
+            Ok((code, _)) => (code, Value::Null),
+            Err(failure) => (255, json!({ "Message": failure.to_string() })),
+        };
+        Ok::<_, std::io::Error>(format!("{}\n", json!({ "StatusCode": code, "Error": error })))
+    };
+    let body = Body::from_stream(futures::stream::once(ended));
+    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}

@@ -1,0 +1,301 @@
+//! `/containers/{id}/logs`, and the logs of tasks: one frame for each line, optionally with a timestamp and the line's origin.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Extension, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use futures::StreamExt;
+use http::header;
+use parking_lot::Mutex;
+use skep_common::frames::{self, Output};
+use skep_engine::{ContainerLog, Engine};
+use skep_proto::v1::{Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
+use tokio_util::sync::CancellationToken;
+
+use crate::facilities::{BoxStream, TaskLogs};
+use crate::protocol::clock;
+use crate::protocol::params::{Params, Path};
+use crate::{ApiError, ApiVersion};
+
+/// Since this version, multiplexed and raw logs have different media types.
+pub(crate) const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
+
+/// How lines are formatted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LineFormat {
+    timestamps: bool,
+    /// Whether each line starts with its origin: node, service and task.
+    details: bool,
+    /// Whether the response is one raw stream without frames, as for a terminal.
+    raw: bool,
+}
+
+pub(crate) fn routes(engine: Engine, ending: CancellationToken) -> Router {
+    Router::new().route("/containers/{id}/logs", get(of_container)).with_state((engine, ending))
+}
+
+/// Parses the query parameters.
+fn options(params: &Params) -> Result<LogOptions, ApiError> {
+    let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
+    if !stdout && !stderr {
+        return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
+    }
+    let tail = match params.text("tail") {
+        "" | "all" => None,
+        text => match text.parse::<i64>() {
+            Ok(lines) if lines >= 0 => Some(lines),
+            // As in Docker, an invalid number means all lines.
+            _ => None,
+        },
+    };
+    Ok(LogOptions {
+        follow: params.flag("follow"),
+        since_ns: clock::parse("since", params.text("since"))?,
+        until_ns: clock::parse("until", params.text("until"))?,
+        tail,
+        stdout,
+        stderr,
+    })
+}
+
+/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
+pub(crate) async fn of_tasks(
+    logs: &dyn TaskLogs,
+    ending: CancellationToken,
+    version: ApiVersion,
+    tasks: Vec<TaskView>,
+    service_id: Option<String>,
+    tty: bool,
+    params: &Params,
+) -> Result<Response, ApiError> {
+    let options = options(params)?;
+    let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: tty };
+    // Tasks that are created later have the attributes of the newest one.
+    let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
+    let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
+    let attributes: BTreeMap<String, _> =
+        tasks.iter().filter_map(|view| Some((view.task.as_ref()?.id.clone(), attributes_of_task(view)))).collect();
+    let services: BTreeMap<String, String> =
+        tasks.into_iter().filter_map(|view| view.task).map(|task| (task.id, task.service_id)).collect();
+    let ids: Vec<String> = services.keys().cloned().collect();
+    let batches = logs.task_logs(ids, service_id.clone(), options).await?;
+    let origin = move |line: &LogLine| {
+        let service = services.get(&line.task_id).or(service_id.as_ref()).map(String::as_str).unwrap_or_default();
+        let mut pairs = attributes.get(&line.task_id).unwrap_or(&of_later_tasks).clone();
+        let own = [("node", line.node_id.as_str()), ("service", service), ("task", line.task_id.as_str())];
+        pairs.extend(own.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.to_owned())));
+        joined(&pairs)
+    };
+    Ok(answer(ending, version, format, batches, origin))
+}
+
+/// The prefix of a line with `details`.
+fn joined(attributes: &BTreeMap<String, String>) -> String {
+    let pair = |(name, value): (&String, &String)| format!("{}={}", escape(name), escape(value));
+    attributes.iter().map(pair).collect::<Vec<_>>().join(",") + " "
+}
+
+fn attributes_of_task(view: &TaskView) -> BTreeMap<String, String> {
+    let Some(spec) = &view.spec else { return BTreeMap::new() };
+    let container = spec.container();
+    attributes(spec.log_driver.as_ref(), &container.env, &container.labels)
+}
+
+/// The attributes of a container's log lines: the variables and labels that its log options `env` and `labels` name, and its
+/// tag.
+fn attributes(
+    driver: Option<&Driver>,
+    variables: &[String],
+    labels: &BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    let Some(driver) = driver else { return BTreeMap::new() };
+    let named = |option: &str| driver.options.get(option).map_or("", String::as_str).split(',').map(str::to_owned);
+    let variable = |name: String| {
+        let value = variables.iter().rev().find_map(|entry| entry.strip_prefix(&name)?.strip_prefix('='))?;
+        Some((name, value.to_owned()))
+    };
+    let label = |name: String| labels.get(&name).cloned().map(|value| (name, value));
+    // A tag with placeholders is for log drivers that know the container.
+    let tag = driver.options.get("tag").filter(|tag| !tag.contains("{{")).map(|tag| ("tag".to_owned(), tag.clone()));
+    named("env").filter_map(variable).chain(named("labels").filter_map(label)).chain(tag).collect()
+}
+
+/// Escapes a text as in a query string, so that it has no spaces and commas.
+fn escape(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b' ' => out.push('+'),
+            byte if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => out.push(char::from(byte)),
+            byte => out.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    out
+}
+
+async fn of_container(
+    State((engine, ending)): State<(Engine, CancellationToken)>,
+    Extension(version): Extension<ApiVersion>,
+    Path(name): Path,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let container = engine.inspect(&name)?.record;
+    let spec = container.spec.clone().unwrap_or_default();
+    let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: spec.tty };
+    let batches = read(&engine, &container, &options(&params)?)?;
+    let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
+    Ok(answer(ending, version, format, batches, move |_| details.clone()))
+}
+
+/// The output of a container on this node. The lines have no `task_id` and `node_id`.
+pub(crate) fn read(
+    engine: &Engine,
+    container: &LocalContainer,
+    options: &LogOptions,
+) -> Result<BoxStream<Result<LogBatch, ApiError>>, ApiError> {
+    if container.log_driver.as_ref().is_some_and(|driver| driver.name == "none") {
+        return Err(ApiError::bad_request("configured logging driver does not support reading"));
+    }
+    let log = ContainerLog::open(engine.runtime(), &container.id, options);
+    Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
+        let batch = log.next().await?.map(|line| LogBatch { lines: vec![line], ..LogBatch::default() });
+        Some((batch.map_err(ApiError::internal), log))
+    })))
+}
+
+fn answer(
+    ending: CancellationToken,
+    version: ApiVersion,
+    format: LineFormat,
+    batches: BoxStream<Result<LogBatch, ApiError>>,
+    origin: impl Fn(&LogLine) -> String + Send + 'static,
+) -> Response {
+    let media = match format.raw {
+        true => "application/vnd.docker.raw-stream",
+        false if version >= MEDIA_TYPES_SINCE => "application/vnd.docker.multiplexed-stream",
+        false => "application/vnd.docker.raw-stream",
+    };
+    let failures = Arc::new(Mutex::new(Vec::new()));
+    let collected = Arc::clone(&failures);
+    let frames = batches.map(move |batch| {
+        let (frames, mut failed) = render(batch, format, &origin);
+        collected.lock().append(&mut failed);
+        frames
+    });
+    // Clients stop reading after an error frame, so it comes last: logs of other nodes must not be lost.
+    let summary = futures::stream::once(async move { summary(&failures.lock(), format) });
+    let frames = frames.take_until(ending.cancelled_owned()).chain(summary);
+    let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
+    ([(header::CONTENT_TYPE, media)], body).into_response()
+}
+
+/// Formats a batch without timestamps and origins.
+pub(crate) fn plain(batch: Result<LogBatch, ApiError>, raw: bool) -> Bytes {
+    render(batch, LineFormat { timestamps: false, details: false, raw }, &|_| String::new()).0
+}
+
+/// Formats a batch. Also returns the failures that it reports.
+fn render(
+    batch: Result<LogBatch, ApiError>,
+    format: LineFormat,
+    origin: &impl Fn(&LogLine) -> String,
+) -> (Bytes, Vec<String>) {
+    let batch = match batch {
+        Ok(batch) => batch,
+        Err(failure) => return (Bytes::new(), vec![failure.to_string()]),
+    };
+    // Exact for lines without prefixes: many buffers may wait for slow clients.
+    let mut out = Vec::with_capacity(batch.lines.iter().map(|line| line.data.len() + frames::HEADER).sum());
+    for line in &batch.lines {
+        let time = if format.timestamps { clock::rfc3339_fixed(line.at_ns) + " " } else { String::new() };
+        let details = if format.details { origin(line) } else { String::new() };
+        let output = if line.stderr { Output::Stderr } else { Output::Stdout };
+        let parts = [time.as_bytes(), details.as_bytes(), &line.data];
+        if !format.raw {
+            out.extend(frames::header(output, parts.iter().map(|part| part.len()).sum()));
+        }
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+    }
+    let failures = batch.failures.iter().map(|f| format!("task {}: {}", f.task_id, f.message)).collect();
+    (Bytes::from(out), failures)
+}
+
+/// Reports failures at the end of the stream, because the response headers were already sent.
+fn summary(failures: &[String], format: LineFormat) -> Bytes {
+    if failures.is_empty() {
+        return Bytes::new();
+    }
+    let text = format!("warning: incomplete log stream. Some logs could not be retrieved: {}\n", failures.join("; "));
+    match format.raw {
+        true => Bytes::from(text),
+        false => Bytes::from([&frames::header(Output::System, text.len())[..], text.as_bytes()].concat()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_proto::v1::{self, LogFailure};
+
+    fn line(data: &'static str, stderr: bool) -> LogLine {
+        LogLine {
+            task_id: "t".to_owned(),
+            node_id: "n".to_owned(),
+            at_ns: 1_700_000_000_000_000_000,
+            stderr,
+            data: Bytes::from_static(data.as_bytes()),
+        }
+    }
+
+    #[test]
+    fn lines_are_framed_and_prefixed_with_time_and_origin() {
+        let lines = || vec![line("a\n", false), line("b\n", true)];
+        let batch = || Ok(LogBatch { lines: lines(), ..LogBatch::default() });
+        let origin = |_: &LogLine| "o=1 ".to_owned();
+        let plain = LineFormat { timestamps: false, details: false, raw: false };
+        assert_eq!(&render(batch(), plain, &origin).0[..], b"\x01\0\0\0\0\0\0\x02a\n\x02\0\0\0\0\0\0\x02b\n");
+        let raw = LineFormat { raw: true, ..plain };
+        assert_eq!(&render(batch(), raw, &origin).0[..], b"a\nb\n");
+        let full = LineFormat { timestamps: true, details: true, raw: true };
+        assert_eq!(
+            &render(batch(), full, &origin).0[..],
+            b"2023-11-14T22:13:20.000000000Z o=1 a\n2023-11-14T22:13:20.000000000Z o=1 b\n"
+        );
+    }
+
+    #[test]
+    fn log_options_choose_the_attributes_of_lines() {
+        let options = [("env", "FOO,NONE"), ("labels", "lab"), ("tag", "t")];
+        let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let spec = v1::TaskSpec {
+            log_driver: Some(v1::Driver { options, ..Default::default() }),
+            container: Some(v1::ContainerSpec {
+                env: vec!["FOOD=no".to_owned(), "FOO=a b".to_owned()],
+                labels: [("lab".to_owned(), "x/ä".to_owned()), ("other".to_owned(), String::new())].into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let found = attributes_of_task(&TaskView { spec: Some(spec), ..TaskView::default() });
+        let pairs: Vec<_> = found.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect();
+        assert_eq!(pairs, ["FOO=a+b", "lab=x%2F%C3%A4", "tag=t"]);
+    }
+
+    #[test]
+    fn failures_are_reported_in_the_stream() {
+        let failure = LogFailure { task_id: "t".to_owned(), node_id: "n".to_owned(), message: "gone".to_owned() };
+        let format = LineFormat { timestamps: false, details: false, raw: false };
+        let batch = LogBatch { failures: vec![failure], ..LogBatch::default() };
+        let (out, failures) = render(Ok(batch), format, &|_| String::new());
+        assert!(out.is_empty());
+        let out = summary(&failures, format);
+        assert_eq!(out[0], 3);
+        assert!(String::from_utf8_lossy(&out).contains("task t: gone"));
+        assert!(summary(&[], format).is_empty());
+    }
+}

@@ -1,0 +1,48 @@
+//! `/containers/{id}/port-forward`: a connection to a TCP port inside of a container. Only Skep has this request.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use http::{HeaderValue, StatusCode, header};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use super::attach::copy_streams;
+use crate::ApiError;
+use crate::containers::Containers;
+use crate::protocol::params::{Params, Path};
+
+pub(crate) fn routes(containers: Containers, ending: CancellationToken) -> Router {
+    Router::new().route("/containers/{id}/port-forward", post(connect)).with_state((containers, ending))
+}
+
+async fn connect(
+    State((containers, ending)): State<(Containers, CancellationToken)>,
+    Path(name): Path,
+    params: Params,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    let upgrade = upgrade.ok_or_else(|| ApiError::bad_request("this request needs the header \"Upgrade: tcp\""))?;
+    let port = u16::try_from(params.number("port")?).ok().filter(|port| *port != 0);
+    let port = port.ok_or_else(|| ApiError::bad_request("invalid port: use 1 to 65535"))?;
+    let container = containers.inspect(&name).await?;
+    let own = container.networks.iter().filter_map(|network| network.address.parse::<IpAddr>().ok());
+    let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect();
+    let server = containers.engine.connect_to_port(&container.record.id, addresses, port).await?;
+    let server = server.set_nonblocking(true).and_then(|()| TcpStream::from_std(server));
+    let server = server.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    tokio::spawn(ending.run_until_cancelled_owned(async move {
+        if let Ok(client) = upgrade.await {
+            copy_streams(TokioIo::new(client), server, ()).await;
+        }
+    }));
+    let headers =
+        [(header::CONNECTION, HeaderValue::from_static("Upgrade")), (header::UPGRADE, HeaderValue::from_static("tcp"))];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}

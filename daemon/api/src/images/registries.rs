@@ -1,0 +1,146 @@
+//! Requests that use registries: pull, push, login, search and the digest of an image name.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use futures::StreamExt;
+use http::{HeaderMap, StatusCode, header};
+use serde_json::{Value, json};
+use skep_registry::{Credentials, Update};
+
+use crate::facilities::BoxStream;
+use crate::protocol::body::JsonBody;
+use crate::protocol::params::{Params, Path};
+use crate::{ApiError, Images};
+
+/// Default number of search results.
+const DEFAULT_SEARCH_LIMIT: u64 = 25;
+
+pub(crate) fn routes(images: Images) -> Router {
+    Router::new()
+        .route("/auth", post(login))
+        .route("/images/search", get(search))
+        .route("/distribution/{*name}", get(distribution))
+        .with_state(images)
+}
+
+/// The client's credentials for a registry, JSON in base64; empty: none.
+pub(crate) fn auth(headers: &HeaderMap) -> &str {
+    headers.get("x-registry-auth").and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+/// Parses the client's credentials for a registry.
+pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
+    Credentials::from_header(auth(headers)).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// `docker pull`. Without a tag, all tags are pulled; clients add `latest` themselves.
+pub(crate) async fn pull(
+    images: &Images,
+    name: &str,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let name = match params.text("tag") {
+        "" => name.to_owned(),
+        digest if digest.starts_with("sha256:") => format!("{name}@{digest}"),
+        tag => format!("{name}:{tag}"),
+    };
+    let pulled = images.pull(&name, params.text("platform"), credentials(headers)?).await;
+    let pulled = pulled.map_err(|error| match error.status {
+        // Not 401: clients would then prompt for credentials, and scripts would hang.
+        StatusCode::UNAUTHORIZED => ApiError::internal(error.message),
+        _ => error,
+    });
+    Ok(messages(pulled?))
+}
+
+/// `docker push`.
+pub(crate) async fn push(
+    images: &Images,
+    name: &str,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Response, ApiError> {
+    let name = match params.text("tag") {
+        "" => name.to_owned(),
+        tag => format!("{name}:{tag}"),
+    };
+    Ok(messages(images.push(name, credentials(headers)?).await?))
+}
+
+/// Streams progress as JSON lines, in the form that clients show. An error is the last line.
+fn messages(updates: BoxStream<Result<Update, ApiError>>) -> Response {
+    let lines = updates.map(|update| {
+        let message = update.map_or_else(
+            |error| json!({ "errorDetail": { "message": error.message }, "error": error.message }),
+            |update| message(&update),
+        );
+        Ok::<_, std::convert::Infallible>(format!("{message}\r\n"))
+    });
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
+}
+
+fn message(update: &Update) -> Value {
+    if let Some(pushed) = &update.pushed {
+        let aux = json!({ "Tag": pushed.tag, "Digest": pushed.digest, "Size": pushed.size });
+        return json!({ "progressDetail": {}, "aux": aux });
+    }
+    let mut message = json!({ "status": update.status });
+    if !update.id.is_empty() {
+        message["id"] = json!(update.id);
+        message["progressDetail"] = match update.amount {
+            Some((current, total)) => json!({ "current": current, "total": total }),
+            None => json!({}),
+        };
+    }
+    message
+}
+
+/// `GET /distribution/{name}/json`: the digest of an image name. Clients use it to pin a service's image.
+async fn distribution(
+    State(images): State<Images>,
+    Path(name): Path,
+    headers: HeaderMap,
+) -> Result<Json<Value>, ApiError> {
+    let name = name.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
+    let found = images.distribution(name, &credentials(&headers)?).await?;
+    let descriptor = &found.descriptor;
+    Ok(Json(json!({
+        "Descriptor": {
+            "mediaType": descriptor.media_type, "digest": descriptor.digest.as_str(), "size": descriptor.size,
+        },
+        "Platforms": found.platforms,
+    })))
+}
+
+async fn login(
+    State(images): State<Images>,
+    JsonBody(credentials): JsonBody<Credentials>,
+) -> Result<Json<Value>, ApiError> {
+    images.registries.login(&credentials).await?;
+    Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
+}
+
+async fn search(State(images): State<Images>, params: Params, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+    let filters = params.filters(&["is-automated", "is-official", "stars"])?;
+    let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
+    let stars: u64 = match filters.get("stars").first() {
+        Some(text) => text.parse().map_err(|_| ApiError::bad_request(format!("invalid filter 'stars={text}'")))?,
+        None => 0,
+    };
+    let limit = match params.text("limit") {
+        "" | "0" => DEFAULT_SEARCH_LIMIT,
+        _ => params.number("limit")?,
+    };
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let mut hits = images.registries.search(params.text("term"), limit, &credentials(&headers)?).await?;
+    hits.retain(|hit| {
+        hit.star_count >= stars
+            && official.is_none_or(|wanted| hit.is_official == wanted)
+            && automated.is_none_or(|wanted| hit.is_automated == wanted)
+    });
+    Ok(Json(json!(hits)))
+}

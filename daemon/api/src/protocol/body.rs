@@ -1,0 +1,168 @@
+//! Reads JSON request bodies: limits their size, checks the content type, and reports which field is invalid.
+
+use std::time::Duration;
+
+use axum::extract::{FromRequest, Request};
+use bytes::Bytes;
+use http::{StatusCode, header};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::Body;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::json::{self, UnknownFields};
+use super::limits;
+use crate::ApiError;
+
+/// Maximum size of a JSON body in bytes. Larger content, such as images, is streamed.
+pub(crate) const MAX_JSON: usize = 4 << 20;
+
+/// Time limit for receiving a JSON body.
+const JSON_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Limits for reading and dropping a body that is not needed: bytes and time.
+const DISCARD_MAX: usize = 64 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads and drops the rest of a body. Without this, a client that is still writing reports a broken pipe instead of the
+/// response.
+pub(crate) async fn discard<B>(body: B)
+where
+    B: Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let read = async {
+        let mut body = std::pin::pin!(Limited::new(body, DISCARD_MAX));
+        while let Some(Ok(_)) = body.frame().await {}
+    };
+    // Ignored: beyond the limits, the client gets a broken pipe.
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
+}
+
+/// A JSON body; an empty one is `None`.
+pub(crate) struct OptionalJson<T>(pub(crate) Option<T>);
+
+/// A required JSON body.
+pub(crate) struct JsonBody<T>(pub(crate) T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for OptionalJson<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
+        let ignored = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
+        let too_large = || {
+            let text = format!("the request's body is larger than the {} MiB that JSON may have", MAX_JSON >> 20);
+            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+        };
+        let announced =
+            request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
+        if announced.is_some_and(|n| n > MAX_JSON as u64) {
+            discard(request.into_body()).await;
+            return Err(too_large());
+        }
+        let read = Limited::new(request.into_body(), MAX_JSON).collect();
+        let read = tokio::time::timeout(JSON_TIMEOUT, read).await.map_err(|_| {
+            let text = format!("the request's body did not arrive within {} s", JSON_TIMEOUT.as_secs());
+            ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
+        })?;
+        let bytes = read.map_err(|error| {
+            if error.is::<LengthLimitError>() || error.source().is_some_and(|e| e.is::<LengthLimitError>()) {
+                too_large()
+            } else {
+                ApiError::bad_request(format!("the request's body could not be read: {error}"))
+            }
+        })?;
+        let bytes = bytes.to_bytes();
+        if bytes.is_empty() {
+            return Ok(Self(None));
+        }
+        let given = content_type.as_ref().and_then(|v| v.to_str().ok()).unwrap_or_default();
+        let media = given.split(';').next().unwrap_or_default().trim();
+        if !media.is_empty() && !media.eq_ignore_ascii_case("application/json") {
+            let text = format!("unsupported Content-Type header ({given}): must be 'application/json'");
+            return Err(ApiError::bad_request(text));
+        }
+        convert(parse(bytes).await?, &ignored).map(|body| Self(Some(body)))
+    }
+}
+
+/// Converts a JSON body to the type that a request needs.
+pub(crate) fn convert<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -> Result<T, ApiError> {
+    json::read(value, ignored).map_err(|why| ApiError::bad_request(parse_error_message(&why)))
+}
+
+/// Rewrites a parser error for the client. For an unknown enum value, names the field and the allowed values.
+fn parse_error_message(why: &str) -> String {
+    let enum_error = why.split_once(": unknown variant `").and_then(|(field, rest)| {
+        let (word, expected) = rest.split_once("`, expected ")?;
+        let allowed: Vec<&str> = expected.split('`').skip(1).step_by(2).filter(|word| !word.is_empty()).collect();
+        let (last, others) = allowed.split_last()?;
+        let others = others.join(", ");
+        let allowed = if others.is_empty() { (*last).to_owned() } else { format!("{others} or {last}") };
+        let (place, field) = match field.rsplit_once('.') {
+            Some((_, last)) => (format!("{field}: "), last.to_lowercase()),
+            None => (String::new(), field.to_lowercase()),
+        };
+        Some(format!("{place}invalid {field} {word:?}: use {allowed}"))
+    });
+    enum_error.unwrap_or_else(|| format!("the request's body is not what this path takes: {why}"))
+}
+
+/// Larger bodies are parsed on a blocking thread, so that they do not block the async runtime.
+const PARSE_INLINE_MAX: usize = 64 << 10;
+
+/// Parses a JSON body and checks the size of its parts.
+async fn parse(bytes: Bytes) -> Result<Value, ApiError> {
+    let large = bytes.len() > PARSE_INLINE_MAX;
+    let read = move || {
+        // Data after the first value is ignored, as in Docker.
+        let value = Value::deserialize(&mut serde_json::Deserializer::from_slice(&bytes))
+            .map_err(|e| ApiError::bad_request(format!("invalid JSON in the request's body: {e}")))?;
+        match limits::check(&value) {
+            Ok(()) => Ok(value),
+            Err(why) => Err(ApiError::bad_request(format!("the request is too large: {why}"))),
+        }
+    };
+    if !large {
+        return read();
+    }
+    let done = tokio::task::spawn_blocking(read).await;
+    done.unwrap_or_else(|e| {
+        Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the body was not read: {e}")))
+    })
+}
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        match OptionalJson::from_request(request, state).await? {
+            OptionalJson(Some(value)) => Ok(Self(value)),
+            OptionalJson(None) => Err(ApiError::bad_request("invalid JSON: the request has no body")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_error_message;
+
+    #[test]
+    fn an_unknown_enum_value_is_answered_with_the_allowed_ones() {
+        for (why, said) in [
+            (
+                "Availability: unknown variant `off`, expected one of ``, `active`, `pause`, `drain`",
+                "invalid availability \"off\": use active, pause or drain",
+            ),
+            (
+                "Spec.Role: unknown variant `x`, expected `worker` or `manager`",
+                "Spec.Role: invalid role \"x\": use worker or manager",
+            ),
+            ("Name: invalid type", "the request's body is not what this path takes: Name: invalid type"),
+        ] {
+            assert_eq!(parse_error_message(why), said);
+        }
+    }
+}

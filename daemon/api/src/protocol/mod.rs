@@ -1,0 +1,12 @@
+//! What all resources share: API versions, parameters, filters, bodies and their limits.
+
+pub(crate) mod body;
+pub(crate) mod clock;
+pub(crate) mod filters;
+pub(crate) mod json;
+pub(crate) mod limits;
+pub(crate) mod negotiate;
+pub(crate) mod params;
+pub(crate) mod pipe;
+pub(crate) mod request_line;
+pub(crate) mod warning;

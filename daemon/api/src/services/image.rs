@@ -1,0 +1,156 @@
+//! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the same
+//! image.
+
+use http::{HeaderMap, StatusCode};
+use skep_image::Reference;
+use skep_proto::v1;
+
+use crate::facilities::ImageResolver;
+use crate::images::registries;
+use crate::{ApiError, Swarm};
+
+/// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
+/// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found.
+pub(crate) async fn resolve(
+    swarm: &Swarm,
+    resolver: &dyn ImageResolver,
+    spec: &mut v1::ServiceSpec,
+    before: Option<&v1::ServiceSpec>,
+    again: bool,
+    headers: &HeaderMap,
+) -> Result<Option<String>, ApiError> {
+    let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
+    let Some(task) = &mut spec.task else { return Ok(None) };
+    let before = before.and_then(|spec| spec.task.as_ref());
+    let forced = again || before.is_some_and(|before| before.force_update != task.force_update);
+    let before = before.and_then(|task| task.container.as_ref());
+    let Some(container) = &mut task.container else { return Ok(None) };
+    container.registry_auth = if credentials.is_empty() {
+        before.map(|before| before.registry_auth.clone()).unwrap_or_default()
+    } else {
+        auth.to_owned()
+    };
+    let same = before.filter(|before| before.image == container.image);
+    let named = skep_proto::image::digest(container).is_some();
+    if let Some(before) = same.filter(|before| named || !(before.image_digest.is_empty() || forced)) {
+        container.image_digest.clone_from(&before.image_digest);
+        return Ok(None);
+    }
+    if named && before.is_none() {
+        return Ok(None);
+    }
+    let found = resolver.digest(&container.image, auth).await;
+    let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
+    let mut warning = None;
+    match found {
+        Ok(_) if named => {}
+        Ok(digest) => container.image_digest = digest,
+        Err(error) => match (own.or(in_services(swarm, container).await?), error) {
+            (Some(digest), _) if !named => container.image_digest = digest,
+            // Refuse the update before any task is stopped.
+            (None, why) if named && why.status == StatusCode::NOT_FOUND => {
+                return Err(ApiError::bad_request(format!("image {} does not exist: {why}", container.image)));
+            }
+            // Not an error: each node resolves the name by itself.
+            (_, error) => {
+                tracing::info!(image = container.image, %error, "the image is not resolved");
+                warning = (!named).then(|| {
+                    format!(
+                        "image {} was not found on a node or in its registry; each node looks for it again",
+                        container.image
+                    )
+                });
+            }
+        },
+    }
+    keep_notation(container, before);
+    Ok(warning)
+}
+
+/// Keeps the current notation if the image is the same. Clients add the digest to the name only if they can resolve it, and
+/// any difference in the spec would replace all tasks.
+fn keep_notation(container: &mut v1::ContainerSpec, before: Option<&v1::ContainerSpec>) {
+    let digest = skep_proto::image::digest(container);
+    if let Some(before) = before.filter(|before| digest.is_some() && skep_proto::image::digest(before) == digest)
+        && name(&before.image) == name(&container.image)
+    {
+        container.image.clone_from(&before.image);
+        container.image_digest.clone_from(&before.image_digest);
+    }
+}
+
+fn name(image: &str) -> Option<Reference> {
+    Reference::parse(image).ok().map(|name| name.without_digest().or_latest())
+}
+
+/// Finds the digest that another service uses for the same image name, or confirms the digest in the name: nodes have that
+/// image. The most recently updated service has precedence.
+async fn in_services(swarm: &Swarm, wanted: &v1::ContainerSpec) -> Result<Option<String>, ApiError> {
+    let listed = swarm.control().await?.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner();
+    let mut services: Vec<_> = listed.services.into_iter().filter_map(|view| view.service).collect();
+    services.sort_by_key(|service| std::cmp::Reverse(service.meta.map_or(0, |meta| meta.updated_ns)));
+    let containers = services.iter().filter_map(|service| service.spec().task().container.as_ref());
+    Ok(known(wanted, containers))
+}
+
+fn known<'a>(
+    wanted: &v1::ContainerSpec,
+    mut containers: impl Iterator<Item = &'a v1::ContainerSpec>,
+) -> Option<String> {
+    let (digest, wanted) = (skep_proto::image::digest(wanted), name(&wanted.image)?);
+    containers.find_map(|container| {
+        let of_service = skep_proto::image::digest(container)?;
+        let same =
+            digest.map_or_else(|| name(&container.image).as_ref() == Some(&wanted), |digest| digest == of_service);
+        same.then(|| of_service.to_owned())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_image_keeps_its_notation() {
+        let container = |image: &str, digest: &str| v1::ContainerSpec {
+            image: image.to_owned(),
+            image_digest: digest.to_owned(),
+            ..v1::ContainerSpec::default()
+        };
+        let (first, second) = (format!("sha256:{:064}", 1), format!("sha256:{:064}", 2));
+        let pinned = container(&format!("web:latest@{first}"), "");
+        for (image, digest, same) in [
+            ("web", first.as_str(), true),
+            ("web:latest", &first, true),
+            ("web:latest", &second, false),
+            ("web:latest", "", false),
+            ("web:2", &first, false),
+        ] {
+            let mut now = container(image, digest);
+            keep_notation(&mut now, Some(&pinned));
+            assert_eq!(now == pinned, same, "{image} {digest}");
+        }
+    }
+
+    #[test]
+    fn names_resolve_to_the_digests_of_other_services() {
+        let container = |image: &str, digest: &str| v1::ContainerSpec {
+            image: image.to_owned(),
+            image_digest: digest.to_owned(),
+            ..v1::ContainerSpec::default()
+        };
+        let digest = |n: u8| format!("sha256:{n:064}");
+        let pinned = format!("docker.io/library/db:2@{}", digest(2));
+        let services = [container("other", ""), container("web:latest", &digest(1)), container(&pinned, "")];
+        for (image, expected) in [
+            ("web", Some(digest(1))),
+            ("web:2", None),
+            ("other", None),
+            ("db:2", Some(digest(2))),
+            (&format!("any@{}", digest(1)), Some(digest(1))),
+            (&format!("web@{}", digest(3)), None),
+        ] {
+            assert_eq!(known(&container(image, ""), services.iter()), expected, "{image}");
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! `/swarm`: creates, joins and leaves a swarm; its settings and tokens.
+
+pub(crate) mod backup;
+pub mod import;
+pub(crate) mod state;
+pub mod unlock_key;
+
+use axum::extract::State;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bollard_stubs::models::SwarmSpec;
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::Value;
+use skep_proto::v1;
+
+use super::facilities::{Addresses, Init, Join, SwarmState};
+use super::{ApiError, Swarm, convert};
+use crate::protocol::body::JsonBody;
+use crate::protocol::params::Params;
+use crate::protocol::warning::with_warning;
+
+pub(super) fn routes(swarm: Swarm) -> Router {
+    Router::new()
+        .route("/swarm", get(inspect))
+        .route("/swarm/init", post(init))
+        .route("/swarm/join", post(join))
+        .route("/swarm/leave", post(leave))
+        .route("/swarm/update", post(update))
+        .route("/swarm/unlockkey", get(unlock_key))
+        .route("/swarm/unlock", post(unlock))
+        .with_state(swarm)
+}
+
+/// The body of `POST /swarm/init`. Defined here because the model lacks `Availability`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct InitBody {
+    listen_addr: Option<String>,
+    advertise_addr: Option<String>,
+    data_path_addr: Option<String>,
+    data_path_port: Option<u32>,
+    default_addr_pool: Option<Vec<String>>,
+    subnet_size: Option<u32>,
+    force_new_cluster: Option<bool>,
+    auto_lock_managers: Option<bool>,
+    availability: Option<String>,
+    spec: Option<SwarmSpec>,
+}
+
+/// The body of `POST /swarm/join`. Defined here because the model lacks `Availability`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct JoinBody {
+    listen_addr: Option<String>,
+    advertise_addr: Option<String>,
+    data_path_addr: Option<String>,
+    remote_addrs: Option<Vec<String>>,
+    join_token: Option<String>,
+    availability: Option<String>,
+}
+
+async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
+    Ok(Json(convert::cluster::cluster_out(&cluster, true)))
+}
+
+async fn init(State(swarm): State<Swarm>, JsonBody(body): JsonBody<InitBody>) -> Result<Response, ApiError> {
+    let force_new_cluster = body.force_new_cluster.unwrap_or(false);
+    if !force_new_cluster {
+        refuse_member(&swarm).await?;
+    }
+    let mut spec = body.spec.map(new_ca).map(convert::cluster::spec_in).transpose()?.unwrap_or_default();
+    spec.auto_lock |= body.auto_lock_managers == Some(true);
+    let request = Init {
+        addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
+        data_path_port: body.data_path_port.unwrap_or(0),
+        default_address_pools: body.default_addr_pool.unwrap_or_default(),
+        subnet_size: body.subnet_size.unwrap_or(0),
+        force_new_cluster,
+        availability: convert::cluster::availability_in(&body.availability.unwrap_or_default())?,
+        spec,
+    };
+    if request.data_path_port != 0 && !(1024..=49151).contains(&request.data_path_port) {
+        let text = format!("invalid DataPathPort {}: must be between 1024 and 49151", request.data_path_port);
+        return Err(ApiError::bad_request(text));
+    }
+    let node_id = swarm.cluster.init(request).await?;
+    swarm.follower.catch_up().await;
+    Ok(with_warning(Json(node_id), swarm.node.address_warning().as_deref()))
+}
+
+/// Removes `ForceRotate`: a new swarm has a new CA, so there is nothing to rotate.
+fn new_ca(mut spec: SwarmSpec) -> SwarmSpec {
+    if let Some(ca) = &mut spec.ca_config {
+        ca.force_rotate = None;
+    }
+    spec
+}
+
+async fn join(State(swarm): State<Swarm>, JsonBody(body): JsonBody<JoinBody>) -> Result<Response, ApiError> {
+    refuse_member(&swarm).await?;
+    let request = Join {
+        addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
+        remotes: body.remote_addrs.unwrap_or_default().into_iter().filter(|r| !r.is_empty()).collect(),
+        token: body.join_token.unwrap_or_default(),
+        availability: convert::cluster::availability_in(&body.availability.unwrap_or_default())?,
+    };
+    if request.remotes.is_empty() {
+        return Err(ApiError::bad_request("at least 1 remote address of a manager is required to join"));
+    }
+    if request.token.is_empty() {
+        return Err(ApiError::bad_request("a join token is required; \"swarm join-token\" on a manager shows it"));
+    }
+    swarm.cluster.join(request).await?;
+    if swarm.cluster.control().is_some() {
+        swarm.follower.catch_up().await;
+    }
+    Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
+}
+
+async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode, ApiError> {
+    if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
+        return Err(ApiError::unavailable("This node is not part of a swarm"));
+    }
+    swarm.cluster.leave(params.flag("force")).await?;
+    Ok(StatusCode::OK)
+}
+
+async fn update(
+    State(swarm): State<Swarm>,
+    params: Params,
+    JsonBody(mut body): JsonBody<SwarmSpec>,
+) -> Result<StatusCode, ApiError> {
+    let control = swarm.control().await?;
+    let root_ca = convert::cluster::new_root_in(&mut body)?;
+    let request = v1::UpdateClusterRequest {
+        version: params.number("version")?,
+        spec: Some(convert::cluster::spec_in(body)?),
+        rotate_worker_token: params.flag("rotateWorkerToken"),
+        rotate_manager_token: params.flag("rotateManagerToken"),
+        rotate_unlock_key: params.flag("rotateManagerUnlockKey"),
+        root_ca,
+    };
+    control.update_cluster(swarm.call(request)).await?;
+    Ok(StatusCode::OK)
+}
+
+async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
+    Ok(Json(convert::cluster::unlock_key_out(&cluster)))
+}
+
+/// The body of `POST /swarm/unlock`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct UnlockBody {
+    unlock_key: String,
+}
+
+async fn unlock(State(swarm): State<Swarm>, JsonBody(body): JsonBody<UnlockBody>) -> Result<StatusCode, ApiError> {
+    swarm.cluster.unlock(body.unlock_key).await?;
+    swarm.follower.catch_up().await;
+    Ok(StatusCode::OK)
+}
+
+pub(super) async fn refuse_member(swarm: &Swarm) -> Result<(), ApiError> {
+    if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
+        return Ok(());
+    }
+    Err(ApiError::unavailable(
+        "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.",
+    ))
+}
+
+/// The addresses of a new member. Without a listen address, that of the node's settings applies.
+fn addresses(
+    listen: Option<String>,
+    advertise: Option<String>,
+    data_path: Option<String>,
+) -> Result<Addresses, ApiError> {
+    if listen.as_ref().is_some_and(String::is_empty) {
+        return Err(ApiError::bad_request("invalid ListenAddr \"\": invalid empty address"));
+    }
+    Ok(Addresses {
+        listen: listen.unwrap_or_default(),
+        advertise: advertise.unwrap_or_default(),
+        data_path: data_path.unwrap_or_default(),
+    })
+}

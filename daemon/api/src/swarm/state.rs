@@ -1,0 +1,109 @@
+//! [`Swarm`]: the state of all routers that call the cluster's API or change the node's membership.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use skep_proto::{AUTHOR, DRAINING};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+
+use crate::ApiError;
+use crate::events::hub::Follower;
+use crate::facilities::{Cluster, Control, NodeInfo, SwarmFacts, SwarmState};
+use crate::serve::Caller;
+
+/// How long a removal waits for tasks that are stopping: longer than most stop grace periods.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The node's access to its swarm. Clones share their state.
+#[derive(Clone)]
+pub struct Swarm {
+    pub(crate) node: Arc<dyn NodeInfo>,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    /// State of the subscription to the swarm's events.
+    pub(crate) follower: Follower,
+    pub(crate) ending: CancellationToken,
+}
+
+impl Swarm {
+    /// `ending` is cancelled when the daemon stops; it ends streams and retries.
+    pub fn new(node: Arc<dyn NodeInfo>, cluster: Arc<dyn Cluster>, ending: CancellationToken) -> Self {
+        Self { node, cluster, follower: Follower::default(), ending }
+    }
+
+    /// The cluster's API; an error if this node is not a manager.
+    pub(crate) async fn control(&self) -> Result<Arc<Control>, ApiError> {
+        match self.cluster.control() {
+            Some(control) => Ok(control),
+            None => Err(no_manager(&self.node.facts().await.swarm)),
+        }
+    }
+
+    /// Creates a gRPC request that is marked as coming from this node.
+    pub(crate) fn call<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        self.cluster.mark(request.extensions_mut());
+        request
+    }
+
+    /// Like [`Self::call`], for a change whose author is recorded.
+    pub(crate) async fn call_by<T>(&self, caller: &Caller, message: T) -> Request<T> {
+        let mut request = self.call(message);
+        if !caller.0.is_empty() {
+            let author = format!("{}@{}", caller.0, self.node.facts().await.hostname);
+            // Metadata has printable ASCII characters only.
+            if let Ok(author) = author.escape_default().to_string().parse() {
+                request.metadata_mut().insert(AUTHOR, author);
+            }
+        }
+        request
+    }
+
+    /// Repeats a call while it is refused because tasks are still stopping. Clients often remove a service, and immediately
+    /// afterwards the networks, secrets and configs that it used.
+    pub(crate) async fn retry_while_draining<'a, T>(
+        &self,
+        remove: impl Fn() -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let until = Instant::now() + DRAIN_TIMEOUT;
+        loop {
+            match remove().await {
+                Err(status) if status.metadata().contains_key(DRAINING) && Instant::now() < until => {
+                    tokio::select! {
+                        () = self.ending.cancelled() => return Err(status),
+                        () = tokio::time::sleep(DRAIN_POLL_INTERVAL) => {}
+                    }
+                }
+                done => return done,
+            }
+        }
+    }
+}
+
+/// The error on a node that is not an active manager, with Docker's texts.
+fn no_manager(swarm: &SwarmFacts) -> ApiError {
+    let text = match swarm.state {
+        SwarmState::Active if !swarm.manager => {
+            "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run \
+             this command on a manager node or promote the current node to a manager."
+        }
+        SwarmState::Active | SwarmState::Pending => {
+            "This node is a member of a swarm, but is not connected to a manager yet. Wait a moment and try again."
+        }
+        SwarmState::Error => {
+            return ApiError::unavailable(format!("This node can't connect to its swarm any more: {}", swarm.error));
+        }
+        SwarmState::Locked => {
+            "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock \
+             it."
+        }
+        SwarmState::Inactive => {
+            "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node \
+             to swarm and try again."
+        }
+    };
+    ApiError::unavailable(text)
+}

@@ -1,0 +1,125 @@
+//! `/info`: describes the node and its swarm.
+
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use skep_proto::v1;
+
+use crate::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
+use crate::protocol::clock;
+use crate::{ApiError, Swarm, convert};
+
+pub(crate) fn routes(swarm: Swarm) -> Router {
+    Router::new().route("/info", get(info)).with_state(swarm)
+}
+
+async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+    let facts = swarm.node.facts().await;
+    let Counts { containers, running, images } = swarm.node.counts().await?;
+    let membership = membership(&swarm, &facts.swarm).await;
+    let mut info = node(&facts);
+    if let Some(members) = info.as_object_mut() {
+        members.insert("Containers".to_owned(), json!(containers));
+        members.insert("ContainersRunning".to_owned(), json!(running));
+        members.insert("ContainersPaused".to_owned(), json!(0));
+        members.insert("ContainersStopped".to_owned(), json!(containers - running));
+        members.insert("Images".to_owned(), json!(images));
+        members.insert("Swarm".to_owned(), membership);
+        members.insert("Warnings".to_owned(), json!(swarm.node.warnings().await));
+    }
+    Ok(Json(info))
+}
+
+/// The part about the node itself.
+fn node(facts: &NodeFacts) -> Value {
+    let mut info = machine(facts);
+    if let (Some(members), Value::Object(engine)) = (info.as_object_mut(), engine(facts)) {
+        members.extend(engine);
+    }
+    info
+}
+
+fn machine(facts: &NodeFacts) -> Value {
+    json!({
+        "ID": facts.engine_id, "Name": facts.hostname, "SystemTime": clock::rfc3339(clock::now_ns()),
+        "KernelVersion": facts.software.kernel, "OperatingSystem": facts.software.operating_system, "OSVersion": "", "OSType": "linux",
+        "Architecture": facts.architecture, "NCPU": facts.resources.nano_cpus / 1_000_000_000,
+        "MemTotal": facts.resources.memory_bytes, "CgroupDriver": "cgroupfs",
+        "CgroupVersion": facts.cgroup_version.to_string(), "MemoryLimit": true, "SwapLimit": true,
+        "CpuCfsPeriod": true, "CpuCfsQuota": true, "CPUShares": true, "CPUSet": true, "PidsLimit": true,
+        "OomKillDisable": false, "IPv4Forwarding": true, "BridgeNfIptables": true, "BridgeNfIp6tables": true,
+        "Labels": facts.labels, "GenericResources": null,
+    })
+}
+
+fn engine(facts: &NodeFacts) -> Value {
+    let unknown = json!({ "ID": "", "Expected": "" });
+    let mut security = facts.confinement.clone();
+    security.push("name=seccomp,profile=builtin");
+    let paths = (!facts.docker_paths.is_empty()).then(|| ["Docker's paths".to_owned(), facts.docker_paths.join(", ")]);
+    let status: Vec<_> = [["Backing Filesystem".to_owned(), "overlayfs".to_owned()]].into_iter().chain(paths).collect();
+    json!({
+        "ServerVersion": facts.software.version, "DockerRootDir": facts.data_dir,
+        "Driver": "overlay2", "DriverStatus": status,
+        "Plugins": {
+            "Volume": ["local"], "Network": ["bridge", "host", "ipvlan", "macvlan", "null", "overlay"], "Authorization": null,
+            "Log": skep_common::log_driver::NAMES,
+        },
+        "Debug": false, "NFd": 0, "NGoroutines": 0, "NEventsListener": 0, "LoggingDriver": "json-file",
+        "IndexServerAddress": "", "RegistryConfig": {
+            "InsecureRegistryCIDRs": [], "IndexConfigs": {}, "Mirrors": [],
+            "AllowNondistributableArtifactsCIDRs": [], "AllowNondistributableArtifactsHostnames": [],
+        },
+        "HttpProxy": "", "HttpsProxy": "", "NoProxy": "", "ExperimentalBuild": false,
+        "Runtimes": { "skep": { "path": "skep" } }, "DefaultRuntime": "skep", "InitBinary": "skep",
+        "LiveRestoreEnabled": true, "Isolation": "", "SecurityOptions": security,
+        "ContainerdCommit": unknown, "RuncCommit": unknown, "InitCommit": unknown, "DefaultAddressPools": [],
+    })
+}
+
+/// The part about the swarm. If the managers do not respond, their information is missing and `Error` has the reason.
+async fn membership(swarm: &Swarm, facts: &SwarmFacts) -> Value {
+    let mut info = json!({
+        "NodeID": facts.node_id, "NodeAddr": facts.node_address, "LocalNodeState": state_name(facts.state),
+        "ControlAvailable": false, "Error": facts.error,
+        "RemoteManagers": managers(facts),
+    });
+    let Some(control) = swarm.cluster.control() else { return info };
+    let cluster = control.get_cluster(swarm.call(v1::GetClusterRequest {})).await;
+    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await;
+    let Some(members) = info.as_object_mut() else { return info };
+    members.insert("ControlAvailable".to_owned(), json!(true));
+    match (cluster, nodes) {
+        (Ok(cluster), Ok(nodes)) => {
+            let nodes = nodes.into_inner().nodes;
+            let managers = nodes.iter().filter(|n| n.manager.is_some()).count();
+            members.insert("Nodes".to_owned(), json!(nodes.len()));
+            members.insert("Managers".to_owned(), json!(managers));
+            members.insert("Cluster".to_owned(), convert::cluster::cluster_out(&cluster.into_inner(), false));
+        }
+        // An error of the node itself explains the manager's error, so it is kept.
+        (Err(status), _) | (_, Err(status)) if facts.error.is_empty() => {
+            members.insert("Error".to_owned(), json!(status.message()));
+        }
+        _ => {}
+    }
+    info
+}
+
+fn managers(facts: &SwarmFacts) -> Value {
+    if facts.managers.is_empty() {
+        return Value::Null;
+    }
+    facts.managers.iter().map(|(id, address)| json!({ "NodeID": id, "Addr": address })).collect()
+}
+
+fn state_name(state: SwarmState) -> &'static str {
+    match state {
+        SwarmState::Inactive => "inactive",
+        SwarmState::Pending => "pending",
+        SwarmState::Active => "active",
+        SwarmState::Error => "error",
+        SwarmState::Locked => "locked",
+    }
+}

@@ -1,0 +1,74 @@
+//! `/system/df`: disk usage of images, containers, volumes and the build cache.
+
+pub(crate) mod info;
+pub(crate) mod ping;
+pub(crate) mod program;
+pub(crate) mod unsupported;
+pub(crate) mod usage;
+pub(crate) mod version;
+
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use skep_backup::Backups;
+use skep_image::Store;
+
+use super::containers::Containers;
+use super::{ApiError, Images, build, containers, images, volumes};
+use crate::images::disk_usage;
+
+pub(super) fn routes(containers: Containers, images: Images, backups: Backups) -> Router {
+    Router::new().route("/system/df", get(usage)).with_state((containers, images, backups))
+}
+
+/// Since version 1.52, clients read totals such as `ImageUsage`. Older ones compute them from the lists.
+async fn usage(
+    State((containers, store, backups)): State<(Containers, Images, Backups)>,
+) -> Result<Json<Value>, ApiError> {
+    let images = store.list().await?;
+    let (records, containers) = (store.engine.list(), containers.list().await);
+    let is_used = |image: &str| containers.iter().any(|container| container.record.image_id == image);
+    let usage = disk_usage::images(&store.layers().await?, is_used);
+    let images: Vec<_> = images.iter().map(|image| images::summary(image, &records, Some(&usage.shared))).collect();
+    let running = containers.iter().filter(|container| container.status.state.runs()).count();
+    let volumes = volumes::load(&store.engine, &backups, true).await;
+    let held = |used: bool| -> u64 {
+        volumes.iter().filter(|volume| volume.users.is_empty() != used).filter_map(|volume| volume.size).sum()
+    };
+    let (used, unused) = (held(true), held(false));
+    let volumes_in_use = volumes.iter().filter(|volume| !volume.users.is_empty()).count();
+    let volumes: Vec<_> = volumes.iter().map(volumes::describe).collect();
+    let (mut shown, mut written, mut unused_containers) = (Vec::new(), 0, 0);
+    for container in &containers {
+        // The container may have been removed in the meantime.
+        let size = containers::size(&store, container).await.unwrap_or_default();
+        written += size.0;
+        unused_containers += if container.status.state.runs() { 0 } else { size.0 };
+        shown.push(containers::summary(container, Some(size)));
+    }
+    let containers = shown;
+    let cache = store.blocking(Store::cache).await?;
+    let total: u64 = cache.iter().map(|item| item.size).sum();
+    let reclaimable: u64 = cache.iter().filter(|item| !item.shared).map(|item| item.size).sum();
+    let cache = build::cache(&cache);
+    Ok(Json(json!({
+        "LayersSize": usage.total, "Images": images, "Containers": containers,
+        "Volumes": volumes, "BuildCache": cache, "BuilderSize": total,
+        "ImageUsage": {
+            "TotalCount": images.len(), "ActiveCount": images.iter().filter(|i| i["Containers"] != json!(0)).count(),
+            "TotalSize": usage.total, "Reclaimable": usage.reclaimable, "Items": images,
+        },
+        "ContainerUsage": {
+            "TotalCount": containers.len(), "ActiveCount": running, "TotalSize": written,
+            "Reclaimable": unused_containers, "Items": containers,
+        },
+        "VolumeUsage": {
+            "TotalCount": volumes.len(), "ActiveCount": volumes_in_use, "TotalSize": used + unused,
+            "Reclaimable": unused, "Items": volumes,
+        },
+        "BuildCacheUsage": {
+            "TotalCount": cache.len(), "ActiveCount": 0, "TotalSize": total, "Reclaimable": reclaimable, "Items": cache,
+        },
+    })))
+}

@@ -1,0 +1,38 @@
+//! `/_ping`: a health check whose headers tell clients the API version and the swarm state.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use http::header;
+
+use crate::facilities::{NodeInfo, SwarmFacts, SwarmState};
+
+pub(crate) fn routes(node: Arc<dyn NodeInfo>) -> Router {
+    Router::new().route("/_ping", get(ping)).with_state(node)
+}
+
+async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {
+    let facts = node.facts().await;
+    let headers = [
+        (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),
+        (header::PRAGMA, "no-cache"),
+        (header::CONTENT_TYPE, "text/plain; charset=utf-8"),
+    ];
+    // 1: older clients use the classic builder unless the user selects BuildKit.
+    (headers, [("swarm", word(&facts.swarm)), ("builder-version", "1")], "OK").into_response()
+}
+
+/// The value of the `Swarm` header.
+fn word(swarm: &SwarmFacts) -> &'static str {
+    match swarm.state {
+        SwarmState::Inactive => "inactive",
+        SwarmState::Pending => "pending",
+        SwarmState::Error => "error",
+        SwarmState::Locked => "locked",
+        SwarmState::Active if swarm.manager => "active/manager",
+        SwarmState::Active => "active/worker",
+    }
+}

@@ -1,0 +1,189 @@
+//! `/usage`: what the running containers use now and used during the last hour. Only Skep has this request.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Json, Router};
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use serde_json::{Value, json};
+use skep_common::timer;
+use skep_engine::{Engine, Phase};
+use skep_proto::v1::LocalContainer;
+
+use crate::ApiError;
+use crate::containers::stats::{NetworkUse, Stats, network_use};
+use crate::facilities::NodeInfo;
+use crate::protocol::clock;
+use crate::protocol::params::Params;
+
+/// Time between two readings.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The readings of one hour.
+const MAX_READINGS: usize = 120;
+/// Rates are averages over at least this time, in nanoseconds.
+const MIN_RATE_PERIOD_NS: i64 = 1_000_000_000;
+/// Label of a task's container: the name of its service.
+const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
+
+/// Counters of a container at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Reading {
+    /// Unix nanoseconds.
+    at_ns: i64,
+    /// CPU time used so far, nanoseconds.
+    cpu_ns: u64,
+    /// Bytes.
+    memory: u64,
+    /// Bytes received and sent so far.
+    network: [u64; 2],
+}
+
+impl Reading {
+    fn new(at_ns: i64, cpu_ns: u64, memory: u64, networks: &BTreeMap<String, NetworkUse>) -> Self {
+        let network = networks.values().fold([0, 0], |[received, sent]: [u64; 2], used| {
+            [received.saturating_add(used.received[0]), sent.saturating_add(used.sent[0])]
+        });
+        Self { at_ns, cpu_ns, memory, network }
+    }
+}
+
+/// The resource usage of this node's containers during the last hour, by container id. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct UsageHistory(Arc<Mutex<BTreeMap<String, VecDeque<Reading>>>>);
+
+impl UsageHistory {
+    /// Records the usage of the running containers, and never returns. Run it as one task per node.
+    pub async fn record(self, engine: Engine) {
+        loop {
+            let mut newest = Vec::new();
+            for container in engine.list() {
+                // A container may end meanwhile.
+                if let Phase::Running { pid, .. } = container.run_state.phase
+                    && let Ok(used) = engine.runtime().stats(&container.record.id).await
+                {
+                    let reading = Reading::new(clock::now_ns(), used.cpu_ns, used.memory_bytes, &network_use(pid));
+                    newest.push((container.record.id.clone(), reading));
+                }
+            }
+            self.add(newest);
+            tokio::time::sleep_until(timer::aligned(timer::epoch(), Instant::now(), INTERVAL).into()).await;
+        }
+    }
+
+    fn readings(&self) -> MutexGuard<'_, BTreeMap<String, VecDeque<Reading>>> {
+        self.0.lock()
+    }
+
+    /// Adds the newest readings. Containers without one have ended; their history is dropped.
+    fn add(&self, newest: Vec<(String, Reading)>) {
+        let mut before = std::mem::take(&mut *self.readings());
+        let extended = newest.into_iter().map(|(id, reading)| {
+            let mut readings = before.remove(&id).unwrap_or_default();
+            readings.truncate(MAX_READINGS - 1);
+            readings.push_front(reading);
+            (id, readings)
+        });
+        *self.readings() = extended.collect();
+    }
+}
+
+pub(crate) fn routes(engine: Engine, node: Arc<dyn NodeInfo>, history: UsageHistory) -> Router {
+    Router::new().route("/usage", get(usage)).with_state((engine, node, history))
+}
+
+/// The running containers with their counters.
+async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContainer>, Stats)> {
+    let read = engine.list().into_iter().map(async |container| {
+        // A container may end meanwhile.
+        let stats = Stats::read(engine, node, &container).await.ok()??;
+        Some((container.record, stats))
+    });
+    join_all(read).await.into_iter().flatten().collect()
+}
+
+async fn usage(
+    State((engine, node, history)): State<(Engine, Arc<dyn NodeInfo>, UsageHistory)>,
+    params: Params,
+) -> Result<Json<Vec<Value>>, ApiError> {
+    let with_history = params.flag("history");
+    let (running, now) = (running(&engine, &*node).await, clock::now_ns());
+    let history = history.readings();
+    let entries = running.iter().map(|(container, stats)| {
+        let readings = history.get(&container.id);
+        let newest = Reading::new(now, stats.used.cpu_ns, stats.used.memory_bytes, &stats.networks);
+        let mut entry = entry(container, stats, rates(newest, readings.into_iter().flatten()));
+        if with_history {
+            let readings = readings.into_iter().flatten().rev();
+            let reading =
+                |r: &Reading| json!([r.at_ns / 1_000_000_000, r.cpu_ns, r.memory, r.network[0], r.network[1]]);
+            entry["History"] = readings.map(reading).collect();
+        }
+        entry
+    });
+    Ok(Json(entries.collect()))
+}
+
+/// CPU time in percent of one CPU, and bytes received and sent per second. Zero without an earlier reading.
+fn rates<'a>(newest: Reading, mut earlier: impl Iterator<Item = &'a Reading>) -> (f64, [u64; 2]) {
+    let Some(before) = earlier.find(|before| newest.at_ns - before.at_ns >= MIN_RATE_PERIOD_NS) else {
+        return (0.0, [0, 0]);
+    };
+    let elapsed_ns = u64::try_from(newest.at_ns - before.at_ns).unwrap_or(u64::MAX).max(1);
+    let per_second = |now: u64, before: u64| {
+        let bytes = u128::from(now.saturating_sub(before)) * 1_000_000_000 / u128::from(elapsed_ns);
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    };
+    // Hundredths of a percent are exact enough, and fit into the type without loss.
+    let cpu = u128::from(newest.cpu_ns.saturating_sub(before.cpu_ns)) * 10_000 / u128::from(elapsed_ns);
+    let cpu = f64::from(u32::try_from(cpu).unwrap_or(u32::MAX)) / 100.0;
+    (cpu, [0, 1].map(|direction| per_second(newest.network[direction], before.network[direction])))
+}
+
+fn entry(container: &LocalContainer, stats: &Stats, (cpu, [received, sent]): (f64, [u64; 2])) -> Value {
+    let spec = container.spec.clone().unwrap_or_default();
+    json!({
+        "Id": container.id, "Name": container.name, "Image": spec.image,
+        "Service": spec.labels.get(SERVICE_LABEL), "CPUPercent": cpu, "Memory": stats.used.memory_bytes,
+        "MemoryLimit": stats.memory_limit_bytes, "PIDs": stats.used.pids, "Received": received, "Sent": sent,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_averages_since_a_reading_that_is_old_enough() {
+        let at = |seconds: i64, cpu_ms: u64, bytes: u64| Reading {
+            at_ns: seconds * 1_000_000_000,
+            cpu_ns: cpu_ms * 1_000_000,
+            memory: 0,
+            network: [bytes, 2 * bytes],
+        };
+        let newest = at(20, 3000, 4000);
+        for (earlier, expected) in [
+            (vec![], (0.0, [0, 0])),
+            (vec![at(20, 2999, 3999)], (0.0, [0, 0])),
+            (vec![at(20, 2999, 3999), at(10, 1000, 2000), at(0, 0, 0)], (20.0, [200, 400])),
+            (vec![at(18, 5000, 9000)], (0.0, [0, 0])),
+        ] {
+            assert_eq!(rates(newest, earlier.iter()), expected, "{earlier:?}");
+        }
+    }
+
+    #[test]
+    fn the_history_has_a_limit_and_forgets_ended_containers() {
+        let history = UsageHistory::default();
+        for at_ns in 0..1000 {
+            let both = ["a", "b"].iter().take(if at_ns < 999 { 2 } else { 1 });
+            history.add(both.map(|id| ((*id).to_owned(), Reading { at_ns, ..Reading::default() })).collect());
+        }
+        let readings = history.readings();
+        assert_eq!(readings.keys().collect::<Vec<_>>(), ["a"]);
+        assert_eq!((readings["a"].len(), readings["a"][0].at_ns), (MAX_READINGS, 999));
+    }
+}

@@ -1,0 +1,158 @@
+//! `/volumes`: directories that exist independently of the containers that use them.
+
+pub(crate) mod backups;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use axum::extract::{Extension, State};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use bollard_stubs::models::VolumeCreateRequest;
+use http::StatusCode;
+use serde_json::{Value, json};
+use skep_backup::{BackupPlan, Backups};
+use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
+use skep_proto::v1::LocalVolume;
+
+use super::convert::map_in;
+use super::{ApiError, ApiVersion, EventHub, events};
+use crate::protocol::body::JsonBody;
+use crate::protocol::clock;
+use crate::protocol::params::{Params, Path};
+use crate::volumes::backups as volume_backups;
+
+pub(super) fn routes(engine: Engine, backups: Backups, events: Arc<EventHub>) -> Router {
+    Router::new()
+        .route("/volumes", get(list))
+        .route("/volumes/create", post(create))
+        .route("/volumes/prune", post(prune).with_state((engine.clone(), backups.clone(), events)))
+        .route("/volumes/{name}", get(inspect).merge(delete(remove).with_state(engine.clone())))
+        .with_state((engine, backups))
+}
+
+/// A volume as the API shows it.
+pub(super) struct Volume {
+    /// Name, labels and options.
+    record: Arc<LocalVolume>,
+    /// Host path of its content.
+    path: PathBuf,
+    /// Ids of the containers that use it.
+    pub(super) users: Vec<String>,
+    /// Used bytes, if requested.
+    pub(super) size: Option<u64>,
+    /// The results of its backups, if there are any.
+    status: Option<Value>,
+}
+
+impl Volume {
+    fn new(engine: &Engine, backups: &Backups, record: Arc<LocalVolume>) -> Self {
+        let (path, users) = engine.use_of_volume(&record.name);
+        let status = volume_backups::status(backups, &record);
+        Self { record, path, users, size: None, status }
+    }
+}
+
+/// The volumes of this node; with `sizes`, also the bytes that they use.
+pub(super) async fn load(engine: &Engine, backups: &Backups, sizes: bool) -> Vec<Volume> {
+    let mut volumes = Vec::new();
+    for record in engine.volumes() {
+        let size = if sizes { engine.size_of_volume(&record.name).await.ok() } else { None };
+        volumes.push(Volume { size, ..Volume::new(engine, backups, record) });
+    }
+    volumes
+}
+
+/// A volume as in `GET /volumes/{name}`.
+pub(super) fn describe(volume: &Volume) -> Value {
+    let record = &volume.record;
+    let options = if record.options.is_empty() { Value::Null } else { json!(record.options) };
+    let labels = if record.labels.is_empty() { Value::Null } else { json!(record.labels) };
+    let mut described = json!({
+        "Name": record.name, "Driver": VOLUME_DRIVER, "Mountpoint": volume.path, "Scope": "local",
+        "CreatedAt": clock::rfc3339(record.created_ns), "Labels": labels, "Options": options,
+    });
+    if let Some(status) = &volume.status {
+        described["Status"] = status.clone();
+    }
+    if let Some(size) = volume.size {
+        described["UsageData"] = json!({ "Size": size, "RefCount": volume.users.len() });
+    }
+    described
+}
+
+async fn list(State((engine, backups)): State<(Engine, Backups)>, params: Params) -> Result<Json<Value>, ApiError> {
+    let filters = params.filters(&["name", "label", "dangling", "driver"])?;
+    let unused = filters.flag("dangling")?;
+    let volumes = load(&engine, &backups, false).await;
+    let fits = |volume: &&Volume| {
+        filters.pattern("name", &volume.record.name)
+            && filters.labels("label", &volume.record.labels)
+            && filters.exact("driver", VOLUME_DRIVER)
+            && unused.is_none_or(|unused| unused == volume.users.is_empty())
+    };
+    let found: Vec<Value> = volumes.iter().filter(fits).map(describe).collect();
+    Ok(Json(json!({ "Volumes": found, "Warnings": null })))
+}
+
+async fn create(
+    State((engine, backups)): State<(Engine, Backups)>,
+    JsonBody(body): JsonBody<VolumeCreateRequest>,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    if body.cluster_volume_spec.is_some() {
+        return Err(ApiError::unsupported("Skep has no support for cluster volumes"));
+    }
+    let volume = NewVolume {
+        name: body.name.unwrap_or_default(),
+        driver: body.driver.unwrap_or_default(),
+        options: map_in(body.driver_opts),
+        labels: map_in(body.labels),
+    };
+    BackupPlan::of(&volume.labels).map_err(ApiError::bad_request)?;
+    let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
+    Ok((StatusCode::CREATED, Json(describe(&volume))))
+}
+
+async fn inspect(
+    State((engine, backups)): State<(Engine, Backups)>,
+    Path(name): Path,
+) -> Result<Json<Value>, ApiError> {
+    let volumes = load(&engine, &backups, false).await;
+    let found = volumes.iter().find(|volume| volume.record.name == name);
+    found.map(|volume| Json(describe(volume))).ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
+}
+
+async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+    match engine.remove_volume(&name).await {
+        Err(Error::NoVolume(_)) if params.flag("force") => {}
+        removed => removed?,
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Since this version, only anonymous volumes are pruned, unless the filter `all` is set.
+const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
+
+/// Removes volumes that no container uses.
+async fn prune(
+    State((engine, backups, events)): State<(Engine, Backups, Arc<EventHub>)>,
+    Extension(version): Extension<ApiVersion>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let filters = params.filters(&["label", "label!", "all"])?;
+    let all = version < ANONYMOUS_ONLY_SINCE
+        || (filters.has("all") && filters.any("all", |value| ["1", "true"].contains(&value)));
+    let (mut deleted, mut freed) = (Vec::new(), 0);
+    for volume in load(&engine, &backups, true).await {
+        let labels = &volume.record.labels;
+        let kept = filters.has("label!") && filters.labels("label!", labels);
+        let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.labels("label", labels);
+        if volume.users.is_empty() && wanted && !kept {
+            engine.remove_volume(&volume.record.name).await?;
+            deleted.push(volume.record.name.clone());
+            freed += volume.size.unwrap_or(0);
+        }
+    }
+    events::pruned(&events, "volume", freed);
+    Ok(Json(json!({ "VolumesDeleted": deleted, "SpaceReclaimed": freed })))
+}

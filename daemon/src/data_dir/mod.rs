@@ -1,0 +1,6 @@
+//! The daemon's own files in its data directory.
+
+pub(crate) mod disk_version;
+pub(crate) mod lock;
+pub(crate) mod seal;
+pub(crate) mod swarm_record;

@@ -1,0 +1,123 @@
+//! Data disks of limited size: an ext4 file system in a sparse file, mounted on a node's data directory. The mount belongs
+//! to the machine and ends with it; the file stays until the lab is taken down, as a disk does.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+
+use crate::machine::Init;
+use crate::{Lab, output, until};
+
+/// Name of the file that fills a disk.
+const BALLAST: &str = "lab-ballast";
+/// Smallest disk: the file system's journal and a small image fit.
+pub const MIN_SIZE: u64 = 64 << 20;
+/// How long the kernel may take to release the disk of a killed machine.
+const RELEASE_DEADLINE: Duration = Duration::from_secs(20);
+/// How long making or mounting a file system may take.
+const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
+
+impl Lab {
+    /// Gives a machine that was just turned on its data disk.
+    pub(crate) fn attach_disk(&self, node: &str, machine: &Init) -> Result<()> {
+        let Some(size) = self.record.disk else { return Ok(()) };
+        let (file, at) = (self.layout.disk_file(node), self.layout.node_data_dir(node));
+        fs::create_dir_all(&at)?;
+        if !file.exists() {
+            format(&file, size).with_context(|| format!("the data disk of {node} can't be made"))?;
+        }
+        // Mounting a file system twice would damage it.
+        until(RELEASE_DEADLINE, "the end of the disk's last mount", || (!is_in_use(&file)).then_some(()))?;
+        let mut mount = machine.command(&self.record.exe, "mount");
+        mount.args(["-o", "loop"]).arg(&file).arg(&at);
+        run(mount).with_context(|| format!("the data disk of {node} can't be mounted"))
+    }
+
+    /// Fills a node's data disk to the last block.
+    pub fn fill_disk(&self, node: &str) -> Result<()> {
+        let dir = self.disk(node)?;
+        let file = File::options().create(true).append(true).open(dir.join(BALLAST))?;
+        loop {
+            let (length, free) = (file.metadata()?.len(), statvfs(&dir)?);
+            // Halves the size in the end, because the file system needs blocks for its metadata.
+            let mut wanted = free.f_bavail * free.f_frsize;
+            while wanted >= free.f_frsize {
+                match fallocate(&file, FallocateFlags::empty(), length, wanted) {
+                    Ok(()) => break,
+                    Err(Errno::NOSPC) => wanted /= 2,
+                    Err(error) => return Err(error).with_context(|| format!("the disk of {node} can't be filled")),
+                }
+            }
+            if wanted < free.f_frsize {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Undoes [`Lab::fill_disk`].
+    pub fn free_disk(&self, node: &str) -> Result<()> {
+        match fs::remove_file(self.disk(node)?.join(BALLAST)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Kills a node as a power failure does: its data disk loses everything that was not synced.
+    pub fn cut_power(&self, node: &str) -> Result<()> {
+        // The disk stops first, because the end of the machine unmounts it, which would write its cache.
+        skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
+            .with_context(|| format!("the disk of {node} can't be stopped"))?;
+        self.kill(node)
+    }
+
+    /// The data disk of a node that is on, as the host reaches it.
+    fn disk(&self, node: &str) -> Result<PathBuf> {
+        self.known_node(node)?;
+        let name = self.layout.name();
+        if self.record.disk.is_none() {
+            bail!("lab {name} has no disks of limited size; make it with: skep lab up --name {name} --disk 1g");
+        }
+        let dir = self.layout.node_data_dir(node);
+        let inside = PathBuf::from(format!("/proc/{}/root", self.init(node)?.pid));
+        let inside = inside.join(dir.strip_prefix("/").unwrap_or(&dir));
+        // Otherwise the host's disk would be filled.
+        if fs::metadata(&inside)?.dev() == fs::metadata(self.layout.state_dir())?.dev() {
+            bail!("the disk of {node} is not mounted yet; try again");
+        }
+        Ok(inside)
+    }
+}
+
+pub(crate) fn format(file: &Path, size: u64) -> Result<()> {
+    let new = file.with_extension("new");
+    File::create(&new)?.set_len(size)?;
+    let mut mkfs = Command::new("mkfs.ext4");
+    // No blocks that only root may use: the daemon is root.
+    mkfs.args(["-q", "-F", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"]).arg(&new);
+    run(mkfs)?;
+    Ok(fs::rename(new, file)?)
+}
+
+fn run(command: Command) -> Result<()> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = output(command, COMMAND_DEADLINE).with_context(|| format!("{program} could not be run"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())
+}
+
+/// Whether a loop device holds the file.
+fn is_in_use(file: &Path) -> bool {
+    let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
+    let mut backing = devices.filter_map(|device| fs::read_to_string(device.path().join("loop/backing_file")).ok());
+    backing.any(|held| Path::new(held.trim_end()) == file)
+}

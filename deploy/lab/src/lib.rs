@@ -1,0 +1,522 @@
+//! A cluster of many nodes on one machine: every node is a [`machine`] on a virtual switch, with a `skep daemon` in it.
+//!
+//! Decides nothing about the cluster: swarms are made with the `skep` command, as a person would. Safe to call again
+//! after a crash at any point: `up` completes an interrupted lab and `down` finds all of it by name.
+#![forbid(unsafe_code)]
+
+mod containers;
+mod daemon;
+pub mod demo;
+pub mod disk;
+pub mod guest;
+pub mod layout;
+mod link;
+mod lock;
+pub mod machine;
+mod nat;
+pub mod probe;
+mod progress;
+mod repair;
+mod switch;
+mod teardown;
+mod throttle;
+mod vm;
+
+pub use containers::ContainerProcess;
+pub use link::Impairment;
+pub use repair::MissingPart;
+pub use teardown::leftovers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use serde::{Deserialize, Serialize};
+
+use layout::{Layout, OUTSIDE, SWITCH};
+use lock::LabLock;
+use machine::Init;
+use progress::Progress;
+
+/// How long a daemon may take to tell its role.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long one command may take.
+const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
+/// Clients of the Engine API that virtual machines do not have.
+const DOCKER_CLIENTS: [&str; 2] = ["docker", "docker-compose"];
+
+/// The configuration of a new lab.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    /// Name of the lab.
+    pub name: String,
+    /// Nodes in it.
+    pub nodes: usize,
+    /// How many of them are managers.
+    pub managers: usize,
+    /// How far it is built.
+    pub stage: Stage,
+    /// Bytes of each node's data disk; `None`: the nodes share the host's.
+    pub disk: Option<u64>,
+    /// Its nodes are virtual machines.
+    pub virtual_machines: bool,
+}
+
+/// How far a lab is built.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    /// Machines on a switch.
+    Machines,
+    /// With a daemon in each.
+    Daemons,
+    /// The daemons form a swarm.
+    Swarm,
+}
+
+/// The lab's state, stored between commands.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    nodes: usize,
+    managers: usize,
+    exe: PathBuf,
+    /// How far it shall be built.
+    stage: Stage,
+    /// The swarm was created. The lab does not undo later changes of its membership.
+    swarm_made: bool,
+    /// Bytes of each node's data disk.
+    #[serde(default)]
+    disk: Option<u64>,
+    /// The nodes are virtual machines.
+    #[serde(default)]
+    virtual_machines: bool,
+    /// Programs that replace `exe`, by node.
+    #[serde(default)]
+    programs: BTreeMap<String, PathBuf>,
+    /// The nodes that are behind 1:1 NAT.
+    #[serde(default)]
+    behind_nat: BTreeSet<String>,
+}
+
+/// A lab that exists.
+#[derive(Debug, Clone)]
+pub struct Lab {
+    layout: Layout,
+    record: Record,
+}
+
+/// One line of `lab status`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct NodeStatus {
+    /// `n1` …
+    pub name: String,
+    /// Address on the lab's network.
+    pub address: String,
+    /// `manager`, `worker`, or `-` outside a swarm.
+    pub role: String,
+    /// `up`, `no network` (not connected to the switch), `daemon down` or `off`.
+    pub state: String,
+    /// Engine API.
+    pub socket: PathBuf,
+}
+
+impl Lab {
+    /// Creates a lab, or adds the missing parts to an existing lab of the same size. After a failure, the created parts
+    /// and their logs stay. `say` receives a line for each repair, and for each step if the machine is slow. `exe`: the
+    /// `skep` program that the nodes run.
+    pub fn up(plan: &Plan, exe: &Path, say: &mut dyn FnMut(&str)) -> Result<Self> {
+        Self::up_behind_nat(plan, &BTreeSet::new(), exe, say)
+    }
+
+    /// Like [`Lab::up`], with some nodes behind 1:1 NAT: a router has their address on the lab's network.
+    pub fn up_behind_nat(
+        plan: &Plan,
+        behind_nat: &BTreeSet<String>,
+        exe: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<Self> {
+        layout::check_size(plan.nodes, plan.managers)?;
+        nat::check(plan, behind_nat)?;
+        if let Some(size) = plan.disk.filter(|size| *size < disk::MIN_SIZE) {
+            bail!("a data disk of {size} bytes is too small; give it at least {}m", disk::MIN_SIZE >> 20);
+        }
+        let layout = Layout::new(&plan.name)?;
+        let exe = exe.canonicalize().with_context(|| format!("{} does not exist", exe.display()))?;
+        let _lock = LabLock::wait(&layout, say)?;
+        match Self::open(&plan.name) {
+            Ok(lab) if !behind_nat.is_empty() && *behind_nat != lab.record.behind_nat => {
+                let name = &plan.name;
+                bail!(
+                    "lab {name} is there with other nodes behind NAT; take it down first: skep lab down --name {name}"
+                )
+            }
+            Ok(lab) => return lab.finish(plan, exe, say),
+            Err(_) if teardown::remains(&layout).is_empty() => {}
+            Err(error) => {
+                let why = if layout.file().exists() { format!("{error:#}") } else { "its record is gone".to_owned() };
+                say(&format!("remains of an earlier lab {} can't be used and are taken down: {why}", plan.name));
+                teardown::remove(&layout, say)?;
+            }
+        }
+        let (nodes, managers) = (plan.nodes, plan.managers);
+        let record = Record {
+            nodes,
+            managers,
+            exe,
+            stage: plan.stage,
+            swarm_made: false,
+            disk: plan.disk,
+            virtual_machines: plan.virtual_machines,
+            programs: BTreeMap::new(),
+            behind_nat: behind_nat.clone(),
+        };
+        let mut lab = Self { layout, record };
+        fs::create_dir_all(lab.layout.run_dir())?;
+        lab.remember()?;
+        if let Err(error) = lab.prepare(say) {
+            // No machine was made yet.
+            teardown::remove(&lab.layout, say)?;
+            return Err(error);
+        }
+        lab.complete(say).with_context(|| lab.incomplete())?;
+        Ok(lab)
+    }
+
+    /// The advice after `up` has failed.
+    fn incomplete(&self) -> String {
+        let (name, log) = (self.layout.name(), self.layout.log("n1"));
+        format!(
+            "lab {name} is incomplete; what was made is kept, with the logs ({} and so on). To continue: skep lab up --name \
+             {name}; to remove it: skep lab down --name {name}",
+            log.display()
+        )
+    }
+
+    /// Creates the boot files of virtual machines.
+    fn prepare(&self, say: &mut dyn FnMut(&str)) -> Result<()> {
+        if !self.record.virtual_machines {
+            return Ok(());
+        }
+        let outside = layout::address(OUTSIDE, self.record.nodes)?;
+        vm::prepare(&self.layout, &self.record.exe, outside, say)
+    }
+
+    /// Completes an existing lab, up to the stage of this or an earlier request.
+    fn finish(mut self, plan: &Plan, exe: PathBuf, say: &mut dyn FnMut(&str)) -> Result<Self> {
+        let (name, nodes, managers) = (&plan.name, self.record.nodes, self.record.managers);
+        if (nodes, managers) != (plan.nodes, plan.managers) {
+            bail!(
+                "lab {name} is there with {nodes} nodes, {managers} of them managers; take it down first: skep lab down \
+                 --name {name}"
+            );
+        }
+        if plan.disk.is_some() && plan.disk != self.record.disk {
+            bail!("lab {name} is there with other disks; take it down first: skep lab down --name {name}");
+        }
+        if plan.virtual_machines && !self.record.virtual_machines {
+            bail!("lab {name} is there without virtual machines; take it down first: skep lab down --name {name}");
+        }
+        self.record.stage = self.record.stage.max(plan.stage);
+        self.record.exe = exe;
+        self.remember()?;
+        let lacks: Vec<String> = self.lacks().iter().map(MissingPart::to_string).collect();
+        if lacks.is_empty() {
+            say(&format!("lab {name} is up already, nothing is changed"));
+            return Ok(self);
+        }
+        say(&format!("lab {name} is incomplete: {}; repairing it", lacks.join(", ")));
+        self.complete(say).with_context(|| self.incomplete())?;
+        say(&format!("lab {name} is complete again"));
+        Ok(self)
+    }
+
+    /// The lab with this name, as `up` left it.
+    pub fn open(name: &str) -> Result<Self> {
+        let layout = Layout::new(name)?;
+        let file = layout.file();
+        let content = match fs::read(&file) {
+            Ok(content) => content,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                let others = others();
+                let there =
+                    if others.is_empty() { String::new() } else { format!(" (there is {})", others.join(", ")) };
+                bail!("there is no lab {name:?}{there}; make one with: skep lab up --name {name}");
+            }
+            Err(error) => return Err(error).with_context(|| format!("lab {name}: {} can't be read", file.display())),
+        };
+        let record = serde_json::from_slice(&content).with_context(|| format!("{} is damaged", file.display()))?;
+        Ok(Self { layout, record })
+    }
+
+    /// Takes the lab with this name down and leaves nothing: no process, namespace, link, mount, cgroup or file.
+    pub fn down(name: &str) -> Result<()> {
+        Self::down_reporting(name, &mut |_| {})
+    }
+
+    /// Like [`Lab::down`]; `say` gets a line before each step that may take long.
+    pub fn down_reporting(name: &str, say: &mut dyn FnMut(&str)) -> Result<()> {
+        let layout = Layout::new(name)?;
+        let _lock = LabLock::wait(&layout, say)?;
+        teardown::remove(&layout, say)
+    }
+
+    /// The first process of a machine that runs.
+    pub fn init(&self, name: &str) -> Result<Init> {
+        let file = self.layout.init_file(name);
+        Init::read(&file).or_else(|| Init::unrecorded(&file)).with_context(|| {
+            let lab = self.layout.name();
+            format!("machine {name} of lab {lab} is off; start it with: skep lab restart --name {lab} {name}")
+        })
+    }
+
+    /// How many nodes it has, and how many of them it began with as managers.
+    pub fn size(&self) -> (usize, usize) {
+        (self.record.nodes, self.record.managers)
+    }
+
+    /// Names of the nodes.
+    pub fn nodes(&self) -> Vec<String> {
+        layout::nodes(self.record.nodes).collect()
+    }
+
+    /// The Engine API of a node.
+    pub fn socket(&self, node: &str) -> PathBuf {
+        self.layout.socket(node)
+    }
+
+    /// The settings of a node's daemon, which it reads when it starts.
+    pub fn settings(&self, node: &str) -> PathBuf {
+        self.layout.run_dir().join(node).join("skep.toml")
+    }
+
+    /// Where a node's daemon keeps its data.
+    pub fn data_dir(&self, node: &str) -> PathBuf {
+        self.layout.node_data_dir(node)
+    }
+
+    /// The log of a node's daemon.
+    pub fn log(&self, node: &str) -> PathBuf {
+        self.layout.log(node)
+    }
+
+    /// A machine's address on the lab's network.
+    pub fn address(&self, machine: &str) -> Result<String> {
+        Ok(layout::address(machine, self.record.nodes)?.to_string())
+    }
+
+    /// Fails if the lab has no machine with this name.
+    pub fn known(&self, machine: &str) -> Result<()> {
+        layout::address(machine, self.record.nodes)?;
+        Ok(())
+    }
+
+    /// Fails if the lab has no node with this name.
+    pub fn known_node(&self, node: &str) -> Result<()> {
+        self.known(node)?;
+        if node == OUTSIDE {
+            bail!("outside is no node; it runs no daemon");
+        }
+        Ok(())
+    }
+
+    // ---- what people do to a lab --------------------------------------------------------------------------------
+
+    /// Runs `skep` against a node's daemon, from the host.
+    pub fn skep(&self, node: &str, args: &[&str]) -> Result<Output> {
+        self.skep_within(COMMAND_DEADLINE, node, args)
+    }
+
+    fn skep_within(&self, deadline: Duration, node: &str, args: &[&str]) -> Result<Output> {
+        let mut command = Command::new(&self.record.exe);
+        command.args(args).env("SKEP_HOST", format!("unix://{}", self.socket(node).display()));
+        output(command, deadline)
+    }
+
+    /// Like [`Lab::skep`]; an exit code other than 0 is an error with the command's error output.
+    pub fn skep_ok(&self, node: &str, args: &[&str]) -> Result<String> {
+        self.skep_ok_within(COMMAND_DEADLINE, node, args)
+    }
+
+    fn skep_ok_within(&self, deadline: Duration, node: &str, args: &[&str]) -> Result<String> {
+        let output = self.skep_within(deadline, node, args)?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        if output.status.success() {
+            return Ok(text);
+        }
+        bail!("on {node}: skep {}: {}{text}", args.join(" "), String::from_utf8_lossy(&output.stderr))
+    }
+
+    /// A command that will run on a machine, told where the node's daemon is. It finds this program as `skep`. Next to a
+    /// virtual machine, Docker's clients run in the node's namespaces on the host, and read the host's files as in other labs.
+    pub fn exec(&self, machine: &str, program: &str) -> Result<Command> {
+        self.known(machine)?;
+        let on_host = machine == OUTSIDE || (DOCKER_CLIENTS.contains(&program) && vm::find(program).is_some());
+        if self.record.virtual_machines && !on_host {
+            return self.guest(machine, &["run", self.program_in_guest(program)]);
+        }
+        let mut command = self.init(machine)?.command(&self.record.exe, program);
+        let known = std::env::var_os("PATH").unwrap_or_default();
+        let own = self.record.exe.parent().map(Path::to_owned);
+        if let Ok(path) = std::env::join_paths(own.into_iter().chain(std::env::split_paths(&known))) {
+            command.env("PATH", path);
+        }
+        if machine != OUTSIDE {
+            let host = format!("unix://{}", self.socket(machine).display());
+            command.env("SKEP_HOST", &host).env("DOCKER_HOST", &host);
+        }
+        Ok(command)
+    }
+
+    /// Kills a machine: everything on it ends at once. A stopped one stays stopped.
+    pub fn kill(&self, machine: &str) -> Result<()> {
+        self.known(machine)?;
+        teardown::thaw(&self.layout.node_cgroup(machine));
+        self.init(machine).map_or(Ok(()), |init| init.kill())
+    }
+
+    /// Kills a node's daemon, if it runs, and nothing else, with SIGKILL.
+    pub fn kill_daemon(&self, node: &str) -> Result<()> {
+        self.known_node(node)?;
+        if self.record.virtual_machines && self.init(node).is_ok() {
+            let mut stop = self.guest(node, &["daemon", "stop"])?;
+            stop.stdout(Stdio::null());
+            output(stop, COMMAND_DEADLINE)?;
+        }
+        self.daemon(node).map_or(Ok(()), |daemon| daemon.kill())
+    }
+
+    /// Boots a stopped machine. On a running machine, kills the daemon with SIGKILL and starts it again.
+    pub fn restart(&self, machine: &str) -> Result<()> {
+        self.known(machine)?;
+        let _lock = LabLock::wait(&self.layout, &mut |_| {})?;
+        self.init(SWITCH).with_context(|| format!("first: skep lab up --name {}", self.layout.name()))?;
+        if self.init(machine).is_err() {
+            // The run directory stands for a tmpfs, which is empty after a power failure.
+            match fs::remove_dir_all(self.layout.node_run_dir(machine)) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+                _ => {}
+            }
+            self.boot(machine)?;
+            self.plug_in(machine)?;
+        } else if machine != OUTSIDE && self.daemon_pid(machine).is_some() {
+            self.kill_daemon(machine)?;
+        }
+        if machine == OUTSIDE {
+            return Ok(());
+        }
+        self.start_daemon(machine)?;
+        self.wait_for_daemon(machine, &mut Progress::new(&mut |_| {}))
+    }
+
+    /// Cuts the network between groups of machines, each written `n1,n2`, and returns the resulting sides.
+    pub fn partition(&self, groups: &[String]) -> Result<Vec<BTreeSet<String>>> {
+        let sides = layout::partition(groups, self.record.nodes)?;
+        switch::partition(&self.init(SWITCH)?, &sides)?;
+        Ok(sides)
+    }
+
+    /// Drops what the machines of one group (`n1,n2`) send to those of another one; the other direction works. An empty
+    /// group stands for all other machines.
+    pub fn partition_one_way(&self, from: &str, to: &str) -> Result<[BTreeSet<String>; 2]> {
+        let sides = layout::one_way(from, to, self.record.nodes)?;
+        switch::drop_between(&self.init(SWITCH)?, &sides)?;
+        Ok(sides)
+    }
+
+    /// Removes all partitions. Returns the machines that are connected again.
+    pub fn heal(&self) -> Result<BTreeSet<String>> {
+        let all: BTreeSet<String> = layout::nodes(self.record.nodes).chain([OUTSIDE.to_owned()]).collect();
+        switch::drop_nothing(&self.init(SWITCH)?)?;
+        switch::partition(&self.init(SWITCH)?, std::slice::from_ref(&all))?;
+        Ok(all)
+    }
+
+    /// Every node as it is now.
+    pub fn status(&self) -> Result<Vec<NodeStatus>> {
+        std::thread::scope(|scope| {
+            // Asks in parallel, because daemons may be slow.
+            let asked: Vec<_> = self.nodes().into_iter().map(|node| scope.spawn(|| self.node_status(node))).collect();
+            asked.into_iter().map(|node| node.join().unwrap_or_else(|_| bail!("a node's status panicked"))).collect()
+        })
+    }
+
+    fn node_status(&self, name: String) -> Result<NodeStatus> {
+        let state = match (self.init(&name).is_ok(), self.cable(&name), self.daemon_pid(&name)) {
+            (false, _, _) => "off",
+            (true, _, None) => "daemon down",
+            (true, false, Some(_)) => "no network",
+            (true, true, Some(_)) => "up",
+        };
+        Ok(NodeStatus {
+            address: self.address(&name)?,
+            role: if state == "up" { self.role(&name) } else { "-".to_owned() },
+            state: state.to_owned(),
+            socket: self.socket(&name),
+            name,
+        })
+    }
+
+    /// The node's role in its swarm. `?`: its daemon did not say in time, as when the managers have no quorum.
+    fn role(&self, node: &str) -> String {
+        let mut command = Command::new(&self.record.exe);
+        command.args(["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"]);
+        command.env("SKEP_HOST", format!("unix://{}", self.socket(node).display()));
+        let answer = output(command, STATUS_TIMEOUT).map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
+        match answer.as_deref() {
+            Ok("active true") => "manager",
+            Ok("active false") => "worker",
+            Ok("") | Err(_) => "?",
+            Ok(_) => "-",
+        }
+        .to_owned()
+    }
+}
+
+/// Names of the labs that are here.
+fn others() -> Vec<String> {
+    let found = fs::read_dir("/run/skep-lab").into_iter().flatten().flatten();
+    let names = found.filter_map(|entry| entry.file_name().into_string().ok());
+    let mut names: Vec<String> = names.filter(|name| Layout::new(name).is_ok_and(|lab| lab.file().exists())).collect();
+    names.sort();
+    names
+}
+
+/// Waits for a condition.
+fn until<T>(deadline: Duration, what: &str, mut condition: impl FnMut() -> Option<T>) -> Result<T> {
+    let found = poll(deadline, Duration::from_millis(5), || condition().ok_or(())).ok();
+    found.with_context(|| format!("{what} did not come within {} s", deadline.as_secs()))
+}
+
+/// Repeats `attempt` until it succeeds, and sleeps for `interval` in between.
+///
+/// # Errors
+/// The error of the first attempt that fails after `limit`.
+pub fn poll<T, E>(limit: Duration, interval: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let end = Instant::now() + limit;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() <= end => std::thread::sleep(interval),
+            result => return result,
+        }
+    }
+}
+
+/// Runs a command to its end, or kills it at the deadline.
+fn output(mut command: Command, deadline: Duration) -> Result<Output> {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let pid = i32::try_from(child.id()).ok().and_then(rustix::process::Pid::from_raw);
+    let (done, waited) = std::sync::mpsc::channel::<()>();
+    let watchdog = std::thread::spawn(move || {
+        if waited.recv_timeout(deadline).is_err_and(|e| e == std::sync::mpsc::RecvTimeoutError::Timeout)
+            && let Some(pid) = pid
+        {
+            let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+        }
+    });
+    let output = child.wait_with_output();
+    drop(done);
+    let _ = watchdog.join();
+    Ok(output?)
+}

@@ -1,0 +1,348 @@
+//! Allocates virtual IP addresses and published ports for services, and IP addresses for tasks and for the balancers of nodes.
+//!
+//! The state knows the owner of each address and refuses a second one. A task keeps its addresses until it has ended. Addresses
+//! of services are allocated before those of their tasks. A task can be scheduled (`PENDING`) when it has all its addresses.
+
+pub(crate) mod host_ports;
+mod network;
+mod pools;
+pub(crate) mod reserved;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_proto::HOST_NETWORK;
+use skep_proto::v1::{
+    Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
+    ResolutionMode, Service, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
+};
+use skep_state::subnet::{format_address, parse_address};
+use skep_state::{Difference, State};
+
+use crate::allocate::reserved::Reserved;
+use crate::dirty::DirtyObjects;
+use crate::draft::Draft;
+pub(crate) use network::{Error as NetworkError, FixedProperties as NetworkPlan, can_join, plan as plan_network};
+pub(crate) use pools::{Pools, derived_from, reserved as reserved_addresses};
+
+/// Range of published ports for services that do not choose one.
+const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30_000..=32_767;
+
+/// Whether a port is published on all nodes, through the routing mesh.
+pub(crate) fn is_mesh(port: &PortConfig) -> bool {
+    port.mode() == PublishMode::Ingress
+}
+
+/// The configuration of a network whose addresses are chosen by each node. `None`: managers allocate the addresses.
+fn config_of(state: &State, network_id: &str) -> Option<NetworkConfig> {
+    let network = state.network(network_id)?;
+    let spec = network.spec();
+    (!spec.config_from.is_empty()).then(|| NetworkConfig {
+        name: spec.config_from.clone(),
+        driver: spec.driver().name.clone(),
+        network: network.name().to_owned(),
+    })
+}
+
+fn ports(service: &Service) -> &[PortConfig] {
+    &service.spec().endpoint().ports
+}
+
+/// The networks of a task with this specification. The ingress network is the last one.
+pub(crate) fn networks_of(state: &State, service: &Service, spec: &TaskSpec) -> Vec<NetworkAttachmentConfig> {
+    let mut networks: Vec<NetworkAttachmentConfig> = Vec::with_capacity(spec.networks.len() + 1);
+    // Tasks on the host network use the addresses of their node.
+    for network in spec.networks.iter().filter(|network| network.target != HOST_NETWORK) {
+        if networks.iter().all(|n| n.target != network.target) {
+            networks.push(network.clone());
+        }
+    }
+    if ports(service).iter().any(is_mesh)
+        && let Some(ingress) = state.ingress()
+        && networks.iter().all(|n| n.target != ingress.id)
+    {
+        networks.push(NetworkAttachmentConfig { target: ingress.id.clone(), ..NetworkAttachmentConfig::default() });
+    }
+    networks
+}
+
+/// Allocates addresses and ports for services whose endpoint does not match their specification.
+pub(crate) fn services(draft: &mut Draft<'_>, services: &mut DirtyObjects, pools: &mut Pools) {
+    let view = draft.state.clone();
+    let changed = |difference: &Difference| {
+        difference.services.iter().filter_map(|(_, new)| new.as_ref().map(|s| s.id.clone())).collect()
+    };
+    let dirty = services.take(&view, changed, || view.services().map(|s| s.id.clone()).collect());
+    for service in dirty.iter().filter_map(|id| view.service(id)).filter(|s| !s.removing) {
+        let before = draft.activity();
+        if let Some(endpoint) = endpoint(&draft.state, &service, pools) {
+            draft.put_service(Service { endpoint: Some(endpoint), ..service.as_ref().clone() });
+        }
+        if draft.activity() != before || !is_allocated(&view, &service) {
+            services.keep(service.id.clone());
+        }
+    }
+}
+
+/// The new endpoint of a service, if it has to change.
+fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpoint> {
+    let spec = service.spec();
+    let wanted = networks_of(state, service, spec.task());
+    let has = service.endpoint.as_ref();
+    if has.is_none() && wanted.is_empty() && ports(service).is_empty() {
+        return None;
+    }
+    let dnsrr = spec.endpoint().mode() == ResolutionMode::Dnsrr;
+    let held = |network: &str| {
+        let virtual_ip = service.endpoint().virtual_ips.iter().find(|v| v.network_id == network)?;
+        Some(virtual_ip.address.clone()).filter(|address| !address.is_empty())
+    };
+    let mut virtual_ips = Vec::with_capacity(wanted.len());
+    for network in wanted {
+        let address = if dnsrr || config_of(state, &network.target).is_some() {
+            String::new()
+        } else {
+            match held(&network.target).or_else(|| pools.take(state, &network.target).map(format_address)) {
+                Some(address) => address,
+                // The network is full. The tasks of the service wait and show the reason.
+                None => continue,
+            }
+        };
+        virtual_ips.push(VirtualIp { network_id: network.target, address });
+    }
+    let ports = allocate_ports(state, service)?;
+    let endpoint = Endpoint { spec: spec.endpoint.clone(), ports, virtual_ips };
+    (has != Some(&endpoint)).then_some(endpoint)
+}
+
+/// The ports of a service. Published ports that the specification leaves open are allocated. `None`: no port is free.
+fn allocate_ports(state: &State, service: &Service) -> Option<Vec<PortConfig>> {
+    let has = &service.endpoint().ports;
+    let mut taken: BTreeSet<(u32, i32)> =
+        ports(service).iter().filter(|p| is_mesh(p)).map(|p| (p.published_port, p.protocol)).collect();
+    let mut published = Vec::with_capacity(ports(service).len());
+    for port in ports(service) {
+        let mut port = port.clone();
+        if is_mesh(&port) && port.published_port == 0 {
+            let same = |p: &&PortConfig| {
+                (&p.name, p.protocol, p.target_port, p.mode) == (&port.name, port.protocol, port.target_port, port.mode)
+                    && !taken.contains(&(p.published_port, p.protocol))
+            };
+            let kept = has.iter().find(same).map(|p| p.published_port);
+            let choose = || {
+                let reserved = Reserved::of(state);
+                DYNAMIC_PORTS.clone().find(|candidate| {
+                    let key = (*candidate, port.protocol);
+                    let user = reserved.user_of(*candidate, port.protocol());
+                    !taken.contains(&key) && state.port_owner(key.0, key.1).is_none() && user.is_none()
+                })
+            };
+            port.published_port = kept.or_else(choose)?;
+            taken.insert((port.published_port, port.protocol));
+        }
+        published.push(port);
+    }
+    Some(published)
+}
+
+/// Whether the service has all addresses and ports.
+fn is_allocated(state: &State, service: &Service) -> bool {
+    let spec = service.spec();
+    let wanted = networks_of(state, service, spec.task());
+    match &service.endpoint {
+        None => wanted.is_empty() && ports(service).is_empty(),
+        Some(endpoint) => {
+            endpoint.spec == spec.endpoint
+                && wanted.iter().all(|n| endpoint.virtual_ips.iter().any(|v| v.network_id == n.target))
+        }
+    }
+}
+
+/// Allocates the addresses of new tasks. Tasks that have all of them become `PENDING`.
+pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
+    let view = draft.state.clone();
+    let mut allocated: BTreeMap<&str, bool> = BTreeMap::new();
+    let waits: Arc<str> =
+        "waits for the addresses and ports of its service: a network or the range of ports is full".into();
+    let pending: Arc<str> = "pending task scheduling".into();
+    let mut nodes = NodeReserve::default();
+    for task in view.waiting_tasks() {
+        if task.observed() != TaskState::New || !task.in_service() {
+            continue;
+        }
+        let Some(service) = view.service(&task.service_id).filter(|s| !s.removing) else { continue };
+        let Some(spec) = view.task_spec(&task.service_id, task.spec_version) else { continue };
+        let ready = *allocated.entry(task.service_id.as_str()).or_insert_with(|| is_allocated(&view, &service));
+        let given = if ready { addresses(&view, &service, &spec, pools, &mut nodes) } else { Err(Arc::clone(&waits)) };
+        let (state, message, networks) = match given {
+            Ok(networks) => (TaskState::Pending, Arc::clone(&pending), networks),
+            Err(message) => (TaskState::New, message, Vec::new()),
+        };
+        if state == TaskState::New && *task.status().message == *message {
+            continue;
+        }
+        let message = message.as_ref().to_owned();
+        // `docker service ps` shows the reason in the column of errors.
+        let error = if state == TaskState::New { message.clone() } else { String::new() };
+        let status = TaskStatus { at_ns: draft.now_ns, state: state.into(), message, error, ..TaskStatus::default() };
+        draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
+    }
+}
+
+/// Reserves addresses for balancers. Each node needs one on the networks of its tasks: if tasks used all addresses of a
+/// network, none of them could run.
+#[derive(Debug, Default)]
+struct NodeReserve {
+    /// Number of nodes in the cluster.
+    all: Option<u32>,
+    /// Number of tasks that got an address in this round, by network.
+    given: BTreeMap<String, u32>,
+    /// For networks that are nearly full: the number of unassigned tasks before this round, and of nodes without an address.
+    unassigned: BTreeMap<String, (u32, u32)>,
+}
+
+impl NodeReserve {
+    /// Allocates an address for a task, if an address for its node remains. `wanted`: the address that the user chose.
+    fn take(&mut self, state: &State, pools: &mut Pools, network: &str, wanted: Option<u32>) -> Option<u32> {
+        let all = *self.all.get_or_insert_with(|| count(state.nodes().count()));
+        // No reserve is needed while there are more free addresses than nodes.
+        let reserve = if pools.left(state, network) > all { 0 } else { self.reserve(state, network) };
+        let address = match wanted {
+            Some(address) => pools.take_address(state, network, address).then_some(address)?,
+            None => pools.take_with_reserve(state, network, reserve)?,
+        };
+        match self.given.get_mut(network) {
+            Some(given) => *given += 1,
+            None => drop(self.given.insert(network.to_owned(), 1)),
+        }
+        Some(address)
+    }
+
+    fn release(&mut self, pools: &mut Pools, network: &str, address: u32) {
+        pools.release(network, address);
+        if let Some(given) = self.given.get_mut(network) {
+            *given -= 1;
+        }
+    }
+
+    /// The number of addresses to reserve for nodes when one more task gets an address.
+    fn reserve(&mut self, state: &State, network: &str) -> u32 {
+        let given = self.given.get(network).copied().unwrap_or_default();
+        let (tasks, nodes) = *self.unassigned.entry(network.to_owned()).or_insert_with(|| {
+            let is_unassigned = |task: &&Arc<Task>| {
+                task.node_id.is_empty()
+                    && !task.observed().is_terminal()
+                    && task.networks.iter().any(|n| n.network_id == network)
+            };
+            let has_no_address = |node: &&Arc<Node>| node.attachments.iter().all(|a| a.network_id != network);
+            (
+                count(state.waiting_tasks().filter(is_unassigned).count()),
+                count(state.nodes().filter(has_no_address).count()),
+            )
+        });
+        nodes.min(tasks.saturating_add(given).saturating_add(1))
+    }
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Allocates an address on each network of a task. Fails with a message for users.
+fn addresses(
+    state: &State,
+    service: &Service,
+    spec: &TaskSpec,
+    pools: &mut Pools,
+    nodes: &mut NodeReserve,
+) -> Result<Vec<TaskNetwork>, Arc<str>> {
+    let mut given: Vec<(TaskNetwork, u32)> = Vec::new();
+    let mut configured_by_nodes = Vec::new();
+    for network in networks_of(state, service, spec) {
+        if let Some(config) = config_of(state, &network.target) {
+            let (network_id, aliases) = (network.target, network.aliases);
+            configured_by_nodes.push(TaskNetwork {
+                network_id,
+                aliases,
+                config: Some(config),
+                ..TaskNetwork::default()
+            });
+            continue;
+        }
+        let wanted = parse_address(&network.address);
+        let held = held_address(state, &network).filter(|held| Some(*held) != wanted);
+        let is_free = held.is_none_or(|held| pools.take_address(state, &network.target, held));
+        let Some(address) = is_free.then(|| nodes.take(state, pools, &network.target, wanted)).flatten() else {
+            held.filter(|_| is_free).into_iter().for_each(|held| pools.release(&network.target, held));
+            for (network, address) in given {
+                nodes.release(pools, &network.network_id, address);
+                parse_address(&network.held_address)
+                    .into_iter()
+                    .for_each(|held| pools.release(&network.network_id, held));
+            }
+            return Err(match wanted {
+                _ if !is_free => format!("waits until the address {} is free", network.ipv6_address).into(),
+                Some(_) => format!("waits until the address {} is free", network.address).into(),
+                None => pools.exhausted(state, &network.target),
+            });
+        };
+        let attached = TaskNetwork {
+            network_id: network.target,
+            address: format_address(address),
+            aliases: network.aliases,
+            config: None,
+            ipv6_address: network.ipv6_address,
+            held_address: held.map(format_address).unwrap_or_default(),
+        };
+        given.push((attached, address));
+    }
+    Ok(given.into_iter().map(|(network, _)| network).chain(configured_by_nodes).collect())
+}
+
+/// The IPv4 address that no other task may get while one has this chosen IPv6 address.
+fn held_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u32> {
+    if attachment.ipv6_address.is_empty() {
+        return None;
+    }
+    let network = state.network(&attachment.target)?;
+    let address = derived_from(&network, &attachment.ipv6_address)?;
+    reserved_addresses(&network).all(|reserved| reserved != address).then_some(address)
+}
+
+/// Allocates an address for each node on the ingress network and on the networks of its tasks. Releases the other ones.
+pub(crate) fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects, pools: &mut Pools) {
+    let view = draft.state.clone();
+    let changed = |difference: &Difference| {
+        let tasks = difference.tasks.iter().flat_map(|(old, new)| [old, new]).flatten().map(|t| &t.node_id);
+        tasks.chain(difference.nodes.iter().filter_map(|(_, new)| Some(&new.as_ref()?.id))).cloned().collect()
+    };
+    let dirty = nodes.take(&view, changed, || view.nodes().map(|n| n.id.clone()).collect());
+    let ingress = view.ingress().map(|n| n.id.as_str());
+    for node in dirty.iter().filter_map(|id| view.node(id)) {
+        let needed = view.tasks_of_node(&node.id).filter(|t| t.occupies_node()).flat_map(|t| &t.networks);
+        let needed = needed.filter(|network| network.config.is_none());
+        let mut wanted: BTreeSet<&str> = needed.map(|n| n.network_id.as_str()).collect();
+        wanted.extend(ingress);
+        let has: BTreeSet<&str> = node.attachments.iter().map(|a| a.network_id.as_str()).collect();
+        let attachments: Vec<NodeAttachment> = wanted
+            .difference(&has)
+            .filter_map(|network| {
+                let address = pools.take(&view, network).map(format_address)?;
+                Some(NodeAttachment { network_id: (*network).to_owned(), address })
+            })
+            .collect();
+        let detach_network_ids: Vec<String> = has.difference(&wanted).map(|n| (*n).to_owned()).collect();
+        if wanted.difference(&has).next().is_some() || !detach_network_ids.is_empty() {
+            // Try again: the managers' log may refuse the change, or an address may become free.
+            nodes.keep(node.id.clone());
+        }
+        if !attachments.is_empty() || !detach_network_ids.is_empty() {
+            draft.change_node(NodeChange {
+                id: node.id.clone(),
+                attachments,
+                detach_network_ids,
+                ..NodeChange::default()
+            });
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Computes what managers send to each node: its tasks with their secrets and configs, their networks and the ingress network,
+//! and the services on these networks. A node receives nothing else.
+//!
+//! [`NodeAssignments`] has the assignments that only one node receives. The content of a network (nodes, services and
+//! endpoints) is the same for all nodes on it, so a [`Delta`] encodes its changes once for all sessions. Called by the
+//! dispatcher of each manager.
+
+mod delta;
+mod network;
+mod node;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_common::host_ips;
+use skep_proto::v1::{
+    Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
+    TaskSpec, TaskState, assignment::Kind,
+};
+use skep_state::State;
+
+use crate::cluster::rotation;
+use crate::defaults;
+
+pub use delta::Delta;
+pub use network::{encoded as encoded_network, items as network_items};
+pub use node::NodeAssignments;
+
+/// Assignments that only one node receives, by kind and id.
+pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
+
+/// The assignments of a node's own tasks and of itself. Empty for an unknown node.
+pub fn for_node(state: &State, node_id: &str) -> AssignmentSet {
+    state.node(node_id).map(|node| own(state, &node).1).unwrap_or_default()
+}
+
+/// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
+/// node has an address on it.
+pub fn networks_of(state: &State, node_id: &str) -> BTreeSet<String> {
+    state.node(node_id).map(|node| own(state, &node).0).unwrap_or_default()
+}
+
+/// The networks that a node receives, and the assignments that only this node receives.
+fn own(state: &State, node: &Node) -> (BTreeSet<String>, AssignmentSet) {
+    let mut set = AssignmentSet::new();
+    let outdated = state.cluster().filter(|cluster| rotation::is_outdated(cluster, node));
+    let itself = NodeAssignment {
+        role: node.spec().role,
+        data_path_port: defaults::data_path_port(state),
+        renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
+    };
+    put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
+    let mut wanted: BTreeSet<String> = state.ingress().iter().map(|n| n.id.clone()).collect();
+    for task in state.tasks_of_node(&node.id).filter(|t| is_assigned(t)) {
+        let spec = state.task_spec(&task.service_id, task.spec_version);
+        if !task.observed().is_terminal() {
+            if let Some(spec) = &spec {
+                put_files(state, &mut set, spec);
+            }
+            wanted.extend(task.networks.iter().map(|n| n.network_id.clone()));
+        }
+        put(&mut set, AssignmentKind::Task, &task.id, Kind::Task(task_assignment(state, task, spec.as_deref())));
+    }
+    let attached = |network: &String| node.attachments.iter().any(|a| a.network_id == *network);
+    wanted.retain(|network| attached(network) && state.network(network).is_some());
+    (wanted, set)
+}
+
+/// The assignments to put and to remove, so that a node with the assignments `held` gets to `next`.
+///
+/// A task is not sent again if only its status has changed, because the node itself reported that.
+pub fn diff(held: &AssignmentSet, next: &AssignmentSet) -> (Vec<Arc<Assignment>>, Vec<AssignmentKey>) {
+    let put = next
+        .iter()
+        .filter(|(key, assignment)| held.get(*key).is_none_or(|old| !same(old, assignment)))
+        .map(|(_, assignment)| Arc::clone(assignment))
+        .collect();
+    let remove = held
+        .keys()
+        .filter(|key| !next.contains_key(*key))
+        .map(|(kind, id)| AssignmentKey { kind: (*kind).into(), id: id.clone() })
+        .collect();
+    (put, remove)
+}
+
+fn same(old: &Arc<Assignment>, new: &Arc<Assignment>) -> bool {
+    if Arc::ptr_eq(old, new) {
+        return true;
+    }
+    match (&old.kind, &new.kind) {
+        (Some(Kind::Task(a)), Some(Kind::Task(b))) => {
+            let desired = |t: &TaskAssignment| t.task.as_ref().map(|t| Task { meta: None, status: None, ..t.clone() });
+            (desired(a), &a.spec, &a.service_name, &a.service_labels)
+                == (desired(b), &b.spec, &b.service_name, &b.service_labels)
+        }
+        _ => old == new,
+    }
+}
+
+fn put(set: &mut AssignmentSet, kind: AssignmentKind, id: &str, assignment: Kind) {
+    set.insert((kind, id.to_owned()), Arc::new(Assignment { kind: Some(assignment) }));
+}
+
+/// Whether the node receives the task. It also receives ended tasks until they are reaped, because it keeps their logs.
+fn is_assigned(task: &Task) -> bool {
+    task.observed() >= TaskState::Assigned
+}
+
+fn task_assignment(state: &State, task: &Task, spec: Option<&TaskSpec>) -> TaskAssignment {
+    let service = state.service(&task.service_id);
+
+    let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
+    TaskAssignment {
+        task: Some(Task { host_ports, ..task.clone() }),
+        bound_ports,
+        spec: spec.cloned(),
+        service_name: service.as_ref().map(|service| service.name().to_owned()).unwrap_or_default(),
+        service_labels: service.as_ref().map(|service| labels_for_nodes(service)).unwrap_or_default(),
+    }
+}
+
+/// The labels of a service without those that have become [`PortConfig::host_ips`]. A node of an older version does not apply the
+/// labels that limit callers if one with a similar name is unknown to it.
+fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
+    let mut labels = service.labels().clone();
+    labels.retain(|label, _| !host_ips::is_label(label));
+    labels
+}
+
+fn put_files(state: &State, set: &mut AssignmentSet, spec: &TaskSpec) {
+    let Some(container) = &spec.container else { return };
+    for reference in &container.secrets {
+        if let Some(secret) = state.secret(&reference.secret_id) {
+            put(set, AssignmentKind::Secret, &secret.id, Kind::Secret(secret.as_ref().clone()));
+        }
+    }
+    for reference in &container.configs {
+        if let Some(config) = state.config(&reference.config_id) {
+            put(set, AssignmentKind::Config, &config.id, Kind::Config(config.as_ref().clone()));
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Agrees on the version of replicated objects that all managers know.
+//!
+//! A manager drops the fields that it does not know: from its copy of the state, and, as the leader, from all copies. So the
+//! version in the state rises when the last manager has a newer program, and only then new fields are used. A manager with an
+//! older program that reads this version stops.
+
+use skep_proto::formats;
+use skep_proto::v1::Cluster;
+use skep_state::State;
+
+use crate::draft::Draft;
+
+/// Raises the cluster's version when all managers know a higher one.
+pub(crate) fn run(draft: &mut Draft<'_>) {
+    let Some(cluster) = draft.state.cluster() else { return };
+    // The leader is a manager as well: without this comparison, each round would look at all nodes.
+    if cluster.wire_version >= formats::WIRE {
+        return;
+    }
+    let managers = draft.state.nodes().filter(|node| node.manager.is_some());
+    let versions = managers.map(|node| node.description().wire_version);
+    if let Some(wire_version) = agreed(cluster.wire_version, versions) {
+        draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
+    }
+}
+
+/// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
+/// fields of this version may be used.
+pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {
+    // The version of a node that has never had a session is unknown, like that of a node that joins later.
+    let described = state.nodes().map(|node| node.description()).filter(|node| !node.engine_version.is_empty());
+    let older: Vec<String> =
+        described.filter(|node| node.wire_version < version).map(|node| node.hostname.clone()).collect();
+    let is_agreed = state.cluster().is_some_and(|cluster| cluster.wire_version >= version);
+    (!older.is_empty() || !is_agreed).then_some(older)
+}
+
+/// The next version of the cluster, from those of its managers. `None`: it does not change.
+fn agreed(current: u32, managers: impl Iterator<Item = u32>) -> Option<u32> {
+    managers.min().filter(|lowest| *lowest > current)
+}
+
+/// Why a program can't be a manager of a cluster. `None`: it can.
+///
+/// ```
+/// use skep_plan::cluster::wire_version::refusal;
+///
+/// assert_eq!(refusal(2, 2), None);
+/// assert!(refusal(2, 1).is_some_and(|reason| reason.contains("newer version of Skep")));
+/// ```
+pub fn refusal(cluster: u32, program: u32) -> Option<String> {
+    (program < cluster).then(|| {
+        format!(
+            "the managers of this swarm use version {cluster} of the format of their state, and this program knows version \
+             {program}: it would lose a part of the state, so it can't be a manager. Install the newer version of Skep that the \
+             other managers run"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_rises_when_all_managers_know_it_and_never_falls() {
+        for (current, managers, expected) in [
+            (0, vec![0, 1, 1], None),
+            (0, vec![1, 1, 1], Some(1)),
+            (1, vec![1, 2, 2], None),
+            (1, vec![2, 3, 2], Some(2)),
+            (1, vec![3], Some(3)),
+            (2, vec![1, 2, 2], None),
+            (2, vec![2, 2, 2], None),
+            (1, vec![], None),
+        ] {
+            assert_eq!(agreed(current, managers.iter().copied()), expected, "{current} {managers:?}");
+        }
+    }
+
+    #[test]
+    fn only_an_older_program_is_refused() {
+        for (cluster, program, is_refused) in [(0, 0, false), (0, 1, false), (1, 1, false), (1, 2, false), (2, 1, true)]
+        {
+            assert_eq!(refusal(cluster, program).is_some(), is_refused, "{cluster} {program}");
+        }
+    }
+}

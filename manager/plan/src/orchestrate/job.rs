@@ -1,0 +1,50 @@
+//! Jobs: a task in each slot has to succeed once. A change of the task specification starts a new run of the job.
+
+use std::sync::Arc;
+
+use skep_proto::v1::{ReplicatedJob, Service, Task};
+
+use crate::draft::Draft;
+use crate::drain::stop;
+use crate::orchestrate::slots::{Ids, Slot, SlotKey, SlotState, Slots, create_task};
+
+/// Stops tasks of earlier runs and surplus tasks, and removes them from `tasks`.
+pub(crate) fn stop_outdated(draft: &mut Draft<'_>, service: &Service, tasks: &mut Vec<&Arc<Task>>) {
+    tasks.retain(|task| {
+        let current = service.is_in_run(task);
+        if !current && !task.observed().is_terminal() {
+            stop(draft, task);
+        }
+        current
+    });
+}
+
+/// Creates tasks until `total_completions` of them have succeeded, at most `max_concurrent` at a time.
+pub(crate) fn run(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    spec: ReplicatedJob,
+    slots: &mut Slots<'_>,
+    ids: &mut Ids<'_>,
+) {
+    let is_busy =
+        |slot: &&Slot<'_>| matches!(slot.state, SlotState::Live | SlotState::Restart { .. } | SlotState::Stopping);
+    let busy = slots.values().filter(is_busy).count() as u64;
+    for slot in slots.values_mut() {
+        if let SlotState::Restart { not_before_ns } = slot.state {
+            create_task(draft, service, slot, not_before_ns, ids);
+        }
+    }
+    let mut to_start = spec.max_concurrent.saturating_sub(busy);
+    for number in 1..=spec.total_completions {
+        if to_start == 0 {
+            break;
+        }
+        let key = SlotKey::Number(number);
+        let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
+        if slot.state == SlotState::Empty {
+            create_task(draft, service, slot, 0, ids);
+            to_start -= 1;
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Decides whether and when a task that ended by itself is replaced: another task is created in its slot.
+//!
+//! Each task stores the restart history of its slot, so that decisions do not depend on the number of ended tasks that
+//! are kept.
+
+use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState, UpdateState};
+
+use crate::defaults::{self, SECOND};
+use crate::orchestrate::update;
+
+/// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
+const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
+/// Back-off after the next short run. Doubles with each further one.
+const BACK_OFF_MIN: i64 = SECOND / 2;
+const BACK_OFF_MAX: i64 = 30 * SECOND;
+/// A task that ran for less than this was a short run.
+const SHORT_RUN: i64 = 60 * SECOND;
+/// Maximum number of restart times in a task. More restarts than this are rare in one window, because of the back-off.
+const MAX_TIMES: u64 = 1000;
+
+/// The delay before the restart of a task that ended by itself, or `None` if the policy allows none.
+pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<i64> {
+    let allowed = match policy.condition() {
+        RestartCondition::Any => true,
+        RestartCondition::OnFailure => ended.observed() != TaskState::Complete,
+        RestartCondition::None => false,
+    };
+    if !allowed || (policy.max_attempts != 0 && attempts(policy, ended) >= policy.max_attempts) {
+        return None;
+    }
+    Some(delay_with_back_off(policy, ended))
+}
+
+/// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short run with
+/// half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a task that was
+/// told to stop.
+pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> i64 {
+    defaults::restart_delay_ns(policy).max(back_off(short_runs(ended)))
+}
+
+/// The history of the task that replaces `last` in its slot. `None` if that is no restart.
+pub(crate) fn history(service: &Service, last: &Task, now_ns: i64) -> Option<RestartHistory> {
+    if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != service.spec_version {
+        return None;
+    }
+    let policy = service.spec().task().restart();
+    let mut at_ns = Vec::new();
+    if policy.max_attempts != 0 && has_sliding_window(policy) {
+        at_ns.extend(within_window(policy, last));
+        at_ns.push(now_ns);
+        let kept = usize::try_from(policy.max_attempts.min(MAX_TIMES)).unwrap_or(usize::MAX);
+        at_ns.drain(..at_ns.len().saturating_sub(kept));
+    }
+    Some(RestartHistory {
+        restarts: attempts(policy, last).saturating_add(1),
+        at_ns,
+        short_runs: short_runs(last),
+        failed_ns: failed_ns(service, last).unwrap_or(0),
+    })
+}
+
+/// When the first task of a slot failed in the current update, or ended by itself within the monitoring period. `newest`: the newest
+/// task of the slot.
+pub(crate) fn failed_ns(service: &Service, newest: &Task) -> Option<i64> {
+    let status = service.update_status.as_ref()?;
+    let started_ns = status.started_ns;
+    if newest.spec_version != service.spec_version || newest.meta().created_ns < started_ns {
+        return None;
+    }
+    let earlier = Some(newest.history().failed_ns).filter(|at| *at != 0 && *at >= started_ns);
+    let monitor_ns = || update::config_of(service, status.state() == UpdateState::RollbackStarted).monitor_ns;
+    let ended_early = || newest.observed() == TaskState::Complete && run_ns(newest) < monitor_ns();
+    let failed = newest.drain_version == 0 && (newest.has_failed() || ended_early());
+    earlier.or_else(|| failed.then_some(newest.meta().updated_ns))
+}
+
+/// The back-off after this number of consecutive short runs.
+fn back_off(short_runs: u32) -> i64 {
+    match short_runs.checked_sub(SHORT_RUNS_WITHOUT_BACK_OFF + 1) {
+        Some(doublings) => BACK_OFF_MIN.saturating_mul(1 << doublings.min(16)).min(BACK_OFF_MAX),
+        None => 0,
+    }
+}
+
+/// How long a task that ended was running or being started.
+fn run_ns(ended: &Task) -> i64 {
+    ended.meta().updated_ns.saturating_sub(ended.meta().created_ns.max(ended.not_before_ns))
+}
+
+/// The number of consecutive short runs up to this one.
+fn short_runs(ended: &Task) -> u32 {
+    let by_itself = ended.observed() == TaskState::Complete || ended.has_failed();
+    if by_itself && run_ns(ended) < SHORT_RUN { ended.history().short_runs.saturating_add(1) } else { 0 }
+}
+
+/// The number of restarts that count against the policy when this task has ended.
+fn attempts(policy: &RestartPolicy, ended: &Task) -> u64 {
+    if has_sliding_window(policy) {
+        return within_window(policy, ended).count() as u64;
+    }
+    // A window that is not longer than the delay never contains two restarts. It then limits the length of a failed run.
+    let succeeded = policy.window_ns() > 0 && run_ns(ended) > policy.window_ns();
+    if succeeded { 0 } else { ended.history().restarts }
+}
+
+/// Whether only restarts within a window before the end of a task count.
+fn has_sliding_window(policy: &RestartPolicy) -> bool {
+    policy.window_ns() > defaults::restart_delay_ns(policy)
+}
+
+fn within_window(policy: &RestartPolicy, ended: &Task) -> impl Iterator<Item = i64> {
+    let since = ended.meta().updated_ns.saturating_sub(policy.window_ns());
+    ended.history().at_ns.iter().copied().filter(move |at| *at >= since)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_proto::v1::{Meta, ServiceSpec, TaskSpec, TaskStatus};
+
+    /// Created, not before, ended, state, version of the specification.
+    type Row = (i64, i64, i64, TaskState, u64);
+
+    /// Restarts a task of a slot after each of these runs. Returns the last one.
+    fn ended(policy: RestartPolicy, rows: &[Row]) -> Task {
+        let mut last: Option<Task> = None;
+        for (created_ns, not_before_ns, updated_ns, state, spec_version) in rows.iter().copied() {
+            let task = Some(TaskSpec { restart: Some(policy), ..TaskSpec::default() });
+            let spec = Some(ServiceSpec { task, ..ServiceSpec::default() });
+            let service = Service { spec_version, spec, ..Service::default() };
+            last = Some(Task {
+                spec_version,
+                not_before_ns,
+                meta: Some(Meta { created_ns, updated_ns, ..Meta::default() }),
+                status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
+                history: last.and_then(|last| history(&service, &last, created_ns)),
+                ..Task::default()
+            });
+        }
+        last.unwrap_or_default()
+    }
+
+    fn policy(condition: RestartCondition, max_attempts: u64, window_ns: i64) -> RestartPolicy {
+        RestartPolicy { condition: condition.into(), delay_ns: Some(7), max_attempts, window_ns: Some(window_ns) }
+    }
+
+    #[test]
+    fn conditions() {
+        use RestartCondition::{Any, None as Never, OnFailure};
+        for (condition, state, expected) in [
+            (Any, TaskState::Complete, Some(7)),
+            (Any, TaskState::Failed, Some(7)),
+            (OnFailure, TaskState::Complete, None),
+            (OnFailure, TaskState::Failed, Some(7)),
+            (OnFailure, TaskState::Rejected, Some(7)),
+            (Never, TaskState::Failed, None),
+        ] {
+            let policy = policy(condition, 0, 0);
+            assert_eq!(
+                delay_if_allowed(&policy, &ended(policy, &[(0, 0, 10, state, 1)])),
+                expected,
+                "{condition:?} {state:?}"
+            );
+        }
+        let policy = RestartPolicy::default();
+        assert_eq!(
+            delay_if_allowed(&policy, &ended(policy, &[(0, 0, 10, TaskState::Failed, 1)])),
+            Some(5 * defaults::SECOND)
+        );
+    }
+
+    #[test]
+    fn attempts_are_counted_within_the_window() {
+        let runs = |count: i64, length: i64| -> Vec<Row> {
+            (0..count).map(|n| (n * 100, 0, n * 100 + length, TaskState::Failed, 1)).collect()
+        };
+        for (count, length, attempts, window, expected) in [
+            (1, 10, 2, 0, true),
+            (2, 10, 2, 0, true),
+            (3, 10, 2, 0, false),
+            (4, 10, 4, 0, true),
+            (5, 10, 4, 0, false),
+            (5000, 10, 4999, 0, false),
+            // Of the restarts at 100, 200 and 300 two lie in the last 150 (the end is at 310).
+            (4, 10, 3, 150, true),
+            (4, 10, 2, 150, false),
+            (4, 10, 2, 50, true),
+            // A window that is shorter than the delay of 7.
+            (3, 5, 3, 6, true),
+            (4, 5, 3, 6, false),
+            (4, 10, 3, 6, true),
+        ] {
+            let policy = policy(RestartCondition::Any, attempts, window);
+            let verdict = delay_if_allowed(&policy, &ended(policy, &runs(count, length))).is_some();
+            assert_eq!(verdict, expected, "{count} runs of {length}, {attempts} attempts in {window}");
+        }
+    }
+
+    #[test]
+    fn quick_ends_in_a_row_are_followed_by_longer_pauses() {
+        const S: i64 = SECOND;
+        let (failed, complete, rejected) = (TaskState::Failed, TaskState::Complete, TaskState::Rejected);
+        let row = |n: i64| -> Row { (n * S, 0, n * S + 1, failed, 1) };
+        let row_of = |count: i64| (0..count).map(row).collect::<Vec<_>>();
+        let with = |count: i64, at: usize, changed: Row| {
+            let mut rows = row_of(count);
+            rows[at] = changed;
+            rows
+        };
+        let table: Vec<(&str, Vec<Row>, i64)> = vec![
+            ("the first", row_of(1), 0),
+            ("the second", row_of(2), 0),
+            ("the third", row_of(3), S / 2),
+            ("the fourth", row_of(4), S),
+            ("the fifth", row_of(5), 2 * S),
+            ("the sixth", row_of(6), 4 * S),
+            ("the eighth", row_of(8), 16 * S),
+            ("the ninth", row_of(9), 30 * S),
+            ("many", row_of(80), 30 * S),
+            ("completed ones count", with(3, 1, (S, 0, S + 1, complete, 1)), S / 2),
+            ("rejected ones count", with(3, 1, (S, 0, S + 1, rejected, 1)), S / 2),
+            ("orphaned ones don't", with(3, 1, (S, 0, S + 1, TaskState::Orphaned, 1)), 0),
+            ("nor those of another spec", with(3, 0, (0, 0, 1, failed, 2)), 0),
+            ("the newest lasted", vec![row(0), row(1), row(2), (3 * S, 0, 63 * S, failed, 1)], 0),
+            ("it almost lasted", vec![row(0), row(1), row(2), (3 * S, 0, 63 * S - 1, failed, 1)], S),
+            ("it waited for long and ended at once", vec![row(0), row(1), (2 * S, 32 * S, 63 * S, failed, 1)], S / 2),
+            (
+                "one before lasted",
+                vec![row(0), row(1), (2 * S, 0, 70 * S, failed, 1), (70 * S, 0, 71 * S, failed, 1)],
+                0,
+            ),
+        ];
+        for (what, rows, expected) in table {
+            let pause = |delay_ns| {
+                let policy = RestartPolicy { delay_ns: Some(delay_ns), ..RestartPolicy::default() };
+                delay_if_allowed(&policy, &ended(policy, &rows))
+            };
+            assert_eq!(pause(0), Some(expected), "{what}");
+            assert_eq!(pause(3 * S), Some(expected.max(3 * S)), "{what}, with a longer policy");
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The slots of a service. A slot has one task at a time: a replicated service has numbered slots, a global service one for
+//! each node.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::Arc;
+
+use skep_proto::v1::{Service, Task, TaskState, TaskStatus};
+
+use crate::allocate::host_ports;
+use crate::defaults::SECOND;
+use crate::draft::{Draft, PROVISIONAL};
+use crate::orchestrate::restart;
+
+/// Generates unique ids.
+pub(crate) type Ids<'a> = dyn FnMut() -> String + 'a;
+
+/// How long after the stop grace period of its specification a stopping task keeps its slot.
+pub(crate) const STOP_TIMEOUT: i64 = 60 * SECOND;
+
+/// Identifies a slot of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SlotKey<'a> {
+    /// In a replicated service.
+    Number(u64),
+    /// The node id, in a global service.
+    Node(&'a str),
+}
+
+/// The state of a slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SlotState {
+    /// A task is in service.
+    Live,
+    /// The task ended by itself, and the restart policy allows no other one.
+    Done,
+    /// The task ended by itself, and another one has to start.
+    Restart { not_before_ns: i64 },
+    /// The last task was told to stop and has not ended yet.
+    Stopping,
+    /// No task is in the slot.
+    Empty,
+    /// The service has too many slots, so the tasks were stopped in this round.
+    Removed,
+}
+
+/// A slot with its tasks.
+#[derive(Debug)]
+pub(crate) struct Slot<'a> {
+    pub(crate) key: SlotKey<'a>,
+    pub(crate) state: SlotState,
+    /// Tasks in service, oldest first.
+    pub(crate) live: Vec<&'a Arc<Task>>,
+    /// Tasks that were told to stop and have not ended.
+    pub(crate) stopping: Vec<&'a Arc<Task>>,
+    /// Tasks that ended by themselves.
+    pub(crate) ended: Vec<&'a Arc<Task>>,
+    pub(crate) newest: Option<&'a Arc<Task>>,
+    /// The node of the slot's task is lost.
+    pub(crate) lost: bool,
+    /// The task has to leave its node, and stops when its successor runs.
+    pub(crate) leaving: bool,
+    /// The slot gets another task when the last one has stopped.
+    pub(crate) refill: bool,
+    /// This round created a task in the slot.
+    pub(crate) created: bool,
+}
+
+/// All slots of a service.
+pub(crate) type Slots<'a> = BTreeMap<SlotKey<'a>, Slot<'a>>;
+
+impl<'a> Slot<'a> {
+    pub(crate) fn empty(key: SlotKey<'a>) -> Self {
+        Self {
+            key,
+            state: SlotState::Empty,
+            live: Vec::new(),
+            stopping: Vec::new(),
+            ended: Vec::new(),
+            newest: None,
+            lost: false,
+            leaving: false,
+            refill: false,
+            created: false,
+        }
+    }
+
+    /// Whether the slot counts as a replica.
+    pub(crate) fn is_filled(&self) -> bool {
+        matches!(self.state, SlotState::Live | SlotState::Done | SlotState::Restart { .. })
+    }
+
+    /// Whether the slot needs no action until its task changes.
+    pub(crate) fn is_steady(&self) -> bool {
+        match self.state {
+            SlotState::Live => self.live.len() == 1 && !self.leaving,
+            SlotState::Done => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the slot counts as a replica, now or when it has its next task.
+    pub(crate) fn is_replica(&self) -> bool {
+        self.is_filled() || self.refill
+    }
+}
+
+/// Groups the tasks of a service by slot.
+pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
+    let mut slots = Slots::new();
+    let mut sorted: Vec<&'a Arc<Task>> = tasks.to_vec();
+    sorted.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
+    for task in sorted {
+        let key = if task.slot == 0 { SlotKey::Node(task.node_id.as_str()) } else { SlotKey::Number(task.slot) };
+        let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
+        match (task.observed().is_terminal(), task.drain_version == 0) {
+            (false, true) if task.desired_state() <= TaskState::Running => slot.live.push(task),
+            (false, _) => slot.stopping.push(task),
+            (true, true) => slot.ended.push(task),
+            (true, false) => {}
+        }
+        slot.newest = Some(task);
+    }
+    slots
+}
+
+/// Chooses `surplus` slots to remove: first slots without a running task, then slots on the nodes with the most tasks of the
+/// service. Higher slot numbers go first.
+pub(crate) fn to_remove<'a>(slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>> {
+    if surplus == 0 {
+        return Vec::new();
+    }
+    let mut removed: Vec<SlotKey<'a>> = Vec::new();
+    let mut on_node: BTreeMap<&str, Vec<SlotKey<'a>>> = BTreeMap::new();
+    for (key, slot) in slots.iter().filter(|(_, s)| s.is_filled()) {
+        match slot.live.last().filter(|_| slot.live.iter().any(|t| crate::progress::counts_as_running(t))) {
+            // The keys of each node are in ascending order, as in the map.
+            Some(task) => on_node.entry(task.node_id.as_str()).or_default().push(*key),
+            None => removed.push(*key),
+        }
+    }
+    let surplus = usize::try_from(surplus).unwrap_or(usize::MAX);
+    removed.reverse();
+    removed.truncate(surplus);
+    let mut fullest: BinaryHeap<_> =
+        on_node.into_values().filter_map(|keys| Some((keys.len(), *keys.last()?, keys))).collect();
+    while removed.len() < surplus {
+        let Some((count, key, mut keys)) = fullest.pop() else { break };
+        removed.push(key);
+        keys.pop();
+        if let Some(next) = keys.last().copied() {
+            fullest.push((count - 1, next, keys));
+        }
+    }
+    removed
+}
+
+/// When the successor of a task that is still in service may start: later if the last attempt failed.
+pub(crate) fn back_off(draft: &Draft<'_>, service: &Service, slot: &Slot<'_>) -> i64 {
+    let policy = service.spec().task().restart();
+    match slot.newest.filter(|n| n.observed().is_terminal() && n.drain_version == 0) {
+        Some(failed) => draft.now_ns.saturating_add(restart::delay_with_back_off(policy, failed)),
+        None => 0,
+    }
+}
+
+/// Creates the next task of a slot.
+pub(crate) fn create_task(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    slot: &mut Slot<'_>,
+    not_before_ns: i64,
+    ids: &mut Ids<'_>,
+) {
+    // The version of a specification that changed in this round is its log index, which is not known yet.
+    if service.spec_version == PROVISIONAL {
+        return;
+    }
+    let id = ids();
+    let (number, node_id) = match slot.key {
+        SlotKey::Number(number) => (number, String::new()),
+        SlotKey::Node(node) => (0, node.to_owned()),
+    };
+    let suffix = if node_id.is_empty() { number.to_string() } else { node_id.clone() };
+    let host_ports = host_ports::allocate(&draft.state, service, &id);
+    let status = TaskStatus {
+        at_ns: draft.now_ns,
+        state: TaskState::New.into(),
+        message: "created".into(),
+        ..TaskStatus::default()
+    };
+    draft.create_task(Task {
+        name: format!("{}.{suffix}.{id}", service.name()),
+        id,
+        service_id: service.id.clone(),
+        spec_version: service.spec_version,
+        slot: number,
+        node_id,
+        status: Some(status),
+        desired_state: TaskState::Running.into(),
+        host_ports,
+        not_before_ns,
+        job: service.is_job(),
+        run: service.runs().number,
+        history: slot.newest.and_then(|last| restart::history(service, last, draft.now_ns)),
+        ..Task::default()
+    });
+    slot.created = true;
+    slot.state = SlotState::Live;
+}

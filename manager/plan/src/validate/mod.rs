@@ -1,0 +1,415 @@
+//! Validates requests of clients before they are proposed, and completes them: names are replaced by ids, and missing values by
+//! defaults.
+//!
+//! Called by the cluster API on the leader, with the latest state. The state itself refuses conflicts between concurrent requests
+//! (names, ports, subnets). The errors here name the field and say what to do.
+
+mod container;
+mod files;
+mod host;
+mod limits;
+mod network;
+mod ports;
+mod service;
+mod valid;
+mod warnings;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ipnet::Ipv4Net;
+use skep_common::{Hinted, Subnet, units};
+use skep_proto::v1::{
+    Annotations, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
+    Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
+};
+use skep_state::State;
+use skep_state::subnet::parse_subnet;
+
+use crate::defaults::{DISCONNECTED_LABEL, SECOND};
+pub use network::{default_ingress, joining, network, network_removal, only_overlay};
+pub use ports::manager_address;
+pub use service::service;
+pub use valid::Valid;
+pub(crate) use valid::history;
+pub use warnings::{network_warnings, warnings};
+
+/// Maximum size of a secret in bytes.
+const SECRET_BYTES: usize = 500 * 1024;
+/// Maximum size of a config in bytes.
+const CONFIG_BYTES: usize = 1000 * 1024;
+/// Maximum length of a service name, because it is a DNS label.
+const MAX_SERVICE_NAME: usize = 63;
+/// Maximum length of other names.
+const MAX_NAME: usize = 64;
+/// Maximum prefix length of subnets from a pool.
+const MAX_PREFIX_LENGTH: u32 = 29;
+/// Maximum duration in a specification: a year, so that adding it to the current time can't overflow.
+const MAX_DURATION: i64 = 366 * 24 * 3600 * SECOND;
+/// Minimum lifetime of a certificate.
+const MIN_CERTIFICATE_EXPIRY: i64 = 3600 * SECOND;
+
+/// Why a request is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The value of a field is not valid.
+    #[error("{field}: {why}")]
+    Invalid {
+        /// The field, as in the Engine API.
+        field: String,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// The request refers to an object that does not exist.
+    #[error("{field}: {what} not found\nHint: create it first, or correct the name")]
+    NotFound {
+        /// The field with the reference.
+        field: String,
+        /// The kind and the name of the missing object.
+        what: String,
+    },
+    /// Another object has this name.
+    #[error("name conflicts with an existing object: {kind} {name} already exists\nHint: choose another name")]
+    NameInUse {
+        /// The kind of the other object.
+        kind: &'static str,
+        /// The name.
+        name: String,
+    },
+    /// Another object uses the object.
+    #[error("{0}")]
+    InUse(String),
+    /// Only tasks of removed services use the object, and they will end soon.
+    #[error("{0}\nHint: it is being removed; try again when its tasks have ended")]
+    Draining(String),
+}
+
+impl Error {
+    /// The reason, which determines the status code for clients.
+    pub fn reason(&self) -> RefusalReason {
+        match self {
+            Self::Invalid { .. } => RefusalReason::Invalid,
+            Self::NotFound { .. } => RefusalReason::NotFound,
+            Self::NameInUse { .. } => RefusalReason::NameInUse,
+            Self::InUse(_) | Self::Draining(_) => RefusalReason::InUse,
+        }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Self { reason: error.reason().into(), message: error.to_string(), ..Self::default() }
+    }
+}
+
+fn invalid(field: impl Into<String>, why: impl Into<String>) -> Error {
+    Error::Invalid { field: field.into(), why: why.into() }
+}
+
+/// Refuses a setting that needs a version of the wire format which some node does not know. That node would not apply the setting.
+fn check_upgraded(state: &State, version: u32, field: &str, setting: &str) -> Result<(), Error> {
+    let Some(older) = crate::cluster::wire_version::older_nodes(state, version) else { return Ok(()) };
+    let nodes = match older.as_slice() {
+        [] => "a manager runs".to_owned(),
+        [node] => format!("node {node} runs"),
+        [node, others @ ..] => format!("node {node} and {} more run", others.len()),
+    };
+    let why = format!("{setting} needs a newer version of Skep than {nodes}");
+    Err(invalid(field, Hinted::new(why, "complete the upgrade with `skep upgrade`, or remove nodes that are gone")))
+}
+
+/// Checks a name: letters, digits, and between them the characters in `inner`.
+fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result<(), Error> {
+    let ends = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    if name.is_empty() {
+        return Err(invalid(field, "a name is required"));
+    }
+    if name.len() > max_length {
+        return Err(invalid(field, format!("{name} has {} characters; {max_length} are allowed", name.len())));
+    }
+    let legal = name.chars().all(|c| c.is_ascii_alphanumeric() || inner.contains(c));
+    if legal && ends(name.chars().next()) && ends(name.chars().last()) {
+        return Ok(());
+    }
+    if legal {
+        return Err(invalid(field, format!("invalid name \"{name}\": it must begin and end with a letter or a digit")));
+    }
+    let allowed: Vec<String> = inner.chars().map(String::from).collect();
+    let (last, others) = allowed.split_last().map_or(("", &[][..]), |(last, others)| (last.as_str(), others));
+    let others: String = others.iter().map(|other| format!(", {other}")).collect();
+    Err(invalid(field, format!("invalid name \"{name}\": use letters, digits{others} and {last}")))
+}
+
+fn annotations(spec: Option<&Annotations>) -> Result<&Annotations, Error> {
+    let annotations = spec.ok_or_else(|| invalid("Name", "a name is required"))?;
+    check_labels("Labels", annotations)?;
+    Ok(annotations)
+}
+
+fn check_labels(field: &str, annotations: &Annotations) -> Result<(), Error> {
+    check_label_names(field, &annotations.labels)
+}
+
+fn check_label_names(field: &str, labels: &BTreeMap<String, String>) -> Result<(), Error> {
+    if labels.keys().any(|name| name.trim().is_empty()) {
+        return Err(invalid(field, "a label has an empty name: write it as NAME=VALUE"));
+    }
+    match labels.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
+        Some((name, _)) => Err(invalid(field, format!("label `{}` has a NUL in it", name.replace('\0', "\\0")))),
+        None => Ok(()),
+    }
+}
+
+/// Validates a change of a node's specification. The last manager can't be demoted.
+pub fn node(state: &State, node: &Node, spec: NodeSpec) -> Result<NodeSpec, Error> {
+    if let Some(annotations) = &spec.annotations {
+        check_labels("Labels", annotations)?;
+        if !annotations.name.is_empty() {
+            check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
+        }
+    }
+    let manager = |n: &Node| n.spec().role() == Role::Manager;
+    let others = state.nodes().filter(|n| n.id != node.id && manager(n)).count();
+    if manager(node) && spec.role() == Role::Worker && others == 0 {
+        return Err(invalid(
+            "Role",
+            Hinted::new("attempting to demote the last manager of the swarm", "promote another node first"),
+        ));
+    }
+    Ok(spec)
+}
+
+/// Validates the cluster's settings.
+pub fn cluster(spec: ClusterSpec) -> Result<ClusterSpec, Error> {
+    if let Some(annotations) = &spec.annotations {
+        check_labels("Labels", annotations)?;
+        if !matches!(annotations.name.as_str(), "" | "default") {
+            return Err(invalid("Name", "a swarm's name is `default` and can't be changed"));
+        }
+        if let Some(text) = annotations.labels.get(DISCONNECTED_LABEL).filter(|text| units::duration(text).is_none()) {
+            let why = format!("{DISCONNECTED_LABEL}: {text:?} is not a duration; write one like 90s or 5m");
+            return Err(invalid("Labels", why));
+        }
+    }
+    if spec.heartbeat_ns < 0 || (spec.heartbeat_ns > 0 && spec.heartbeat_ns < SECOND / 10) {
+        return Err(invalid("Dispatcher.HeartbeatPeriod", "the shortest heartbeat period is 100 ms"));
+    }
+    if spec.heartbeat_ns > MAX_DURATION || spec.certificate_expiry_ns > 100 * MAX_DURATION {
+        return Err(invalid(
+            "Dispatcher.HeartbeatPeriod",
+            "a period is at most one year, and certificates are valid for at most 100 years",
+        ));
+    }
+    if spec.certificate_expiry_ns != 0 && spec.certificate_expiry_ns < MIN_CERTIFICATE_EXPIRY {
+        return Err(invalid("CAConfig.NodeCertExpiry", "certificates must be valid for at least one hour"));
+    }
+    Ok(spec)
+}
+
+/// A warning for each changed setting that has no effect.
+pub fn cluster_warnings(spec: &ClusterSpec, old: Option<&ClusterSpec>) -> Vec<String> {
+    let of = |read: fn(&ClusterSpec) -> u64| (read(spec), old.map_or(0, read));
+    let settings =
+        [("Raft.SnapshotInterval", of(|s| s.snapshot_interval)), ("Raft.KeepOldSnapshots", of(|s| s.snapshots_kept))];
+    let changed = settings.into_iter().filter(|(_, (new, old))| *new != 0 && new != old);
+    let line = |name| format!("{name}: without effect: snapshots are taken as the log grows, and the newest is kept");
+    let mut lines: Vec<String> = changed.map(|(name, _)| line(name)).collect();
+    if !spec.external_cas.is_empty() && old.is_none_or(|old| old.external_cas != spec.external_cas) {
+        lines.push("CAConfig.ExternalCAs: without effect: certificates are signed by the cluster's own CA".to_owned());
+    }
+    lines
+}
+
+/// Validates the address pools and the data path port of a new cluster.
+pub fn pools(cluster: &Cluster) -> Result<(), Error> {
+    let mut pools: Vec<Ipv4Net> = Vec::new();
+    for text in &cluster.default_address_pools {
+        let pool = parse_subnet(text).map_err(|e| invalid("DefaultAddrPool", format!("{e}")))?;
+        if let Some(other) = pools.iter().find(|other| other.overlaps(&pool)) {
+            return Err(invalid("DefaultAddrPool", format!("{pool} overlaps with {other}")));
+        }
+        let size = cluster.subnet_size;
+        if size != 0 && (size < u32::from(pool.prefix_len()) || size > MAX_PREFIX_LENGTH) {
+            let why = format!("a /{size} can't be cut from {pool}: use {} to {MAX_PREFIX_LENGTH}", pool.prefix_len());
+            return Err(invalid("SubnetSize", why));
+        }
+        pools.push(pool);
+    }
+    if cluster.subnet_size > MAX_PREFIX_LENGTH {
+        return Err(invalid(
+            "SubnetSize",
+            format!("subnets of /{} are too small: /{MAX_PREFIX_LENGTH} is the smallest", cluster.subnet_size),
+        ));
+    }
+    match cluster.data_path_port {
+        0 | 1024..=49151 => Ok(()),
+        port => Err(invalid("DataPathPort", format!("{port} is not allowed: use 1024 to 49151"))),
+    }
+}
+
+/// The same message as in Docker Swarm, which clients may compare.
+const ONLY_LABELS: &str = "only updates to Labels are allowed";
+
+fn check_size(word: &str, bytes: usize, limit: usize) -> Result<(), Error> {
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(invalid("Data", format!("{bytes} bytes are too many: a {word} has {limit} at most")))
+}
+
+/// Secrets and configs have the same rules, except for their size.
+macro_rules! secrets_and_configs {
+    ($($kind:ident, $spec:ident, $word:literal, $limit:expr, $find:ident;
+       $create:ident, $update:ident, $removal:ident, $is_used:ident, $uses:expr;)*) => {
+        $(
+            #[doc = concat!("Validates a new ", $word, ".")]
+            pub fn $create(state: &State, spec: $spec) -> Result<$spec, Error> {
+                let annotations = annotations(spec.annotations.as_ref())?;
+                check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
+                check_size($word, spec.data.len(), $limit)?;
+                if spec.data.is_empty() && $word == "secret" {
+                    return Err(invalid("Data", "a secret can't be empty"));
+                }
+                if state.$find(&annotations.name).is_ok_and(|o| {
+                    o.name() == annotations.name
+                }) {
+                    return Err(Error::NameInUse { kind: $word, name: annotations.name.clone() });
+                }
+                Ok(spec)
+            }
+
+            #[doc = concat!("Validates a change of a ", $word, "'s labels or data. See [`crate::versions`] for changed data.")]
+            pub fn $update(old: &$kind, mut spec: $spec) -> Result<$spec, Error> {
+                let name = annotations(spec.annotations.as_ref())?.name.clone();
+                let stored = old.spec();
+                if old.name() != name {
+                    return Err(invalid("Name", ONLY_LABELS));
+                }
+                check_size($word, spec.data.len(), $limit)?;
+                // Clients may omit the data, because the API does not return the data of secrets.
+                if spec.data.is_empty() {
+                    spec.data = stored.data.clone();
+                }
+                Ok(spec)
+            }
+
+            #[doc = concat!("Whether a task uses the ", $word, ", or a rollback of a service would.")]
+            pub(crate) fn $is_used(state: &State, id: &str) -> bool {
+                let uses: fn(&TaskSpec, &str) -> bool = $uses;
+                let previous = |service: &Arc<Service>| {
+                    let last = service.history.first().and_then(|revision| revision.spec.as_ref());
+                    service.previous_spec.iter().chain(last).any(|spec| uses(spec.task(), id))
+                };
+                state.services().any(previous) || !users(state, TaskState::Running, |spec| uses(spec, id)).is_empty()
+            }
+
+            #[doc = concat!("Checks that no service uses the ", $word, ".")]
+            pub fn $removal(state: &State, object: &$kind) -> Result<(), Error> {
+                let uses: fn(&TaskSpec, &str) -> bool = $uses;
+                // Running tasks have already received it.
+                let users = users(state, TaskState::Running, |spec| uses(spec, &object.id));
+                let name = object.name();
+                let services = if users.len() == 1 { "service" } else { "services" };
+                check_unused(&users, |user| user.name.clone(), |users| {
+                    format!("{} '{name}' is in use by the following {services}: {users}", $word)
+                })
+            }
+        )*
+    };
+}
+
+secrets_and_configs! {
+    Secret, SecretSpec, "secret", SECRET_BYTES, find_secret;
+    secret, secret_update, secret_removal, is_secret_used,
+    |spec, id| spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id == id);
+
+    Config, ConfigSpec, "config", CONFIG_BYTES, find_config;
+    config, config_update, config_removal, is_config_used,
+    |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id == id);
+}
+
+/// A service or a user's container that uses an object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct User {
+    /// `service` or `container`.
+    kind: &'static str,
+    name: String,
+    /// The service is being removed, and its tasks will end soon.
+    removing: bool,
+}
+
+impl User {
+    fn of(state: &State, service: &Service) -> Self {
+        let removing = service.removing;
+        let Some(id) = service.attached_container() else {
+            return Self { kind: "service", name: service.name().to_owned(), removing };
+        };
+        // The first alias is the container's name.
+        let alias = service.spec().task().networks.iter().flat_map(|network| &network.aliases).next();
+        let name = alias.map_or(id, String::as_str);
+        let node_id = service.attached_node().unwrap_or_default();
+        let node = state.node(node_id);
+        let node = node.as_ref().map_or(node_id, |node| &node.description().hostname);
+        Self { kind: "container", name: format!("{name} ({id:.12}) on node {node}"), removing }
+    }
+
+    /// The kind and the name: `service web`.
+    fn described(&self) -> String {
+        format!("{} {}", self.kind, self.name)
+    }
+}
+
+/// Fails if there are users. `text` creates the message from the list of their names, which `name` creates.
+fn check_unused(users: &[User], name: fn(&User) -> String, text: impl FnOnce(String) -> String) -> Result<(), Error> {
+    // Names users that are being removed only if there are no others.
+    let ending = users.iter().all(|user| user.removing);
+    let named = users.iter().filter(|user| ending || !user.removing);
+    let names = named.map(name).collect::<Vec<_>>().join(", ");
+    match users {
+        [] => Ok(()),
+        _ if ending => Err(Error::Draining(text(names))),
+        _ => Err(Error::InUse(Hinted::new(text(names), "remove or change what uses it first").into())),
+    }
+}
+
+/// The services whose specification or running tasks use an object. Tasks of a service that is being removed use it until they
+/// reach the state `until`.
+fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> Vec<User> {
+    let mut users = Vec::new();
+    for service in state.services() {
+        let current = !service.removing && uses(service.spec().task());
+        let running = || {
+            state
+                .tasks_of_service(&service.id)
+                .filter(|t| !t.observed().is_terminal() && (!service.removing || t.observed() < until))
+                .any(|t| state.task_spec(&t.service_id, t.spec_version).is_some_and(|s| uses(&s)))
+        };
+        if current || running() {
+            users.push(User::of(state, service));
+        }
+    }
+    // A service is removed before its tasks on nodes that are down.
+    let left = |task: &&Arc<Task>| state.service(&task.service_id).is_none() && task.observed() < until;
+    for task in state.tasks().filter(left) {
+        if state.task_spec(&task.service_id, task.spec_version).is_some_and(|spec| uses(&spec)) {
+            let name = task.name.split('.').next().unwrap_or_default();
+            users.push(User {
+                kind: "service",
+                name: format!("{name}, which was removed while node {} was down", task.node_id),
+                removing: true,
+            });
+        }
+    }
+    users
+}
+
+/// The kind and the name of an object for messages.
+fn described(kind: ObjectKind, reference: &str) -> String {
+    let word = match kind {
+        ObjectKind::Network => "network",
+        ObjectKind::Secret => "secret",
+        ObjectKind::Config => "config",
+        _ => "object",
+    };
+    format!("{word} {reference}")
+}

@@ -1,0 +1,181 @@
+//! Tells nodes where to get an image. The leader remembers which nodes have the image. If no node has it, one node pulls it
+//! from the registry, and the others wait and copy it from that node. This is kept in memory only: a new leader asks the
+//! nodes again.
+
+mod locator;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use skep_proto::v1::peers_client::PeersClient;
+use skep_proto::v1::{
+    AuthorizeImageRequest, ImageHolder, LocateImageRequest, LocateImageResponse, MountType, Node, NodeState,
+    ReportImageRequest, WantImageRequest,
+};
+use skep_state::State;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::control::Control;
+use crate::dispatch::Dispatcher;
+use locator::{ImageLocator, LocatorReply};
+
+/// Deadline for calls to other managers.
+const DEADLINE: Duration = Duration::from_secs(20);
+/// How long to wait for a task that another manager has assigned and this one has not applied yet.
+const TASK_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers the nodes' questions about images.
+pub(crate) struct Images {
+    control: Control,
+    dispatcher: Arc<Dispatcher>,
+    /// This manager's own address, as other managers use it.
+    address: String,
+    locator: Mutex<ImageLocator>,
+}
+
+impl std::fmt::Debug for Images {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Images").finish_non_exhaustive()
+    }
+}
+
+impl Images {
+    pub(crate) fn new(control: Control, dispatcher: Arc<Dispatcher>, address: String) -> Self {
+        Self { control, dispatcher, address, locator: Mutex::default() }
+    }
+
+    /// Asks the leader where a node can get an image.
+    pub(crate) async fn locate(&self, request: LocateImageRequest) -> Result<LocateImageResponse, Status> {
+        let Some(mut leader) = self.leader()? else { return Ok(self.decide(&request)) };
+        let answer = tokio::time::timeout(DEADLINE, leader.locate_image(request)).await;
+        answer.map_err(|_| Status::unavailable("the leader did not answer"))?.map(tonic::Response::into_inner)
+    }
+
+    /// Tells the leader that a node has an image, or that it could not get it.
+    pub(crate) async fn report(&self, request: ReportImageRequest) -> Result<(), Status> {
+        let Some(mut leader) = self.leader()? else {
+            self.locator().report(Instant::now(), &request.digest, &request.node_id, request.present);
+            return Ok(());
+        };
+        let answer = tokio::time::timeout(DEADLINE, leader.report_image(request)).await;
+        answer.map_err(|_| Status::unavailable("the leader did not answer"))?.map(drop)
+    }
+
+    /// Allows a node to get an image if one of its tasks uses the image, or if the node is a manager.
+    pub(crate) async fn authorize(&self, request: &AuthorizeImageRequest) -> Result<(), Status> {
+        let mut applied = self.control.store.applied();
+        let assigned = async {
+            while !is_authorized(&self.control.store.view().state, &request.node_id, &request.digest) {
+                if applied.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        tokio::time::timeout(TASK_APPLY_TIMEOUT, assigned).await.map_err(|_| {
+            let (node, digest) = (&request.node_id, &request.digest);
+            Status::permission_denied(format!("no task of node {node} uses the image {digest}"))
+        })
+    }
+
+    /// Asks the nodes that are connected to this manager whether they have an image.
+    pub(crate) fn want(&self, request: &WantImageRequest) {
+        self.dispatcher.want_image(&request.digest, request.answer_always);
+    }
+
+    fn locator(&self) -> parking_lot::MutexGuard<'_, ImageLocator> {
+        self.locator.lock()
+    }
+
+    /// A client of the leader. `None`: this manager leads.
+    fn leader(&self) -> Result<Option<PeersClient<Channel>>, Status> {
+        let leadership = self.control.raft.leadership().borrow().clone();
+        if leadership.is_self {
+            return Ok(None);
+        }
+        let leader = leadership.leader.ok_or_else(|| Status::unavailable("the managers are electing a leader"))?;
+        let channel = self.control.leader.to(&leader.address).map_err(|e| Status::unavailable(e.to_string()))?;
+        Ok(Some(PeersClient::new(channel)))
+    }
+
+    fn decide(&self, request: &LocateImageRequest) -> LocateImageResponse {
+        let state = &self.control.store.view().state;
+        let (now, digest, node) = (Instant::now(), &request.digest, &request.node_id);
+        let answer = if request.not_in_registry {
+            let is_ready = |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
+            let ready = state.nodes().filter(is_ready).map(|node| node.id.as_str());
+            self.locator().locate_elsewhere(now, digest, node, &request.failed_node_ids, ready)
+        } else {
+            self.locator().locate(now, digest, node, &request.failed_node_ids)
+        };
+        match answer {
+            LocatorReply::Holders(nodes) => {
+                let holders = nodes.into_iter().filter_map(|node_id| {
+                    let address = state.node(&node_id)?.description.as_ref()?.data_path_address.clone();
+                    Some(ImageHolder { node_id, address })
+                });
+                LocateImageResponse { holders: holders.collect(), ..LocateImageResponse::default() }
+            }
+            LocatorReply::Fetch => LocateImageResponse { fetch: true, ..LocateImageResponse::default() },
+            LocatorReply::AskNodes => {
+                self.ask_all(&request.digest, false, state);
+                LocateImageResponse::default()
+            }
+            LocatorReply::Wait | LocatorReply::NotFound => LocateImageResponse::default(),
+            LocatorReply::AwaitNodes { nodes, ask } => {
+                if ask {
+                    self.ask_all(&request.digest, true, state);
+                }
+                let name = |id: &String| {
+                    let hostname = state.node(id).and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
+                    hostname.unwrap_or_else(|| id.clone())
+                };
+                LocateImageResponse { awaited: nodes.iter().map(name).collect(), ..LocateImageResponse::default() }
+            }
+        }
+    }
+
+    /// Asks all nodes whether they have an image, through the managers that they are connected to.
+    fn ask_all(&self, digest: &str, answer_always: bool, state: &State) {
+        self.dispatcher.want_image(digest, answer_always);
+        for address in state.nodes().filter_map(|node| Some(node.manager.as_ref()?.address.clone())) {
+            if address == self.address {
+                continue;
+            }
+            let Ok(channel) = self.control.dialer.channel(&address) else { continue };
+            let request = WantImageRequest { digest: digest.to_owned(), answer_always };
+            // Detached: it ends at its deadline, and its result is only logged.
+            tokio::spawn(async move {
+                let call = async { PeersClient::new(channel).want_image(request).await };
+                match tokio::time::timeout(DEADLINE, call).await {
+                    Ok(Ok(_)) => {}
+                    Ok(Err(status)) => {
+                        let error = status.message();
+                        tracing::debug!(
+                            manager.address = address,
+                            error,
+                            "a manager did not ask its nodes for an image"
+                        );
+                    }
+                    Err(_) => {
+                        tracing::debug!(manager.address = address, "a manager did not answer within {DEADLINE:?}")
+                    }
+                }
+            });
+        }
+    }
+}
+
+fn is_authorized(state: &State, node_id: &str, digest: &str) -> bool {
+    if state.managers().any(|node| node.id == node_id) {
+        return true;
+    }
+    state.tasks_of_node(node_id).any(|task| {
+        let spec = state.task_spec(&task.service_id, task.spec_version);
+        spec.as_ref().and_then(|spec| spec.container.as_ref()).is_some_and(|container| {
+            let mut mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+            skep_proto::image::digest(container) == Some(digest) || mounted.any(|mount| mount.source.ends_with(digest))
+        })
+    })
+}

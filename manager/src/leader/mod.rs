@@ -1,0 +1,276 @@
+//! The leader's loops: one computes a plan (`skep-plan`, pure) from the newest state and proposes its actions to the Raft
+//! group; the other removes demoted managers from the group, and those whose join has failed.
+//!
+//! Level-triggered: a wake-up carries no data, and each plan compares the whole state with the state that the last plan saw.
+//! The loops run while this manager leads. The first plan of a new leader also completes what the former leader started.
+
+pub(crate) mod channel;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use skep_common::debounce::Debounce;
+use skep_common::timer;
+use skep_plan::Planner;
+use skep_proto::v1::{Node, ObjectKind, Role};
+use tokio_util::sync::CancellationToken;
+
+use crate::control::{Control, now_ns};
+use crate::nodes::silent_nodes::{self, SilentNodes};
+use crate::peers::remove_member;
+use crate::store;
+
+/// Changes that are applied within this time are handled together by the demotion loop.
+const DEBOUNCE: Duration = Duration::from_millis(2);
+/// Longest time between two plans. It also limits how late the leader notices that it was suspended.
+const PLAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The planner's memory is discarded this often, so that an error in it does not last.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// A wait that exceeds its time by this much shows that the process or its machine was suspended.
+const SUSPEND_THRESHOLD: Duration = Duration::from_secs(1);
+/// Pause between two attempts to confirm leadership.
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time between two searches for managers to demote, while there are some and while there are none. Each change also starts one.
+const DEMOTION_INTERVAL: Duration = Duration::from_secs(1);
+const DEMOTION_INTERVAL_IDLE: Duration = Duration::from_secs(30);
+/// Shortest and longest pause after a failed demotion; each failure doubles the pause. A demotion fails while other managers
+/// are unreachable, which may last for days.
+const DEMOTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// A manager without a vote that has never opened a session is removed from the group this long after it got its certificate. It
+/// is listed again if it still tries to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Deadline for the proposals of one plan.
+const PROPOSE_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Runs the leader's loops whenever this manager leads, until `stop` is cancelled.
+pub(crate) async fn run(control: Control, stop: CancellationToken) {
+    let mut leadership = control.raft.leadership();
+    loop {
+        tokio::select! {
+            led = leadership.wait_for(|l| l.is_self) => if led.is_err() { return },
+            () = stop.cancelled() => return,
+        }
+        let term = leadership.borrow().term;
+        tracing::info!(raft.term = term, "leadership begins");
+        tokio::select! {
+            () = lead(&control) => {}
+            _ = leadership.wait_for(|l| !l.is_self) => {}
+            () = stop.cancelled() => return,
+        }
+        tracing::info!(raft.term = term, "leadership ends");
+    }
+}
+
+async fn lead(control: &Control) {
+    // A plan needs the whole committed state, so wait until this manager has applied it.
+    while let Err(error) = control.raft.read_barrier(PROPOSE_DEADLINE).await {
+        tracing::debug!(error = %error, "leadership is not confirmed yet");
+        // The barrier may fail immediately, for example when Raft has stopped.
+        tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
+    }
+    control.liveness.reset(Instant::now());
+    tokio::join!(plan_loop(control), demotion_loop(control));
+}
+
+/// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
+/// may take long.
+async fn demotion_loop(control: &Control) {
+    let mut applied = control.store.applied();
+    let mut backoff = DemotionBackoff::default();
+    loop {
+        applied.borrow_and_update();
+        let view = control.store.view();
+        let members = control.raft.members();
+        let has_vote = |raft_id| members.iter().any(|member| member.id == raft_id && member.voter);
+        let now_ns = now_ns();
+        let leaves = |node: &&Arc<Node>| is_demoted(node) || has_failed_to_join(node, has_vote, now_ns);
+        let demoted: Vec<&str> = view.state.managers().filter(leaves).map(|node| node.id.as_str()).collect();
+        backoff.retain(&demoted);
+        let now = Instant::now();
+        let interval = if demoted.is_empty() { DEMOTION_INTERVAL_IDLE } else { DEMOTION_INTERVAL };
+        for id in demoted {
+            if !backoff.is_due(id, now) {
+                continue;
+            }
+            if let Err(status) = remove_member(control, id).await {
+                let retry_after = backoff.record_failure(id, Instant::now());
+                let error = status.message();
+                tracing::warn!(node.id = id, error, ?retry_after, "the manager could not be demoted yet");
+            }
+        }
+        tokio::select! {
+            _ = applied.changed() => {}
+            () = tokio::time::sleep(interval) => {}
+        }
+        tokio::time::sleep(DEBOUNCE).await;
+    }
+}
+
+/// Whether a manager has the role of a worker now.
+fn is_demoted(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.role() == Role::Worker)
+}
+
+/// Whether a manager's join was given up, for example because its machine was lost. Otherwise it would be listed for ever, because
+/// only nodes that are no managers are removed when they never connect.
+fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now_ns: i64) -> bool {
+    let has_connected = node.description.as_ref().is_some_and(|d| !d.data_path_address.is_empty());
+    let age = skep_proto::time::duration(now_ns.saturating_sub(node.meta.map_or(now_ns, |meta| meta.created_ns)));
+    let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
+    !has_connected && age > JOIN_TIMEOUT && !raft_id.is_some_and(has_vote)
+}
+
+/// The failed demotions by node: the time of the next attempt, and the pause before it.
+#[derive(Debug, Default)]
+struct DemotionBackoff(BTreeMap<String, (Instant, Duration)>);
+
+impl DemotionBackoff {
+    /// Forgets nodes that are not in `demoted`.
+    fn retain(&mut self, demoted: &[&str]) {
+        self.0.retain(|id, _| demoted.contains(&id.as_str()));
+    }
+
+    fn is_due(&self, id: &str, now: Instant) -> bool {
+        self.0.get(id).is_none_or(|(due, _)| *due <= now)
+    }
+
+    /// Returns the pause before the next attempt.
+    fn record_failure(&mut self, id: &str, now: Instant) -> Duration {
+        let (shortest, longest) = DEMOTION_BACKOFF;
+        let pause = self.0.get(id).map_or(shortest, |(_, pause)| (*pause * 2).min(longest));
+        self.0.insert(id.to_owned(), (now + pause, pause));
+        pause
+    }
+}
+
+async fn plan_loop(control: &Control) {
+    let mut applied = control.store.applied();
+    let mut liveness = control.liveness.changed();
+    let mut debounce = Debounce::default();
+    let (mut planner, mut last_resync) = (Planner::default(), Instant::now());
+    let mut silent_nodes = SilentNodes::default();
+    loop {
+        let started = Instant::now();
+        applied.borrow_and_update();
+        liveness.borrow_and_update();
+        if started.duration_since(last_resync) > RESYNC_INTERVAL {
+            (planner, last_resync) = (Planner::default(), started);
+        }
+        silent_nodes.update(control);
+        let next_plan = match plan_once(control, &mut planner).await {
+            Ok(next_plan) => next_plan,
+            Err(error) => {
+                // There is no quorum, or leadership is about to end; both are logged elsewhere.
+                tracing::debug!(error = %error, "the plan was not committed");
+                PLAN_INTERVAL_MAX
+            }
+        };
+        let finished = Instant::now();
+        debounce.finished(started, finished);
+        let is_idle = next_plan >= PLAN_INTERVAL_MAX;
+        let next_plan = match is_idle {
+            true => timer::aligned(timer::epoch(), finished, PLAN_INTERVAL_MAX),
+            false => finished + next_plan,
+        };
+        let has_changes = tokio::select! {
+            _ = applied.changed() => true,
+            _ = liveness.changed() => true,
+            () = tokio::time::sleep_until(next_plan.into()) => !is_idle,
+        };
+        if has_changes {
+            tokio::time::sleep_until(debounce.next_run(Instant::now()).into()).await;
+        }
+        let waited = finished.elapsed();
+        if waited > PLAN_INTERVAL_MAX + SUSPEND_THRESHOLD {
+            tracing::warn!(
+                for_ms = waited.as_millis(),
+                "this manager was suspended; the timeouts of all nodes restart"
+            );
+            control.liveness.restart_timeouts(Instant::now());
+        }
+    }
+}
+
+/// Computes one plan and proposes its actions. Returns the time until the next plan is due.
+async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration, store::Error> {
+    let view = control.store.view();
+    let state = &view.state;
+    let now = skep_proto::time::unix_ns(control.clocks.now());
+    control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
+    let inputs = control.liveness.inputs(Instant::now());
+    let plan = {
+        let (view, mut planner) = (view.clone(), std::mem::take(planner));
+        // The first plan of a big cluster takes long, and would block the other tasks of this thread.
+        tokio::task::spawn_blocking(move || {
+            let plan = planner.plan(&view.state, now, &inputs, &mut skep_proto::id::new);
+            (plan, planner)
+        })
+        .await
+    };
+    let plan = match plan {
+        Ok((plan, returned)) => {
+            *planner = returned;
+            plan
+        }
+        Err(panic) => {
+            tracing::error!(error = %panic, "the planner panicked; this is a bug, please report it");
+            return Ok(PLAN_INTERVAL_MAX);
+        }
+    };
+    if !plan.actions.is_empty() {
+        silent_nodes::log_state_changes(&plan.actions);
+        for refusal in store::propose_plan(&control.raft, now, plan.actions, PROPOSE_DEADLINE).await? {
+            let kind = crate::control::kind_name(ObjectKind::try_from(refusal.kind).unwrap_or_default());
+            tracing::debug!(
+                object.kind = kind,
+                object.id = refusal.id,
+                reason = refusal.message,
+                "a planned action was refused; the next plan replaces it"
+            );
+        }
+    }
+    let until = |at: i64| skep_proto::time::duration(at.saturating_sub(now));
+    Ok(plan.next_wake_ns.map_or(PLAN_INTERVAL_MAX, until))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::v1::{ManagerInfo, Meta, NodeDescription};
+
+    use super::*;
+
+    #[test]
+    fn a_manager_whose_join_has_failed_is_removed() {
+        let node = |age: i64, address: &str, raft_id| Node {
+            meta: Some(Meta { created_ns: -age * 1_000_000_000, ..Meta::default() }),
+            description: Some(NodeDescription { data_path_address: address.into(), ..NodeDescription::default() }),
+            manager: Some(ManagerInfo { raft_id, ..ManagerInfo::default() }),
+            ..Node::default()
+        };
+        for (what, node, expected) in [
+            ("has just begun", node(119, "", 7), false),
+            ("was given up", node(121, "", 7), true),
+            ("has a vote", node(121, "", 1), false),
+            ("is a promoted worker", node(121, "192.168.1.2", 7), false),
+        ] {
+            assert_eq!(has_failed_to_join(&node, |raft_id| raft_id == 1, 0), expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn failed_demotions_are_retried_with_exponential_backoff() {
+        let mut backoff = DemotionBackoff::default();
+        let start = Instant::now();
+        assert!(backoff.is_due("a", start));
+        let pauses: Vec<u64> = (0..7).map(|_| backoff.record_failure("a", start).as_secs()).collect();
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
+        assert!(!backoff.is_due("a", start + Duration::from_secs(29)));
+        assert!(backoff.is_due("a", start + Duration::from_secs(30)));
+        assert!(backoff.is_due("b", start));
+        backoff.retain(&["a"]);
+        assert!(!backoff.is_due("a", start));
+        backoff.retain(&[]);
+        assert!(backoff.is_due("a", start));
+    }
+}

@@ -1,0 +1,428 @@
+//! Logs of tasks from all nodes. Each manager reads the logs of the nodes that are connected to it; this module merges the
+//! streams of all managers. Errors are reported for single tasks, and do not end the stream.
+
+pub(crate) mod queue;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, SelectAll};
+use skep_proto::v1::peers_client::PeersClient;
+use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, TaskState};
+use skep_state::State;
+use tokio_stream::StreamExt;
+use tonic::Status;
+
+use crate::Manager;
+use crate::logs::queue::{self as log_queue, Receiver, Sender};
+
+/// The number of clients that can read logs through one manager at a time. Each needs some hundred KiB of memory.
+pub(crate) const MAX_READERS: usize = 256;
+
+/// Timeout for a manager's first answer.
+const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often a client that follows a service's logs gets the logs of its new tasks.
+const TASK_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The tasks whose logs are read.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogTasks {
+    /// The ids of the tasks.
+    pub task_ids: Vec<String>,
+    /// With `follow`: also read all future tasks of this service.
+    pub service_id: Option<String>,
+}
+
+/// The opened log streams of all managers.
+struct OpenedLogs {
+    /// Each stream, with the tasks that it covers.
+    streams: Vec<(Vec<String>, Batches)>,
+    /// Tasks whose node has no session with any manager.
+    missing: BTreeSet<String>,
+}
+
+/// Decides which logs a client that follows them has to read next. Pure.
+#[derive(Debug, Default)]
+struct FollowedLogs {
+    tasks: LogTasks,
+    options: LogOptions,
+    /// Tasks whose logs are being read.
+    reading: BTreeSet<String>,
+    /// Tasks that have ended and whose logs were read to the end.
+    finished: BTreeSet<String>,
+    /// Time of each task's newest line, Unix nanoseconds.
+    last_ns: BTreeMap<String, i64>,
+}
+
+impl FollowedLogs {
+    fn new(tasks: LogTasks, options: LogOptions) -> Self {
+        Self { tasks, options, ..Self::default() }
+    }
+
+    /// The followed tasks that exist.
+    fn existing<'a>(&'a self, state: &'a State) -> impl Iterator<Item = Arc<Task>> + 'a {
+        let given = self.tasks.task_ids.iter().filter_map(|id| state.task(id));
+        let service = self.tasks.service_id.as_deref();
+        let of_service = service.into_iter().flat_map(|id| state.tasks_of_service(id)).cloned();
+        given.chain(of_service)
+    }
+
+    /// Whether the end of the requested period has passed.
+    fn is_past_until(&self, now_ns: i64) -> bool {
+        self.options.until_ns > 0 && now_ns > self.options.until_ns
+    }
+
+    /// The tasks whose logs must be opened now, grouped by their options. Marks them as being read.
+    fn requests(&mut self, state: &State, now_ns: i64) -> Vec<(Vec<String>, LogOptions)> {
+        if self.is_past_until(now_ns) {
+            return Vec::new();
+        }
+        // Forget removed tasks, to limit the memory of a client that follows for weeks.
+        self.finished.retain(|id| state.task(id).is_some());
+        self.last_ns.retain(|id, _| state.task(id).is_some());
+        let has_container = |task: &Arc<Task>| task.observed() >= TaskState::Running && !task.node_id.is_empty();
+        let is_unread = |task: &Arc<Task>| !self.reading.contains(&task.id) && !self.finished.contains(&task.id);
+        let unread = self.existing(state).filter(has_container).filter(is_unread);
+        let unread: BTreeSet<String> = unread.map(|task| task.id.clone()).collect();
+        let mut requests: Vec<(Vec<String>, LogOptions)> = Vec::new();
+        for id in unread {
+            let options = self.options_of(&id);
+            match requests.iter_mut().find(|(_, of_others)| *of_others == options) {
+                Some((ids, _)) => ids.push(id.clone()),
+                None => requests.push((vec![id.clone()], options)),
+            }
+            self.reading.insert(id);
+        }
+        requests
+    }
+
+    /// Continues after the last line that was read. Logs of tasks that were created later are read from the beginning.
+    fn options_of(&self, id: &str) -> LogOptions {
+        match self.last_ns.get(id) {
+            Some(last) => LogOptions { since_ns: last + 1, tail: None, ..self.options },
+            None if self.tasks.task_ids.iter().any(|given| given == id) => self.options,
+            None => LogOptions { tail: None, ..self.options },
+        }
+    }
+
+    /// Records the lines and failures of a batch, and returns it for the client. Failures of running tasks are left out,
+    /// because their logs are requested again. Failures of ended tasks are final.
+    fn record(&mut self, state: &State, mut batch: LogBatch) -> LogBatch {
+        for line in &batch.lines {
+            let last = self.last_ns.entry(line.task_id.clone()).or_default();
+            *last = line.at_ns.max(*last);
+        }
+        batch.failures.retain(|failure| {
+            let tasks = std::slice::from_ref(&failure.task_id);
+            self.stream_ended(state, tasks);
+            self.finished.contains(&failure.task_id)
+        });
+        batch
+    }
+
+    /// The log stream of these tasks has ended. If a task has ended too, its log is complete; else it is requested again.
+    fn stream_ended(&mut self, state: &State, tasks: &[String]) {
+        for id in tasks {
+            let was_read = self.reading.remove(id);
+            if was_read && state.task(id).is_some_and(|task| task.observed().is_terminal()) {
+                self.finished.insert(id.clone());
+            }
+        }
+    }
+
+    /// Whether there can be no more lines.
+    fn is_complete(&self, state: &State, now_ns: i64) -> bool {
+        let service = self.tasks.service_id.as_deref();
+        let may_get_tasks = service.is_some_and(|id| state.service(id).is_some());
+        let are_finished = || self.existing(state).all(|task| self.finished.contains(&task.id));
+        self.is_past_until(now_ns) || (!may_get_tasks && are_finished())
+    }
+}
+
+/// The failures for tasks whose node is not connected. A task that never had a node has no log, which is no failure.
+fn disconnected(state: &State, tasks: BTreeSet<String>) -> Vec<LogFailure> {
+    let failure = |task_id: String| {
+        let node_id = state.task(&task_id).map(|task| task.node_id.clone()).filter(|node| !node.is_empty())?;
+        Some(LogFailure { task_id, node_id, message: "the node is not connected to any manager".to_owned() })
+    };
+    tasks.into_iter().filter_map(failure).collect()
+}
+
+type Batches = std::pin::Pin<Box<dyn futures::Stream<Item = Result<LogBatch, Status>> + Send>>;
+
+impl Manager {
+    /// The logs of tasks on all nodes. With `follow`, the stream ends when all tasks have ended or the reader closes it. The
+    /// stream contains the failures of single tasks; with `follow`, only of ended tasks.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this manager has too many readers of logs.
+    pub fn task_logs(&self, tasks: LogTasks, options: LogOptions) -> Result<Receiver, Status> {
+        let permit = Arc::clone(&self.log_readers).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "{MAX_READERS} clients already read logs through this manager: close some of them, or ask another manager"
+            ))
+        })?;
+        let (out, reader) = log_queue::queue();
+        let this = self.clone();
+        self.tasks.spawn(async move {
+            let _permit = permit;
+            let reader = out.clone();
+            let read = async {
+                if options.follow {
+                    this.follow_logs(FollowedLogs::new(tasks, options), out).await;
+                } else {
+                    this.read_logs(tasks.task_ids, options, out).await;
+                }
+            };
+            tokio::select! {
+                () = read => {}
+                () = reader.closed() => {}
+                () = this.stop.cancelled() => {}
+            }
+        });
+        Ok(reader)
+    }
+
+    async fn read_logs(&self, task_ids: Vec<String>, options: LogOptions, out: Sender) {
+        let view = self.store.view();
+        let opened = self.open_logs(task_ids, options).await;
+        let failures = disconnected(&view.state, opened.missing);
+        if !failures.is_empty() && out.send(LogBatch { failures, ..LogBatch::default() }).await.is_err() {
+            return;
+        }
+        let mut all = futures::stream::select_all(opened.streams.into_iter().map(|(_, stream)| stream));
+        while let Some(batch) = all.next().await {
+            match batch {
+                Ok(batch) => {
+                    if out.send(batch).await.is_err() {
+                        return;
+                    }
+                }
+                Err(status) => tracing::debug!(error = status.message(), "a log stream has failed"),
+            }
+        }
+    }
+
+    /// Reads logs until all tasks have ended. Opens the logs of new tasks, and those of nodes that have connected again.
+    async fn follow_logs(&self, mut followed: FollowedLogs, out: Sender) {
+        let mut refresh = tokio::time::interval(TASK_REFRESH_INTERVAL);
+        let (mut opening, mut streams) = (FuturesUnordered::new(), SelectAll::new());
+        loop {
+            tokio::select! {
+                _ = refresh.tick() => {
+                    let (view, now) = (self.store.view(), crate::control::now_ns());
+                    for (tasks, options) in followed.requests(&view.state, now) {
+                        let this = self.clone();
+                        opening.push(async move { this.open_logs(tasks, options).await });
+                    }
+                    if streams.is_empty() && opening.is_empty() && followed.is_complete(&view.state, now) {
+                        return;
+                    }
+                }
+                Some(opened) = opening.next(), if !opening.is_empty() => {
+                    let state = &self.store.view().state;
+                    let failures = disconnected(state, opened.missing);
+                    let batch = followed.record(state, LogBatch { failures, ..LogBatch::default() });
+                    if !batch.failures.is_empty() && out.send(batch).await.is_err() {
+                        return;
+                    }
+                    for (tasks, stream) in opened.streams {
+                        // After the last batch, the stream returns the ids of its tasks.
+                        let end = futures::stream::once(std::future::ready(Err(tasks)));
+                        streams.push(Box::pin(stream.filter_map(Result::ok).map(Ok).chain(end)));
+                    }
+                }
+                Some(item) = streams.next(), if !streams.is_empty() => match item {
+                    Ok(batch) => {
+                        let batch = followed.record(&self.store.view().state, batch);
+                        let is_empty = batch.lines.is_empty() && batch.failures.is_empty();
+                        if !is_empty && out.send(batch).await.is_err() {
+                            return;
+                        }
+                    }
+                    Err(tasks) => followed.stream_ended(&self.store.view().state, &tasks),
+                },
+            }
+        }
+    }
+
+    /// Opens the logs of tasks at all managers.
+    async fn open_logs(&self, task_ids: Vec<String>, options: LogOptions) -> OpenedLogs {
+        let view = self.store.view();
+        let request =
+            TaskLogsRequest { task_ids: task_ids.clone(), options: Some(options), ..TaskLogsRequest::default() };
+        let mut missing: BTreeSet<String> = task_ids.into_iter().collect();
+        let mut answered = Vec::new();
+        for node in view.state.nodes() {
+            let Some(manager) = &node.manager else { continue };
+            let stream = if node.id == self.node_id {
+                self.dispatcher.task_logs(request.clone()).await.map(|lines| Box::pin(lines) as Batches)
+            } else {
+                self.remote_logs(&manager.address, request.clone()).await
+            };
+            match stream {
+                Ok(stream) => answered.push(stream),
+                Err(status) => {
+                    tracing::debug!(
+                        node.id = node.id,
+                        error = status.message(),
+                        "logs could not be opened at a manager"
+                    )
+                }
+            }
+        }
+        // The first batch of each stream contains the ids of the tasks that it covers.
+        let mut streams = Vec::new();
+        for mut stream in answered {
+            if let Ok(Some(Ok(batch))) = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.next()).await {
+                for task in &batch.covered_task_ids {
+                    missing.remove(task);
+                }
+                streams.push((batch.covered_task_ids, stream));
+            }
+        }
+        OpenedLogs { streams, missing }
+    }
+
+    async fn remote_logs(&self, address: &str, request: TaskLogsRequest) -> Result<Batches, Status> {
+        let channel = self.control.dialer.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
+        let mut client = PeersClient::new(channel);
+        let answer = tokio::time::timeout(FIRST_BATCH_TIMEOUT, client.task_logs(request))
+            .await
+            .map_err(|_| Status::deadline_exceeded("the manager did not answer"))??;
+        Ok(Box::pin(answer.into_inner()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use skep_proto::v1::{
+        Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Object, ObjectKind, Service, ServiceSpec,
+        TaskSpec, TaskStatus, action, object,
+    };
+
+    use super::*;
+
+    struct World {
+        state: State,
+        index: u64,
+    }
+
+    impl World {
+        /// With the service `web` and the node `n`.
+        fn new() -> Self {
+            let mut world = Self { state: State::default(), index: 0 };
+            let annotations = Some(Annotations { name: "web".into(), ..Annotations::default() });
+            let task = Some(TaskSpec { container: Some(ContainerSpec::default()), ..TaskSpec::default() });
+            let spec = Some(ServiceSpec { annotations, task, ..ServiceSpec::default() });
+            let service = Service { id: "web".into(), spec, ..Service::default() };
+            world.apply(action::Kind::Put(Object { kind: Some(object::Kind::Service(service)) }));
+            let spec = Some(NodeSpec { annotations: Some(Annotations::default()), ..NodeSpec::default() });
+            let node = Node { id: "n".into(), spec, ..Node::default() };
+            world.apply(action::Kind::Put(Object { kind: Some(object::Kind::Node(node)) }));
+            world
+        }
+
+        fn apply(&mut self, kind: action::Kind) {
+            self.index += 1;
+            let command = Command { actions: vec![Action { kind: Some(kind) }], ..Command::default() };
+            let (reply, _) = self.state.apply(self.index, &command);
+            assert_eq!(reply.refusal, None);
+        }
+
+        fn task(&mut self, id: &str, state: TaskState) {
+            let status = Some(TaskStatus { state: state.into(), ..TaskStatus::default() });
+            let task = Task {
+                id: id.into(),
+                service_id: "web".into(),
+                node_id: "n".into(),
+                spec_version: self.state.service("web").unwrap().spec_version,
+                status,
+                meta: self.state.task(id).and_then(|task| task.meta),
+                ..Task::default()
+            };
+            self.apply(action::Kind::Put(Object { kind: Some(object::Kind::Task(task)) }));
+        }
+    }
+
+    fn line(task: &str, at_ns: i64) -> LogLine {
+        LogLine { task_id: task.into(), at_ns, ..LogLine::default() }
+    }
+
+    /// Each request as text: tasks, `since_ns`, and `tail`.
+    fn shown(requests: &[(Vec<String>, LogOptions)]) -> Vec<String> {
+        let show = |(ids, o): &(Vec<String>, LogOptions)| {
+            format!("{} {} {}", ids.join(","), o.since_ns, o.tail.map_or("all".to_owned(), |tail| tail.to_string()))
+        };
+        let mut shown: Vec<String> = requests.iter().map(show).collect();
+        shown.sort();
+        shown
+    }
+
+    #[test]
+    fn following_includes_new_tasks_and_continues_after_the_last_line() {
+        let mut w = World::new();
+        w.task("a", TaskState::Running);
+        w.task("b", TaskState::Starting);
+        let tasks = LogTasks { task_ids: vec!["a".into(), "b".into()], service_id: Some("web".into()) };
+        let options = LogOptions { follow: true, tail: Some(3), since_ns: 5, ..LogOptions::default() };
+        let mut followed = FollowedLogs::new(tasks, options);
+        // "b" has not started and has no log. The log of "a" is requested only once.
+        assert_eq!(shown(&followed.requests(&w.state, 0)), ["a 5 3"]);
+        assert!(followed.requests(&w.state, 0).is_empty());
+        w.task("b", TaskState::Running);
+        w.task("new", TaskState::Running);
+        assert_eq!(shown(&followed.requests(&w.state, 0)), ["b 5 3", "new 5 all"]);
+        // The stream of "a" fails, and the node of "b" is not connected. Both are requested again.
+        let failure = LogFailure { task_id: "a".into(), ..LogFailure::default() };
+        let batch =
+            LogBatch { lines: vec![line("a", 70), line("a", 60)], failures: vec![failure], ..LogBatch::default() };
+        let recorded = followed.record(&w.state, batch);
+        assert_eq!((recorded.lines.len(), recorded.failures.len()), (2, 0));
+        let failures = disconnected(&w.state, BTreeSet::from(["b".to_owned(), "none".to_owned()]));
+        let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
+        assert!(recorded.failures.is_empty());
+        assert_eq!(shown(&followed.requests(&w.state, 0)), ["a 71 all", "b 5 3"]);
+        // "a" has ended and was read to its end, so it is not requested again.
+        w.task("a", TaskState::Complete);
+        followed.stream_ended(&w.state, &["a".into()]);
+        assert!(followed.requests(&w.state, 0).is_empty());
+        assert!(!followed.is_complete(&w.state, 0));
+        // "b" has ended and can't be read: the client gets the failure, and "b" is not requested again.
+        w.task("b", TaskState::Failed);
+        let failures = disconnected(&w.state, BTreeSet::from(["b".to_owned()]));
+        let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
+        assert_eq!(recorded.failures.len(), 1);
+        assert!(followed.requests(&w.state, 0).is_empty());
+        // Removed tasks are forgotten.
+        assert_eq!((followed.finished.len(), followed.last_ns.len()), (2, 1));
+        for id in ["a", "b", "new"] {
+            w.apply(crate::action::remove(ObjectKind::Task, id, 0).kind.unwrap());
+        }
+        assert!(followed.requests(&w.state, 0).is_empty());
+        assert_eq!((followed.finished.len(), followed.last_ns.len()), (0, 0));
+    }
+
+    #[test]
+    fn following_ends_with_the_tasks_or_at_the_end_of_the_period() {
+        let mut w = World::new();
+        w.task("a", TaskState::Running);
+        let tasks = LogTasks { task_ids: vec!["a".into()], service_id: None };
+        let options = LogOptions { follow: true, until_ns: 100, ..LogOptions::default() };
+        let mut followed = FollowedLogs::new(tasks, options);
+        assert_eq!(followed.requests(&w.state, 100).len(), 1);
+        assert!(!followed.is_complete(&w.state, 100) && followed.is_complete(&w.state, 101));
+        followed.stream_ended(&w.state, &["a".into()]);
+        assert!(followed.requests(&w.state, 101).is_empty());
+        assert_eq!(followed.requests(&w.state, 100).len(), 1);
+        w.task("a", TaskState::Failed);
+        followed.stream_ended(&w.state, &["a".into()]);
+        assert!(followed.is_complete(&w.state, 0));
+        let removed = LogTasks { task_ids: vec!["removed".into()], service_id: Some("removed".into()) };
+        assert!(FollowedLogs::new(removed, LogOptions::default()).is_complete(&w.state, 0));
+    }
+}

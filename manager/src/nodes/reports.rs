@@ -1,0 +1,143 @@
+//! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task statuses
+//! and registrations are proposed to the Raft log if they change something.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport, action};
+use skep_state::State;
+use tonic::Status;
+
+use crate::control::now_ns;
+use crate::nodes::liveness::Liveness;
+use crate::raft::Raft;
+use crate::store::{self, Store};
+
+/// Deadline for committing one batch of reports.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Handles relayed reports on the leader.
+#[derive(Debug)]
+pub(crate) struct ReportHandler {
+    pub(crate) raft: Arc<Raft>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) liveness: Arc<Liveness>,
+    /// The term in which this leader has applied all entries of its predecessors.
+    pub(crate) caught_up_term: AtomicU64,
+}
+
+impl ReportHandler {
+    /// Handles one batch. Returns [`Liveness::leadership`].
+    ///
+    /// # Errors
+    /// This manager does not lead or has lost its quorum. The sender tries again.
+    pub(crate) async fn handle(&self, now: Instant, request: RelayRequest) -> Result<u64, Status> {
+        if !self.raft.leadership().borrow().is_self {
+            return Err(Status::unavailable("this manager does not lead"));
+        }
+        // Read the leadership number first: reports that arrive before a reset are forgotten and must be sent again.
+        let leadership = self.liveness.leadership();
+        // Record the heartbeats first, because committing log entries may take long.
+        self.liveness.record(now, &without_acknowledgements(&request.beats));
+        let only_heartbeats = request.beats.iter().all(|b| b.applied_generation == 0);
+        if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() {
+            return Ok(leadership);
+        }
+        // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
+        let term = self.raft.leadership().borrow().term;
+        if self.caught_up_term.load(Ordering::Acquire) != term {
+            self.raft.read_barrier(DEADLINE).await.map_err(crate::control::raft_error)?;
+            self.caught_up_term.store(term, Ordering::Release);
+        }
+        let registered: Vec<String> = request.registrations.iter().map(|node| node.id.clone()).collect();
+        let actions = changes(&self.store.view().state, request.reports, request.registrations);
+        if !actions.is_empty() {
+            store::propose_plan(&self.raft, now_ns(), actions, DEADLINE).await.map_err(crate::control::store_error)?;
+        }
+        self.liveness.registered(registered.iter().map(String::as_str));
+        // Record the acknowledged generations after the statuses, in the order in which the node reported them.
+        self.liveness.record(now, &request.beats);
+        Ok(leadership)
+    }
+}
+
+/// The heartbeats, without the generations that they acknowledge.
+fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
+    let heard = beats.iter().filter(|beat| beat.heard || beat.left);
+    heard.map(|beat| NodeBeat { applied_generation: 0, ..beat.clone() }).collect()
+}
+
+/// Actions for the reports that change something.
+fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<NodeChange>) -> Vec<Action> {
+    let mut became_ready = BTreeSet::new();
+    let statuses = reports.into_iter().filter_map(|mut report| {
+        let task = state.task(&report.task_id)?;
+        let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
+        // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
+        // a restart of its daemon.
+        new.unhealthy &=
+            skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(&task.id);
+        if new.state() == TaskState::Running && !new.unready {
+            became_ready.insert(task.id.clone());
+        }
+        let same = old.state == new.state
+            && old.message == new.message
+            && old.error == new.error
+            && old.container == new.container
+            && old.unready == new.unready;
+        (!same && !task.observed().is_terminal() && new.state >= old.state).then(|| {
+            action::Kind::Task(TaskChange {
+                id: report.task_id,
+                status: report.status,
+                reporter_node_id: report.node_id,
+                ..TaskChange::default()
+            })
+        })
+    });
+    let registrations = registrations.into_iter().filter(|change| {
+        state.node(&change.id).is_some_and(|node| {
+            node.description != change.description
+                || node.status != change.status
+                || Some(node.certificate_role) != change.certificate_role
+        })
+    });
+    statuses.chain(registrations.map(action::Kind::Node)).map(|kind| Action { kind: Some(kind) }).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+mod tests {
+    use skep_proto::v1::{Node, NodeDescription, object};
+
+    use super::*;
+    use crate::action::put;
+    use crate::testing::start_single_manager;
+
+    #[tokio::test]
+    async fn a_heartbeat_counts_even_if_the_report_beside_it_is_refused() {
+        let node = Node { id: "n".into(), ..Node::default() };
+        let (_dir, manager) = start_single_manager(vec![put(object::Kind::Node(node))]).await;
+        let beat = |applied_generation| NodeBeat { node_id: "n".into(), applied_generation, heard: true, left: false };
+        // Too large for a log entry.
+        let huge = NodeDescription { hostname: "x".repeat(64 << 20), ..NodeDescription::default() };
+        let change = NodeChange { id: "n".into(), description: Some(huge), ..NodeChange::default() };
+        let request = RelayRequest { beats: vec![beat(7)], registrations: vec![change], ..RelayRequest::default() };
+        let now = Instant::now() + Duration::from_secs(60);
+        manager.reports.handle(now, request).await.unwrap_err();
+        let liveness = &manager.control.liveness;
+        let silence = |at| {
+            let inputs = liveness.inputs(at);
+            Duration::from_nanos(u64::try_from(inputs.clock_ns - inputs.heartbeats["n"].at_ns).unwrap_or(0))
+        };
+        let acknowledged = || liveness.inputs(now).heartbeats["n"].acknowledged;
+        assert_eq!(silence(now + Duration::from_secs(1)), Duration::from_secs(1), "the heartbeat counts");
+        assert_eq!(acknowledged(), 0, "the report before the acknowledgement was not committed");
+        let request = RelayRequest { beats: vec![beat(7)], ..RelayRequest::default() };
+        manager.reports.handle(now - Duration::from_secs(1), request).await.unwrap();
+        assert_eq!(acknowledged(), 7);
+        assert_eq!(silence(now), Duration::ZERO, "an older heartbeat changes nothing");
+        manager.shutdown().await;
+    }
+}

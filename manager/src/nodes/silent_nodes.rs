@@ -1,0 +1,281 @@
+//! Probes nodes whose heartbeats are missing: opens a TCP connection to the node, which its kernel answers even if the daemon
+//! hangs. Runs on the leader. The planner decides from the results whether a node is down (`skep_plan::nodes`).
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures::StreamExt;
+use futures::future::{Either, select};
+use futures::stream::FuturesUnordered;
+use skep_plan::Inputs;
+use skep_plan::cluster::clocks::Verdict;
+use skep_proto::v1::peers_client::PeersClient;
+use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
+use skep_state::State;
+use tokio::net::TcpStream;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::ca::certificate_lifetime;
+use crate::clocks::{self, NodeClock};
+use crate::control::Control;
+use crate::nodes::announcement::announce_leader;
+
+/// The port at which every node serves other nodes.
+pub(crate) const NODE_PORT: u16 = 7946;
+/// Long enough for the kernel to repeat a lost SYN packet once, after 1 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// Without an answer after this time, the leader also asks other managers to probe the node.
+const ASK_OTHERS_AFTER: Duration = Duration::from_millis(300);
+/// The number of other managers that the leader asks.
+const OTHERS_ASKED: usize = 2;
+/// Shortest time between two probes of a node. The interval doubles while the result stays the same: the connections stay in
+/// the accept queue of a daemon that hangs, and with a full queue the node would look like one that is down.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// Shortest time between two searches for silent nodes.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of nodes that are probed at a time. If more are silent, it is the leader that has lost its network.
+const MAX_PROBED: usize = 1000;
+
+/// The silent nodes, each with a task that probes it.
+#[derive(Debug, Default)]
+pub(crate) struct SilentNodes {
+    probes: BTreeMap<String, AbortOnDropHandle<()>>,
+    last_search: Option<Instant>,
+}
+
+impl SilentNodes {
+    /// Starts to probe nodes that have become silent, and stops for those that send heartbeats again. Cheap enough to be
+    /// called before every plan.
+    pub(crate) fn update(&mut self, control: &Control) {
+        if self.last_search.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL) {
+            return;
+        }
+        let now = Instant::now();
+        self.last_search = Some(now);
+        let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
+        let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs).take(MAX_PROBED).collect();
+        self.probes.retain(|id, _| {
+            let is_silent = silent.iter().any(|node| node.id == *id);
+            if !is_silent {
+                control.liveness.set_answer(id, None);
+            }
+            is_silent
+        });
+        for node in silent {
+            if !self.probes.contains_key(&node.id) {
+                let task = tokio::spawn(probe_repeatedly(control.clone(), node.id.clone()));
+                self.probes.insert(node.id.clone(), AbortOnDropHandle::new(task));
+            }
+        }
+    }
+}
+
+/// Nodes that have had a session and have missed a heartbeat.
+fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a Arc<Node>> {
+    let period = state.cluster().map_or(0, |cluster| cluster.spec().heartbeat_ns);
+    let timeout = period.max(1_000_000_000) * 3 / 2;
+    state.nodes().filter(move |node| {
+        let heartbeat = inputs.heartbeats.get(&node.id);
+        let silence = inputs.clock_ns.saturating_sub(heartbeat.map_or(inputs.since_ns, |heartbeat| heartbeat.at_ns));
+        let state = node.status.as_ref().map(|status| status.state());
+        let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
+        silence > timeout && !left && state.is_some_and(|state| state != NodeState::Unknown)
+    })
+}
+
+/// Whether the machine of `node` has joined the swarm again as another node, or another node has got its address. Then the other
+/// node would answer the probe.
+fn has_successor(state: &State, node: &Node) -> bool {
+    let address = |node: &Node| node.description.as_ref().map(|d| d.data_path_address.clone());
+    let created = |node: &Node| node.meta.map_or(0, |meta| meta.created_ns);
+    let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
+    let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
+    state.nodes().any(|other| other.id != node.id && address(other) == address(node) && is_later(other))
+}
+
+/// Probes a node until it is removed, and stores each answer in `control.liveness`.
+async fn probe_repeatedly(control: Control, id: String) {
+    let (mut interval, mut last) = (PROBE_INTERVAL, None);
+    while let Some(node) = control.store.view().state.node(&id) {
+        let (answer, stream) = match has_successor(&control.store.view().state, &node) {
+            true => (PortAnswer::None, None),
+            false => probe_from_managers(&control, &node).await,
+        };
+        let is_same = last.replace(answer) == Some(answer);
+        interval = if is_same { (interval * 2).min(PROBE_INTERVAL_MAX) } else { PROBE_INTERVAL };
+        control.liveness.set_answer(&id, Some(answer));
+        if answer == PortAnswer::Accepted {
+            let announced = announce_leader(&control, &node);
+            let (is_in_other_swarm, ()) = tokio::join!(announced, check_certificate(&control, &node));
+            if is_in_other_swarm {
+                control.liveness.set_answer(&id, Some(PortAnswer::OtherSwarm));
+            }
+        }
+        let closed = async {
+            match &stream {
+                // The connection closes when the daemon stops: do not wait for the whole interval then.
+                Some(stream) => drop(stream.readable().await),
+                None => std::future::pending().await,
+            }
+        };
+        let _ = tokio::time::timeout(interval, closed).await;
+        // A running daemon may close each connection immediately.
+        tokio::time::sleep(PROBE_INTERVAL.min(interval / 2)).await;
+    }
+}
+
+/// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in `control.liveness`.
+async fn check_certificate(control: &Control, node: &Node) {
+    let Some(clock) = clocks::read_node(control, node).await else { return };
+    let Some(cluster) = control.store.view().state.cluster() else { return };
+    let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
+    let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, certificate_lifetime(&cluster));
+    control.liveness.set_locked_out(&node.id, lockout.map(|lockout| lockout.message(node.spec().role())));
+}
+
+/// Why a node whose daemon runs can't open a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lockout {
+    /// Its certificate expired at this time.
+    Expired(SystemTime),
+    /// By its clock, its own certificate or those of the managers have expired.
+    ClockAhead,
+}
+
+impl Lockout {
+    /// `now`: the time of the leader. `is_disputed`: other nodes contradict that time.
+    fn of(node: NodeClock, now: SystemTime, is_disputed: bool, lifetime: Duration) -> Option<Self> {
+        let expiry = node.certificate_expiry;
+        let is_expired_there = node.time.is_some_and(|time| time > expiry);
+        // Managers renew their certificates when at least a fifth of the lifetime is left.
+        let is_far_ahead = node.time.is_some_and(|time| time > now + lifetime / 5);
+        if now > expiry && (is_expired_there || !is_disputed) {
+            return Some(Self::Expired(expiry));
+        }
+        (is_expired_there || is_far_ahead && !is_disputed).then_some(Self::ClockAhead)
+    }
+
+    /// The message of the node's status. It has no current time, because each change is a log entry.
+    fn message(self, role: Role) -> String {
+        match self {
+            Self::Expired(at) => format!(
+                "its certificate expired at {}; run `skep swarm leave --force` on it, and then the command that \
+                 `skep swarm join-token {}` prints",
+                clocks::text(at),
+                if role == Role::Manager { "manager" } else { "worker" }
+            ),
+            Self::ClockAhead => {
+                "its clock is so far ahead of the leader's that certificates look expired there; set it with NTP"
+                    .to_owned()
+            }
+        }
+    }
+}
+
+/// Probes a node from this manager and, if it does not answer soon, also from other managers: only the network between the
+/// node and this manager may be broken.
+async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Option<TcpStream>) {
+    // The leader's own daemon runs. Behind NAT, a machine often can't reach its own address.
+    if node.manager.as_ref().is_some_and(|manager| manager.raft_id == control.raft.id()) {
+        return (PortAnswer::Accepted, None);
+    }
+    let from_others = async {
+        tokio::time::sleep(ASK_OTHERS_AFTER).await;
+        let view = control.store.view();
+        let others = view.state.managers().filter(|other| other.id != node.id).filter_map(|other| {
+            let manager = other.manager.as_ref()?;
+            let can_ask = manager.raft_id != control.raft.id() && control.raft.is_reachable(manager.raft_id);
+            can_ask.then(|| manager.address.clone())
+        });
+        let mut answers: FuturesUnordered<_> =
+            others.take(OTHERS_ASKED).map(|address| probe_from(control, address, &node.id)).collect();
+        while let Some(answer) = answers.next().await {
+            if !matches!(answer, PortAnswer::None | PortAnswer::Unknown) {
+                return answer;
+            }
+        }
+        PortAnswer::None
+    };
+    let (from_here, from_others) = (pin!(probe(node)), pin!(from_others));
+    match select(from_here, from_others).await {
+        Either::Left(((PortAnswer::None, _), from_others)) => (from_others.await, None),
+        Either::Left((answer, _)) => answer,
+        Either::Right((PortAnswer::None, from_here)) => from_here.await,
+        Either::Right((answer, _)) => (answer, None),
+    }
+}
+
+/// Has the manager at `address` probe a node.
+async fn probe_from(control: &Control, address: String, node_id: &str) -> PortAnswer {
+    let Ok(channel) = control.dialer.channel(&address) else { return PortAnswer::Unknown };
+    let mut client = PeersClient::new(channel);
+    let call = client.probe_node(ProbeNodeRequest { node_id: node_id.to_owned() });
+    match tokio::time::timeout(CONNECT_TIMEOUT * 2, call).await {
+        Ok(Ok(response)) => response.into_inner().answer(),
+        _ => PortAnswer::Unknown,
+    }
+}
+
+/// Opens a TCP connection to a node, and returns it if the node accepts.
+pub(crate) async fn probe(node: &Node) -> (PortAnswer, Option<TcpStream>) {
+    let address = node.description.as_ref().and_then(|d| d.data_path_address.parse::<IpAddr>().ok());
+    let Some(address) = address else { return (PortAnswer::None, None) };
+    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(SocketAddr::new(address, NODE_PORT))).await {
+        Ok(Ok(stream)) => (PortAnswer::Accepted, Some(stream)),
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => (PortAnswer::Refused, None),
+        Ok(Err(_)) | Err(_) => (PortAnswer::None, None),
+    }
+}
+
+/// Logs the changes of node states among the planned actions.
+pub(crate) fn log_state_changes(actions: &[Action]) {
+    for action in actions {
+        let Some(action::Kind::Node(change)) = &action.kind else { continue };
+        let Some(status) = &change.status else { continue };
+        if status.message.is_empty() {
+            tracing::info!(node.id = change.id, "the node sends heartbeats again");
+        } else {
+            tracing::warn!(
+                node.id = change.id,
+                state = status.state().as_str_name(),
+                reason = status.message,
+                "the node sends no heartbeats"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_cause_locks_a_node_out() {
+        let day = |day: u32| SystemTime::UNIX_EPOCH + Duration::from_secs(86_400) * day;
+        let (expired, ahead) = (Some(Lockout::Expired(day(90))), Some(Lockout::ClockAhead));
+        for (what, there, leader, is_disputed, expected) in [
+            ("only slow", Some(10), 10, false, None),
+            ("slow, and a day ahead", Some(11), 10, false, None),
+            ("expired", Some(91), 91, false, expired),
+            ("expired by both clocks", Some(91), 95, true, expired),
+            ("expired, and behind", Some(10), 91, false, expired),
+            ("expired, an earlier version", None, 91, false, expired),
+            ("the leader may be ahead", Some(10), 91, true, None),
+            ("ahead of its certificate", Some(91), 10, true, ahead),
+            ("ahead of the managers' certificates", Some(60), 10, false, ahead),
+            ("the leader may be behind", Some(60), 10, true, None),
+        ] {
+            let node = NodeClock { time: there.map(day), certificate_expiry: day(90) };
+            assert_eq!(
+                Lockout::of(node, day(leader), is_disputed, Duration::from_secs(90 * 86_400)),
+                expected,
+                "{what}"
+            );
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! The Raft log on disk.
+
+pub(super) mod anchor;
+pub(super) mod crypt;
+pub(super) mod disk;
+pub(super) mod disk_storage;
+pub(super) mod state;
+pub(super) mod storage;
+pub(super) mod store;
+pub(super) mod writer;

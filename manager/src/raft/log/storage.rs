@@ -1,0 +1,50 @@
+//! The interface between the log and its disk. The simulation has its own implementation.
+
+use std::io;
+
+use crate::raft::types::{Entry, LogId, Vote};
+
+/// Changes that are written together.
+#[derive(Default)]
+pub(crate) struct Changes {
+    pub(crate) entries: Vec<Vec<Entry>>,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<LogId>,
+}
+
+impl Changes {
+    /// Whether the write must be synced. The commit index alone need not be durable, because it only speeds up a restart.
+    pub(crate) fn must_be_durable(&self) -> bool {
+        self.vote.is_some() || !self.entries.is_empty()
+    }
+
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.entries.iter().rev().find_map(|entries| entries.last()).map(|entry| entry.log_id)
+    }
+}
+
+/// The storage of the log.
+///
+/// After an error of the kind `StorageFull`, the same call may be repeated. After any other error, the content of the disk is
+/// unknown, and nothing more may be written.
+pub(crate) trait Storage: Send + Sync + 'static {
+    /// Writes changes. They are durable on return if [`Changes::must_be_durable`].
+    fn write(&self, changes: &Changes) -> io::Result<()>;
+
+    /// Removes the entries `first..=last` from the end of the log, durably. `end` is the last remaining entry.
+    fn truncate(&self, first: u64, last: u64, end: Option<LogId>) -> io::Result<()>;
+
+    /// Removes all entries up to `upto` from the start of the log. `end` is the last entry afterwards.
+    fn purge(&self, upto: &LogId, end: Option<LogId>) -> io::Result<()>;
+
+    /// Reads the entries `first..=last`, but not more than `max_bytes` except for the first entry.
+    fn read(&self, first: u64, last: u64, max_bytes: usize) -> io::Result<Vec<Entry>>;
+
+    /// Makes calls fail that wait for disk space.
+    fn close(&self) {}
+}
+
+/// Whether the disk is full.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}

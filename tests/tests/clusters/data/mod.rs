@@ -1,0 +1,5 @@
+//! Users' data: backups, databases and power failures.
+
+pub(crate) mod backups;
+pub(crate) mod postgres;
+pub(crate) mod power_failure;

@@ -1,0 +1,8 @@
+//! Overlay networks, names and published ports.
+
+pub(crate) mod addresses;
+pub(crate) mod mesh;
+pub(crate) mod names;
+pub(crate) mod networks;
+pub(crate) mod port_addresses;
+pub(crate) mod ports;

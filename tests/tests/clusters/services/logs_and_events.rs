@@ -1,0 +1,219 @@
+//! Commands that follow logs and events while nodes and tasks change, and concurrent creation of networks.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use skep_tests::{Cluster, REQUEST_TIMEOUT, eventually, program};
+
+/// A running `skep` command whose output is written to a file.
+struct RunningCommand {
+    child: Child,
+    file: tempfile::NamedTempFile,
+}
+
+impl RunningCommand {
+    fn start(cluster: &Cluster, node: &str, args: &[&str]) -> Result<Self> {
+        let file = tempfile::NamedTempFile::new()?;
+        let child = Command::new(program("skep")?)
+            .args(args)
+            .env("SKEP_HOST", format!("unix://{}", cluster.lab.socket(node).display()))
+            .stdin(Stdio::null())
+            .stdout(File::create(file.path())?)
+            .spawn()?;
+        Ok(Self { child, file })
+    }
+
+    fn lines(&self) -> Result<Vec<String>> {
+        Ok(std::fs::read_to_string(self.file.path())?.lines().map(str::to_owned).collect())
+    }
+}
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The names of the tasks in lines of `service logs`, such as `talk.1`.
+fn tasks(lines: &[String]) -> BTreeSet<String> {
+    let origins = lines.iter().filter_map(|line| line.split_once("    | ").map(|(origin, _)| origin.trim()));
+    origins.filter_map(|origin| origin.splitn(3, '.').take(2).collect::<Vec<_>>().join(".").into()).collect()
+}
+
+#[test]
+fn followed_logs_include_new_tasks_and_restarted_nodes() -> Result<()> {
+    let cluster = Cluster::up("followed", 3, 2)?;
+    let talk = ["whoami", "client", "http://127.0.0.1:9/", "--interval", "50ms"];
+    cluster.skep("n1", &[&["service", "create", "--name", "talk"], &talk[..]].concat())?;
+    let logs = RunningCommand::start(&cluster, "n2", &["service", "logs", "--follow", "talk"])?;
+    let heard = |wanted: &[&str]| {
+        eventually(&format!("lines of {wanted:?}"), || {
+            let found = tasks(&logs.lines()?);
+            ensure!(wanted.iter().all(|task| found.contains(*task)), "{found:?}");
+            Ok(())
+        })
+    };
+    heard(&["talk.1"])?;
+    cluster.skep("n1", &["service", "scale", "talk=3"])?;
+    heard(&["talk.1", "talk.2", "talk.3"])?;
+    // Restart the daemons of all nodes except the one that serves the logs.
+    for node in ["n1", "n3"] {
+        cluster.lab.kill_daemon(node)?;
+        cluster.lab.restart(node)?;
+    }
+    let placed = cluster.wait_for_tasks("n2", "talk", 3)?;
+    ensure!(placed.values().any(|node| node != "n2"), "{placed:?}");
+    let of = |lines: &[String], task: &str| lines.iter().filter(|line| line.starts_with(task)).count();
+    for task in ["talk.1.", "talk.2.", "talk.3."] {
+        let before = of(&logs.lines()?, task);
+        eventually(&format!("more of {task}"), || {
+            let now = of(&logs.lines()?, task);
+            ensure!(now > before + 10, "{now} lines, {before} before");
+            Ok(())
+        })?;
+    }
+    // No line is received twice. With timestamps, all lines differ.
+    drop(logs);
+    let timed = RunningCommand::start(&cluster, "n2", &["service", "logs", "--follow", "--timestamps", "talk"])?;
+    eventually("lines with their times", || {
+        ensure!(timed.lines()?.len() > 200, "too few");
+        Ok(())
+    })?;
+    let lines = timed.lines()?;
+    ensure!(lines.iter().collect::<BTreeSet<_>>().len() == lines.len(), "a line came twice");
+    cluster.down()
+}
+
+/// The resident memory of a node's daemon, in bytes.
+fn memory(cluster: &Cluster, node: &str) -> Result<u64> {
+    let pid = cluster.lab.daemon_pid(node).context("no daemon")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+}
+
+#[test]
+fn log_clients_that_do_not_read_use_little_memory() -> Result<()> {
+    const CLIENTS: usize = 150;
+    // For the daemon's buffers. Socket buffers of the kernel are not counted.
+    const BYTES_PER_CLIENT: u64 = 512 << 10;
+    let cluster = Cluster::up("readers", 2, 1)?;
+    cluster.load_shell("n2")?;
+    let print = "while :; do echo 0123456789012345678901234567890123456789012345678901234567890123456789; done";
+    let create = ["service", "create", "--detach", "--name", "loud", "--constraint", "node.hostname==n2"];
+    cluster.skep("n1", &[&create[..], &["--limit-cpu", "0.2", "busybox", "sh", "-c", print]].concat())?;
+    cluster.wait_for_tasks("n1", "loud", 1)?;
+    let before = memory(&cluster, "n1")? + memory(&cluster, "n2")?;
+    let mut clients = Vec::new();
+    for _ in 0..CLIENTS {
+        let mut client = UnixStream::connect(cluster.lab.socket("n1"))?;
+        client.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        client.write_all(b"GET /services/loud/logs?stdout=true&follow=true HTTP/1.1\r\nHost: skep\r\n\r\n")?;
+        client.read_exact(&mut [0; 12]).context("no answer")?;
+        clients.push(client);
+    }
+    // Wait until the memory use has not grown in three measurements.
+    let mut seen = vec![0];
+    eventually("memory that does not grow", || {
+        std::thread::sleep(Duration::from_secs(1));
+        seen.push(memory(&cluster, "n1")? + memory(&cluster, "n2")?);
+        let last: Vec<_> = seen.iter().rev().take(3).collect();
+        ensure!(last.len() == 3 && *last[0] <= last[2] + (4 << 20), "{seen:?}");
+        Ok(())
+    })?;
+    let most = seen.iter().max().copied().unwrap_or_default();
+    println!("{CLIENTS} clients that do not read: {} MiB more than before", (most - before.min(most)) >> 20);
+    assert!(most < before + CLIENTS as u64 * BYTES_PER_CLIENT, "{before} became {most}");
+    // Other clients are still served.
+    cluster.skep("n1", &["service", "ls"])?;
+    drop(clients);
+    cluster.down()
+}
+
+#[test]
+fn a_promoted_manager_reports_swarm_events() -> Result<()> {
+    let cluster = Cluster::up("events", 3, 3)?;
+    let manager = |wanted: &str| {
+        eventually(&format!("n3 a manager: {wanted}"), || {
+            let said = cluster.skep("n3", &["info", "--format", "{{.Swarm.ControlAvailable}}"])?;
+            ensure!(said.trim() == wanted, "{said}");
+            Ok(())
+        })
+    };
+    for (verb, is_manager) in [("demote", "false"), ("promote", "true")] {
+        cluster.skep("n1", &["node", verb, "n3"])?;
+        manager(is_manager)?;
+    }
+    let events = RunningCommand::start(&cluster, "n3", &["events", "--format", "{{.Type}} {{.Action}}"])?;
+    let mut made = 0;
+    eventually("an event of the swarm", || {
+        made += 1;
+        cluster.skep("n1", &["network", "create", "--driver", "overlay", &format!("net{made}")])?;
+        let told = events.lines()?;
+        ensure!(told.iter().any(|line| line == "network create"), "{told:?}");
+        Ok(())
+    })?;
+    cluster.down()
+}
+
+/// Each request selects a free subnet in the current state, so concurrent requests select the same one first.
+#[test]
+fn concurrently_created_networks_get_different_subnets() -> Result<()> {
+    let cluster = Cluster::up("at-once", 1, 1)?;
+    let names: Vec<String> = (0..8).map(|n| format!("net{n}")).collect();
+    let children: Vec<RunningCommand> = names
+        .iter()
+        .map(|name| RunningCommand::start(&cluster, "n1", &["network", "create", "--driver", "overlay", name]))
+        .collect::<Result<_>>()?;
+    for mut followed in children {
+        ensure!(followed.child.wait()?.success(), "a network was refused");
+    }
+    let format = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
+    let inspect =
+        [&["network", "inspect", "--format", format][..], &names.iter().map(String::as_str).collect::<Vec<_>>()];
+    let subnets = cluster.skep("n1", &inspect.concat())?;
+    ensure!(subnets.lines().collect::<BTreeSet<_>>().len() == names.len(), "{subnets}");
+    let refused = cluster.skep("n1", &["network", "create", "--driver", "overlay", "net0"]).expect_err("a name in use");
+    ensure!(refused.to_string().contains("net0"), "{refused}");
+    cluster.down()
+}
+
+/// `swarm init` was interrupted before it was acknowledged, so the node is in no swarm.
+#[test]
+fn an_interrupted_swarm_init_leaves_no_swarm() -> Result<()> {
+    let cluster = Cluster::staged("founding", 1, 1, skep_lab::Stage::Daemons)?;
+    let address = cluster.lab.address("n1")?;
+    let state = || cluster.skep("n1", &["info", "--format", "{{.Swarm.LocalNodeState}}"]);
+    cluster.skep("n1", &["swarm", "init", "--advertise-addr", &address])?;
+    cluster.lab.kill_daemon("n1")?;
+    let file = PathBuf::from(format!("/var/lib/skep-lab/{}/n1/swarm.json", cluster.name()));
+    let stored = std::fs::read(&file)?;
+    // The first line contains the checksum of the record. Records of earlier versions have no checksum.
+    let content = stored.splitn(2, |byte| *byte == b'\n').last().context("swarm.json is empty")?;
+    let mut note: serde_json::Value = serde_json::from_slice(content)?;
+    ensure!(note.get("founding").is_none(), "the creation is not complete: {note}");
+    cluster.lab.restart("n1")?;
+    eventually("the swarm again", || {
+        ensure!(state()?.trim() == "active", "{}", state()?);
+        Ok(())
+    })?;
+    cluster.lab.kill_daemon("n1")?;
+    // The state between the first write and the acknowledgement.
+    note["founding"] = true.into();
+    std::fs::write(&file, serde_json::to_vec(&note)?)?;
+    cluster.lab.restart("n1")?;
+    eventually("no swarm", || {
+        ensure!(state()?.trim() == "inactive", "{}", state()?);
+        Ok(())
+    })?;
+    cluster.skep("n1", &["swarm", "init", "--advertise-addr", &address])?;
+    cluster.assert_node_count("n1", 1)?;
+    cluster.down()
+}

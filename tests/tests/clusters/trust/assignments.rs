@@ -1,0 +1,105 @@
+//! Property test: after any sequence of changes, a node that applied each incremental assignment has the same state as
+//! after a complete assignment. Connects the managers' part (`skep_plan::assignment`) with the worker's, without a
+//! network.
+
+#[path = "../../../../manager/plan/tests/world/mod.rs"]
+mod world;
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use proptest::prelude::*;
+use skep_net_plan::{Ipv4Net, Underlay};
+use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
+use skep_proto::v1::assignment::Kind;
+use skep_proto::v1::{AssignmentChange, Task, TaskAssignment};
+use skep_state::State;
+use skep_worker::assignments::Assignments;
+use skep_worker::network_config::{ConfigBuilder, Facts};
+use world::World;
+use world::random::{NODES, op, run};
+
+/// The session of one node, and the assignments that its worker has.
+struct WorkerState {
+    part: NodeAssignments,
+    held: Assignments,
+    builder: ConfigBuilder,
+}
+
+/// All sessions, and the state up to which they received changes.
+#[derive(Default)]
+struct Sessions {
+    state: State,
+    of: BTreeMap<String, WorkerState>,
+}
+
+impl Sessions {
+    fn follow(&mut self, world: &World) {
+        let state = &world.state;
+        let encoded = |id: &str| encoded_network(state, id);
+        let step = Delta::between(&self.state, state);
+        for node in state.nodes() {
+            let whole = NodeAssignments::new(&node.id).complete(state, encoded);
+            let complete = Assignments::default().take(with_generation(whole, world)).unwrap();
+            let session = self.of.entry(node.id.clone()).or_insert_with(|| {
+                let mut part = NodeAssignments::new(&node.id);
+                let held =
+                    Assignments::default().take(with_generation(part.complete(&self.state, encoded), world)).unwrap();
+                WorkerState { part, held, builder: builder(&node.id) }
+            });
+            if let Some(change) = session.part.update(state, &step, encoded) {
+                session.held = session.held.take(with_generation(change, world)).unwrap();
+            }
+            assert_eq!(without_reports(&session.held), without_reports(&complete), "{}", node.id);
+            let open: Vec<String> = state.tasks_of_node(&node.id).map(|task| task.id.clone()).collect();
+            let (mut desired, problems) = session.builder.desired(&session.held, &open);
+            desired.generation = complete.generation;
+            assert_eq!((desired, problems), builder(&node.id).desired(&complete, &open), "{}", node.id);
+        }
+        self.state = state.clone();
+    }
+}
+
+fn with_generation(change: AssignmentChange, world: &World) -> AssignmentChange {
+    AssignmentChange { generation: world.index, ..change }
+}
+
+/// The assignments without what workers report themselves, because the managers don't send it back.
+fn without_reports(held: &Assignments) -> Vec<Kind> {
+    let kinds = held.kinds().cloned().map(|kind| match kind {
+        Kind::Task(assigned) => {
+            let task = assigned.task.map(|task| Task { meta: None, status: None, ..task });
+            Kind::Task(TaskAssignment { task, ..assigned })
+        }
+        other => other,
+    });
+    kinds.collect()
+}
+
+fn builder(node_id: &str) -> ConfigBuilder {
+    ConfigBuilder::new(Facts {
+        node_id: node_id.to_owned(),
+        underlay: Underlay { address: Ipv4Addr::LOCALHOST.into(), port: 4789, mtu: 0 },
+        gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 400, ..ProptestConfig::default() })]
+
+    #[test]
+    fn incremental_assignments_equal_a_complete_one(ops in proptest::collection::vec(op(), 1..60)) {
+        let mut world = World::new(NODES);
+        world.create_network("net-id", "net", "");
+        world.failing_images.insert("image:3".into());
+        let mut sessions = Sessions::default();
+        for op in ops {
+            run(&mut world, op);
+            sessions.follow(&world);
+        }
+        for _ in 0..20 {
+            world.turn(1000, 5);
+            sessions.follow(&world);
+        }
+    }
+}

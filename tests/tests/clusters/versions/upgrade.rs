@@ -1,0 +1,130 @@
+//! `skep upgrade`: replaces the program of all nodes while clients send requests and tasks resolve names.
+//! `make test-upgrade` does the same with the program
+//! of an earlier version.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Result, bail, ensure};
+use skep_lab::{Lab, Plan, Stage};
+use skep_tests::lookups::Lookups;
+use skep_tests::{Cluster, Load, eventually, program};
+
+const NODES: usize = 3;
+
+/// The programs of a test.
+struct Programs {
+    directory: tempfile::TempDir,
+}
+
+impl Programs {
+    /// The tested program, one with other bytes at its end, and an incomplete one.
+    fn new() -> Result<Self> {
+        let programs = Self { directory: tempfile::Builder::new().prefix("skep-upgrade").tempdir()? };
+        let old = programs.path("old");
+        // Without debug information, which is most of the file. A machine without `strip` copies all of it.
+        let stripped = Command::new("strip").arg("-o").arg(&old).arg(program("skep")?).status();
+        if !stripped.is_ok_and(|status| status.success()) {
+            std::fs::copy(program("skep")?, &old)?;
+        }
+        let bytes = std::fs::read(&old)?;
+        std::fs::write(programs.path("new"), [&bytes, &b"new"[..]].concat())?;
+        std::fs::write(programs.path("incomplete"), &bytes[..bytes.len() / 2])?;
+        Ok(programs)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// The path of a node's own program.
+    fn of_node(&self, node: &str) -> PathBuf {
+        self.path(&format!("{node}/skep"))
+    }
+}
+
+/// A cluster of managers, each with a program file of its own.
+fn cluster(programs: &Programs) -> Result<Cluster> {
+    let mut cluster = Cluster::staged("upgrade", NODES, NODES, Stage::Machines)?;
+    for node in cluster.lab.nodes() {
+        let own = programs.of_node(&node);
+        std::fs::create_dir_all(programs.path(&node))?;
+        std::fs::hard_link(programs.path("old"), &own)?;
+        cluster.lab.set_program(&node, &own)?;
+    }
+    let plan = Plan {
+        name: cluster.name().to_owned(),
+        nodes: NODES,
+        managers: NODES,
+        stage: Stage::Swarm,
+        disk: None,
+        virtual_machines: false,
+    };
+    cluster.lab = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
+    for node in cluster.lab.nodes() {
+        cluster.skep(&node, &["image", "load", "--input", &program("whoami.tar")?.to_string_lossy()])?;
+    }
+    cluster.web(NODES)?;
+    cluster.wait_until_reachable(NODES)?;
+    Ok(cluster)
+}
+
+/// Fails unless the upgrade stops with these words.
+fn stops(result: Result<String>, expected: &[&str]) -> Result<()> {
+    let Err(error) = result else { bail!("the upgrade did not stop: {result:?}") };
+    let said = format!("{error:#}");
+    ensure!(expected.iter().all(|part| said.contains(part)), "{said}\nlacks one of {expected:?}");
+    Ok(())
+}
+
+fn containers(lab: &Lab) -> BTreeSet<i32> {
+    lab.nodes().iter().flat_map(|node| lab.container_processes(node)).map(|process| process.pid).collect()
+}
+
+#[test]
+fn an_upgrade_loses_no_request_and_stops_at_a_node_that_does_not_come_back() -> Result<()> {
+    let programs = Programs::new()?;
+    let cluster = cluster(&programs)?;
+    let lab = &cluster.lab;
+    let (tasks, processes) = (cluster.wait_for_tasks("n1", "web", NODES)?, containers(lab));
+    let addresses: Vec<_> = lab.nodes().iter().map(|node| cluster.published_address(node)).collect::<Result<_>>()?;
+    let load = Load::start(lab, &addresses);
+    let lookups = Lookups::of_service(lab, "web")?;
+    let new = programs.path("new");
+
+    let leader = eventually("a leader", || cluster.leader("n1"))?;
+    let first = lab.nodes().into_iter().find(|node| *node != leader).unwrap_or_default();
+    let only = ["--node", first.as_str()];
+
+    stops(cluster.upgrade(&programs.path("incomplete"), &only), &[first.as_str(), "does not run on this node"])?;
+    let previous = programs.of_node(&first).with_extension("previous");
+    ensure!(!previous.exists(), "a program that does not run was installed");
+
+    // An unknown setting keeps the daemon from starting.
+    let settings = lab.settings(&first);
+    let valid = std::fs::read_to_string(&settings)?;
+    std::fs::write(&settings, format!("no-such-setting = 1\n{valid}"))?;
+    let failed = cluster.upgrade(&new, &[&only[..], &["--timeout", "3s"]].concat());
+    stops(failed, &[&format!("{first} did not come back"), "mv ", "skep.previous"])?;
+    std::fs::write(&settings, valid)?;
+    std::fs::rename(previous, programs.of_node(&first))?;
+    lab.restart_daemon(&first)?;
+
+    let said = cluster.upgrade(&new, &[])?;
+    ensure!(said.matches(": back after").count() == NODES, "{said}");
+    let plan = cluster.upgrade(&new, &["--plan"])?;
+    ensure!(plan.matches("has the program").count() == NODES, "{plan}");
+
+    // An upgrade to the `.previous` file restores the node's former program.
+    let said = cluster.upgrade(&programs.of_node(&first).with_extension("previous"), &only)?;
+    ensure!(said.matches(": back after").count() == 1, "{said}");
+
+    lookups.more(20)?;
+    lookups.stop()?;
+    let (sent, failed) = load.stop();
+    ensure!(failed.is_empty(), "{} of {sent} requests failed: {}", failed.len(), failed.join("; "));
+    ensure!(cluster.wait_for_tasks("n1", "web", NODES)? == tasks, "tasks were replaced");
+    ensure!(containers(lab) == processes, "containers were restarted");
+    cluster.down()
+}

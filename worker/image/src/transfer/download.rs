@@ -1,0 +1,158 @@
+//! Stores blobs while they are received from a registry or another node. After an interruption, the received part stays
+//! below `downloads/`, and the next transfer continues there. A file gets its final name after its digest was verified.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use sha2::{Digest as _, Sha256};
+
+use crate::digest::Digest;
+use crate::error::{Error, Result, io_at};
+use crate::limits::{LimitExceeded, Limits};
+use crate::store::Store;
+use crate::store::blob::Staged;
+use crate::store::staging::Staging;
+
+const PARTIAL: &str = "part";
+/// Downloads that were not continued for this time are removed.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// A blob that is being written.
+#[derive(Debug)]
+pub struct Download {
+    file: File,
+    partial: PathBuf,
+    complete: PathBuf,
+    hasher: Sha256,
+    digest: Digest,
+    size: u64,
+    written: u64,
+}
+
+impl Store {
+    /// Whether a blob is in the store or was downloaded completely.
+    #[must_use]
+    pub fn has_blob(&self, digest: &Digest) -> bool {
+        self.blobs.contains(digest) || self.downloaded(digest).exists()
+    }
+
+    /// Opens the download of a blob of `size` bytes. Continues an interrupted one. Only one caller at a time may write
+    /// a blob.
+    pub fn download(&self, digest: &Digest, size: u64, limits: &Limits) -> Result<Download> {
+        LimitExceeded::check("bytes of a layer", size, limits.archive_bytes)?;
+        let complete = self.downloaded(digest);
+        let partial = complete.with_extension(PARTIAL);
+        let mut options = OpenOptions::new();
+        let file = options.read(true).write(true).create(true).truncate(false).open(&partial);
+        let file = file.map_err(io_at("open", &partial))?;
+        let mut download =
+            Download { file, partial, complete, hasher: Sha256::new(), digest: digest.clone(), size, written: 0 };
+        download.resume()?;
+        Ok(download)
+    }
+
+    /// Removes old interrupted downloads.
+    pub fn sweep_downloads(&self) -> Result<()> {
+        let dir = self.downloads();
+        for entry in fs::read_dir(&dir).map_err(io_at("read", &dir))? {
+            let entry = entry.map_err(io_at("read", &dir))?;
+            let changed = entry.metadata().and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::now());
+            if changed.elapsed().is_ok_and(|age| age > MAX_AGE) {
+                fs::remove_file(entry.path()).map_err(io_at("remove", &entry.path()))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn downloaded(&self, digest: &Digest) -> PathBuf {
+        self.downloads().join(digest.hex())
+    }
+
+    /// Links a blob from the downloads or from the store into a staging directory, so that it can't be removed.
+    pub(crate) fn staged_blob(&self, digest: &Digest, size: u64, staging: &mut Staging) -> Result<Option<Staged>> {
+        let target = staging.fresh();
+        let linked = |source: PathBuf| match fs::hard_link(&source, &target) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(io_at("link", &source)(error)),
+        };
+        for (source, packed) in [
+            (self.downloaded(digest), false),
+            (self.blobs.path(digest, false), false),
+            (self.blobs.path(digest, true), true),
+        ] {
+            if linked(source)? {
+                return Staged::existing(digest.clone(), size, target, packed).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes a complete download after the store has adopted the blob.
+    pub(crate) fn forget_download(&self, digest: &Digest) {
+        if let Err(error) = fs::remove_file(self.downloaded(digest))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%digest, %error, "download not removed");
+        }
+    }
+}
+
+impl Download {
+    /// Number of received bytes.
+    #[must_use]
+    pub fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// Reads the received part, because the digest includes it.
+    fn resume(&mut self) -> Result<()> {
+        let mut buffer = vec![0; 1 << 20];
+        loop {
+            match self.file.read(&mut buffer).map_err(io_at("read", &self.partial))? {
+                0 => break,
+                read => self.hasher.update(&buffer[..read]),
+            }
+        }
+        self.written = self.file.stream_position().map_err(io_at("read", &self.partial))?;
+        if self.written > self.size { self.restart() } else { Ok(()) }
+    }
+
+    /// Starts from the beginning, for a source that does not support ranges.
+    pub fn restart(&mut self) -> Result<()> {
+        self.file.set_len(0).map_err(io_at("empty", &self.partial))?;
+        self.file.seek(SeekFrom::Start(0)).map_err(io_at("empty", &self.partial))?;
+        (self.hasher, self.written) = (Sha256::new(), 0);
+        Ok(())
+    }
+
+    /// Appends content.
+    pub fn write(&mut self, content: &[u8]) -> Result<()> {
+        let written = self.written + content.len() as u64;
+        if written > self.size {
+            return Err(Error::Invalid(format!("{} has more than the stated {} bytes", self.digest, self.size)));
+        }
+        skep_tree::check_room(&self.file, content.len() as u64)
+            .and_then(|()| self.file.write_all(content))
+            .map_err(io_at("write", &self.partial))?;
+        self.hasher.update(content);
+        self.written = written;
+        Ok(())
+    }
+
+    /// Verifies the digest and keeps the blob for its image. Removes a blob with another digest.
+    pub fn finish(self) -> Result<()> {
+        if self.written < self.size {
+            let (written, size) = (self.written, self.size);
+            return Err(Error::Invalid(format!("{} ends after {written} of {size} bytes", self.digest)));
+        }
+        let actual = Digest::finish(self.hasher);
+        if actual != self.digest {
+            fs::remove_file(&self.partial).map_err(io_at("remove", &self.partial))?;
+            return Err(Error::DigestMismatch { what: "a layer".to_owned(), expected: self.digest, actual });
+        }
+        fs::rename(&self.partial, &self.complete).map_err(io_at("create", &self.complete))
+    }
+}

@@ -1,0 +1,350 @@
+//! Provides the images of this node's tasks. An image with a digest is copied from another node that has it, according
+//! to a manager. If no node has the image, one node pulls it from the registry, and the others wait for that node.
+
+mod answers;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
+use skep_image::reference::by_content;
+use skep_image::{Digest, Reference};
+use skep_proto::v1::dispatcher_client::DispatcherClient;
+use skep_proto::v1::images_client::ImagesClient;
+use skep_proto::v1::{
+    AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, ImageHolder,
+    LocateImageRequest, ReportImageRequest,
+};
+use skep_registry::{Chunks, Credentials, Error, KeyedLocks, Origin, Progress, Registries, RemoteImage};
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::Connector;
+
+/// The port at which every node provides images to others.
+pub const PORT: u16 = 7946;
+/// How long a manager or node may take to answer, when processors are busy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long nodes may take to look up a name. The user who creates a service waits for them.
+const FIND_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause before a manager is asked again.
+const MANAGER_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The pause before a manager is asked again for an image that the registry doesn't provide.
+const NODES_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long to wait for other nodes to provide such an image.
+const NODES_TIMEOUT: Duration = Duration::from_secs(600);
+/// While a node pulls an image, it tells the managers at this interval, because other nodes wait for it.
+const FETCH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// After this many requests without an answer from a manager, the node uses the registry.
+const MAX_UNANSWERED: u32 = 10;
+
+/// Provides the images of this node's tasks.
+pub(crate) struct Images {
+    registries: Arc<Registries>,
+    connector: Arc<dyn Connector>,
+    connected: watch::Receiver<Option<String>>,
+    /// Lets several tasks with the same image wait for one transfer.
+    turns: KeyedLocks<String>,
+    /// The reason why an image is still missing, by image.
+    waits: Mutex<BTreeMap<String, String>>,
+}
+
+impl Images {
+    pub(crate) fn new(
+        registries: Arc<Registries>,
+        connector: Arc<dyn Connector>,
+        connected: watch::Receiver<Option<String>>,
+    ) -> Self {
+        Self { registries, connector, connected, turns: KeyedLocks::default(), waits: Mutex::default() }
+    }
+
+    /// Why an image is still missing that the registry doesn't provide.
+    pub(crate) fn waits_for(&self, spec: &ContainerSpec) -> Option<String> {
+        self.waits().get(&skep_proto::image::pinned(spec)).cloned()
+    }
+
+    fn waits(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        // A panic can't leave the map in an invalid state.
+        self.waits.lock()
+    }
+
+    /// Copies or pulls the image of a container, unless this node has it. The error describes the last attempt.
+    pub(crate) async fn ensure(&self, spec: &ContainerSpec) -> Result<(), String> {
+        let pinned = skep_proto::image::pinned(spec);
+        let _turn = self.turns.wait(&pinned).await;
+        if self.has(&pinned).await {
+            return Ok(());
+        }
+        let name = Reference::parse(&pinned).map_err(|error| error.to_string())?;
+        let credentials = Credentials::from_header(&spec.registry_auth).map_err(|error| error.to_string())?;
+        let Some(digest) = name.digest().cloned() else { return self.fetch_from_registry(&name, &credentials).await };
+        let (mut failed, mut unanswered) = (Vec::new(), 0);
+        while unanswered < MAX_UNANSWERED {
+            let Some(answer) = self.locate(&digest, &failed, false).await else {
+                unanswered += 1;
+                tokio::time::sleep(MANAGER_RETRY_DELAY).await;
+                continue;
+            };
+            if answer.fetch {
+                let fetched = tokio::select! {
+                    fetched = self.fetch_from_registry(&name, &credentials) => fetched,
+                    never = self.report_fetching(&digest, &failed) => match never {},
+                };
+                self.report(&digest, fetched.is_ok()).await;
+                let Err(why) = fetched else { return Ok(()) };
+                return self.fetch_from_nodes(pinned, &name, &digest, &why).await;
+            }
+            if answer.holders.is_empty() {
+                tokio::time::sleep(MANAGER_RETRY_DELAY).await;
+            }
+            for holder in answer.holders {
+                match self.fetch_from_node(&holder, &name, &digest).await {
+                    Ok(()) => {
+                        self.report(&digest, true).await;
+                        return Ok(());
+                    }
+                    Err(error) => {
+                        tracing::info!(node.id = holder.node_id, %digest, error, "the node didn't provide the image");
+                        failed.push(holder.node_id);
+                    }
+                }
+            }
+        }
+        match self.fetch_from_registry(&name, &credentials).await {
+            Ok(()) => Ok(()),
+            Err(why) => self.fetch_from_nodes(pinned, &name, &digest, &why).await,
+        }
+    }
+
+    /// Copies an image from another node after the registry failed for the reason `why`. Waits as long as a node may
+    /// have the image, because that node may be busy.
+    async fn fetch_from_nodes(
+        &self,
+        pinned: String,
+        name: &Reference,
+        digest: &Digest,
+        why: &str,
+    ) -> Result<(), String> {
+        let until = Instant::now() + NODES_TIMEOUT;
+        let shown = WaitGuard { images: self, pinned };
+        let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
+        while Instant::now() < until {
+            self.waits().insert(shown.pinned.clone(), format!("{waits} ({why})"));
+            let answer = self.locate(digest, &failed, true).await;
+            for holder in answer.iter().flat_map(|answer| &answer.holders) {
+                match self.fetch_from_node(holder, name, digest).await {
+                    Ok(()) => {
+                        self.report(digest, true).await;
+                        return Ok(());
+                    }
+                    Err(error) => {
+                        waits = format!("node {} to provide the image: {error}", holder.node_id);
+                        failed.push(holder.node_id.clone());
+                    }
+                }
+            }
+            match answer {
+                Some(answer) if !answer.awaited.is_empty() => {
+                    waits = format!("{} to report whether they have the image", answer.awaited.join(", "));
+                }
+                Some(answer) if answer.holders.is_empty() => {
+                    if failed.is_empty() {
+                        return Err(format!("no node has the image, and the registry doesn't provide it: {why}"));
+                    }
+                    // All nodes with the image failed. They may succeed at the next attempt.
+                    failed.clear();
+                }
+                _ => {}
+            }
+            tokio::time::sleep(NODES_RETRY_DELAY).await;
+        }
+        Err(format!("the registry doesn't provide the image: {why}; timed out while waiting for {waits}"))
+    }
+
+    /// Answers a manager's question about an image: if this node has it, or if `always` is set.
+    pub(crate) async fn wanted(&self, digest: &str, always: bool) {
+        let here = self.has(digest).await;
+        if let Ok(digest) = Digest::parse(digest)
+            && (here || always)
+        {
+            self.report(&digest, here).await;
+        }
+    }
+
+    /// Looks up an image name on other nodes. The newest image counts.
+    pub(crate) async fn find(&self, name: &str, nodes: Vec<ImageHolder>) -> Option<FindImageResponse> {
+        let answers = nodes.into_iter().map(async |node| {
+            let mut client = self.node(&node).ok()?;
+            let answer = client.find_image(FindImageRequest { name: name.to_owned() });
+            let answer = tokio::time::timeout(FIND_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
+            (!answer.digest.is_empty()).then_some(answer)
+        });
+        let found = futures::future::join_all(answers).await;
+        // If two images have the same time, the digest decides, so that all nodes choose the same one.
+        found.into_iter().flatten().max_by(|a, b| (a.created_ns, &a.digest).cmp(&(b.created_ns, &b.digest)))
+    }
+
+    fn node(&self, node: &ImageHolder) -> Result<ImagesClient<Channel>, String> {
+        self.channel(node).map(ImagesClient::new)
+    }
+
+    /// A channel to the services that another node provides to its swarm.
+    pub(crate) fn channel(&self, node: &ImageHolder) -> Result<Channel, String> {
+        self.connector.node(&address_of(node)?, &node.node_id).map_err(|error| error.to_string())
+    }
+
+    /// Copies an image from another node, and gives it a name.
+    pub(crate) async fn fetch(&self, name: &str, digest: &str) -> Result<(), String> {
+        let wanted =
+            ContainerSpec { image: name.to_owned(), image_digest: digest.to_owned(), ..ContainerSpec::default() };
+        self.ensure(&wanted).await?;
+        let (store, name, pinned) =
+            (Arc::clone(self.registries.store()), name.to_owned(), skep_proto::image::pinned(&wanted));
+        let tagged = tokio::task::spawn_blocking(move || store.tag(by_content(&pinned), &name)).await;
+        tagged.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    }
+
+    /// Asks a manager whether another node may get an image.
+    pub(crate) async fn authorize(&self, node_id: &str, digest: &str) -> Result<(), Status> {
+        let mut manager =
+            self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
+        let request = AuthorizeImageRequest { digest: digest.to_owned(), node_id: node_id.to_owned() };
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, manager.authorize_image(request)).await;
+        answer.map_err(|_| Status::unavailable("the manager does not answer"))?.map(drop)
+    }
+
+    async fn has(&self, name: &str) -> bool {
+        let (store, name) = (Arc::clone(self.registries.store()), name.to_owned());
+        tokio::task::spawn_blocking(move || store.resolve(by_content(&name)).is_ok()).await.unwrap_or_default()
+    }
+
+    fn manager(&self) -> Option<DispatcherClient<Channel>> {
+        let address = self.connected.borrow().clone()?;
+        self.connector.channel(&address).ok().map(DispatcherClient::new)
+    }
+
+    async fn locate(
+        &self,
+        digest: &Digest,
+        failed: &[String],
+        not_in_registry: bool,
+    ) -> Option<skep_proto::v1::LocateImageResponse> {
+        let mut manager = self.manager()?;
+        let request = LocateImageRequest {
+            digest: digest.to_string(),
+            failed_node_ids: failed.to_vec(),
+            not_in_registry,
+            ..LocateImageRequest::default()
+        };
+        match tokio::time::timeout(ANSWER_TIMEOUT, manager.locate_image(request)).await {
+            Ok(Ok(answer)) => Some(answer.into_inner()),
+            Ok(Err(status)) => {
+                tracing::debug!(%digest, error = status.message(), "the manager doesn't know which node has the image");
+                None
+            }
+            Err(_) => None,
+        }
+    }
+
+    async fn report_fetching(&self, digest: &Digest, failed: &[String]) -> std::convert::Infallible {
+        loop {
+            tokio::time::sleep(FETCH_REPORT_INTERVAL).await;
+            self.locate(digest, failed, false).await;
+        }
+    }
+
+    /// Tells the managers whether this node has an image. If the report is lost, a manager will ask.
+    async fn report(&self, digest: &Digest, present: bool) {
+        if let Some(mut manager) = self.manager() {
+            let request = ReportImageRequest { digest: digest.to_string(), present, ..ReportImageRequest::default() };
+            let _ = tokio::time::timeout(ANSWER_TIMEOUT, manager.report_image(request)).await;
+        }
+    }
+
+    async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), String> {
+        let pulled = async {
+            let found = self.registries.find(name, None, credentials).await?;
+            self.registries.pull(found, &Progress::default()).await
+        };
+        pulled.await.map(drop).map_err(|error| match error {
+            Error::NoCredentials(_) => {
+                format!("the service has no login for {}: update it with --with-registry-auth", name.domain())
+            }
+            other => other.to_string(),
+        })
+    }
+
+    async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), String> {
+        let (address, channel) = (address_of(holder)?, self.channel(holder)?);
+        let answer = answers::documents(channel.clone(), digest, name.pinned(digest.clone()));
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| "it does not answer".to_owned())?;
+        let image = answer.map_err(|status| answers::error_text(&status))?;
+        if !image.is_named_by(digest) {
+            return Err("it sent another image".to_owned());
+        }
+        let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
+        let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
+        self.registries.pull(found, &Progress::default()).await.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+/// Removes the entry in [`Images::waits`] when it is dropped.
+struct WaitGuard<'a> {
+    images: &'a Images,
+    pinned: String,
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.images.waits().remove(&self.pinned);
+    }
+}
+
+fn address_of(node: &ImageHolder) -> Result<String, String> {
+    match node.address.parse() {
+        Ok(ip) => Ok(std::net::SocketAddr::new(ip, PORT).to_string()),
+        Err(_) => Err(format!("{:?} is not an address", node.address)),
+    }
+}
+
+/// A node that provides the layers of an image.
+struct Holder {
+    address: String,
+    client: ImagesClient<Channel>,
+    image: String,
+}
+
+impl fmt::Debug for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Holder").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+impl Origin for Holder {
+    fn name(&self) -> &str {
+        &self.address
+    }
+
+    fn blob<'a>(&'a self, digest: &'a Digest, from: u64) -> BoxFuture<'a, Result<(u64, Chunks), Error>> {
+        Box::pin(async move {
+            let request = GetBlobRequest { image_digest: self.image.clone(), digest: digest.to_string(), offset: from };
+            let node = self.address.clone();
+            let lost = move |status: Status| Error::Unreachable {
+                registry: node.clone(),
+                why: answers::error_text(&status),
+                // Another attempt would be as slow.
+                refused: status.code() == tonic::Code::DeadlineExceeded,
+            };
+            let mut client = self.client.clone();
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.get_blob(request)).await;
+            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer")));
+            let pieces = answer.map_err(&lost)?.into_inner();
+            Ok((from, answers::blob(pieces).map(move |piece| piece.map_err(&lost)).boxed()))
+        })
+    }
+}
