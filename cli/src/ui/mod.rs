@@ -1,5 +1,6 @@
 //! What commands show and ask: tables, templates, progress and prompts.
 
+pub(crate) mod bars;
 pub(crate) mod changes;
 pub(crate) mod download;
 pub(crate) mod failure;
@@ -9,5 +10,8 @@ pub(crate) mod missing;
 pub(crate) mod names;
 pub(crate) mod output;
 pub(crate) mod progress;
+pub(crate) mod prompt;
+pub(crate) mod style;
+pub(crate) mod table;
 pub(crate) mod template;
 pub(crate) mod terminal;

@@ -48,6 +48,11 @@ pub(crate) struct ListArgs {
     pub(crate) no_trunc: bool,
 }
 
+/// The columns of the terminal; `None` if standard output goes elsewhere, or the terminal does not tell its size.
+pub(crate) fn terminal_width() -> Option<usize> {
+    console::Term::stdout().size_checked().map(|(_, columns)| usize::from(columns))
+}
+
 /// Prints a text and a newline.
 pub(crate) fn line(text: impl AsRef<str>) -> Result<()> {
     let mut out = std::io::stdout().lock();
@@ -128,27 +133,7 @@ fn text(row: &Value, field: &str) -> String {
 
 /// Formats a table like Docker: three spaces between columns, each at least ten characters wide.
 pub(crate) fn table(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
-    // Images choose some of the texts.
-    let printable = |row: Vec<String>| row.iter().map(|cell| skep_common::text::lines(cell)).collect();
-    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).map(printable).collect();
-    let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| {
-        let longest = lines.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max();
-        (longest.unwrap_or(0) + 3).max(10)
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
-    let mut out = String::new();
-    for line in &lines {
-        for (column, cell) in line.iter().enumerate() {
-            out.push_str(cell);
-            if column + 1 < line.len() {
-                let blanks = widths.get(column).copied().unwrap_or(0).saturating_sub(cell.chars().count());
-                out.extend(std::iter::repeat_n(' ', blanks));
-            }
-        }
-        out.push('\n');
-    }
-    out
+    crate::ui::table::plain(header, rows)
 }
 
 /// Prints objects as `inspect` does: as a JSON array, or with a template for each.

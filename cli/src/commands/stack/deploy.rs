@@ -13,13 +13,13 @@ use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::image::registry;
-use crate::commands::network::confirmed;
 use crate::commands::service::Changed;
 use crate::commands::{build, service};
 use crate::flags::parse;
 use crate::ui::changes::{short_digest, width};
 use crate::ui::output::{self, line, note};
 use crate::ui::progress::{self, Operation, ProgressOutput};
+use crate::ui::prompt::confirmed;
 use crate::value::At;
 
 /// Flags of `deploy`.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_compose::{NAMESPACE_LABEL, Sources, Stack};
 
 use crate::client::{Client, escape, filters, is_not_found};
@@ -18,8 +18,9 @@ use crate::commands::{service, task};
 use crate::flags::input;
 use crate::ui::changes::width;
 use crate::ui::logs;
-use crate::ui::output::{self, List, ListArgs, error_text, line, note};
+use crate::ui::output::{self, ListArgs, error_text, line, note};
 use crate::ui::progress::{self, Operation};
+use crate::ui::table::{Column, Table};
 use crate::value::At;
 
 /// The names that Compose files have if the user names none, in the order of precedence.
@@ -246,13 +247,16 @@ async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         let stack = service["Spec"]["Labels"][NAMESPACE_LABEL].as_str().unwrap_or_default();
         *stacks.entry(stack).or_default() += 1;
     }
-    let row = |(stack, services): (&str, usize)| json!({ "Name": stack, "Services": services.to_string() });
-    let list = List {
-        headers: &[("Name", "NAME"), ("Services", "SERVICES")],
-        table: &["Name", "Services"],
-        rows: stacks.into_iter().map(row).collect(),
-    };
-    list.print(args, "Name")
+    let rows: Vec<Row> = stacks.into_iter().map(|(name, count)| Row { name, services: count.to_string() }).collect();
+    Table::new(&[Column::new("Name", "NAME"), Column::new("Services", "SERVICES")], &rows).print(args)
+}
+
+/// A line of `stack ls`.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row<'a> {
+    name: &'a str,
+    services: String,
 }
 
 /// Removes everything that belongs to a stack. Volumes stay.

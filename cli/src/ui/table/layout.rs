@@ -1,0 +1,107 @@
+//! Aligns cells in columns, and chooses the columns that fit on a terminal. Pure.
+
+use console::{measure_text_width, truncate_str};
+use skep_common::text;
+
+use super::{Column, Priority};
+use crate::ui::style::Tone;
+
+/// Docker's layout: three spaces between columns, each at least ten characters wide with them.
+const GAP: usize = 3;
+const MIN_WIDTH: usize = 10 - GAP;
+/// The spaces between columns if Docker's layout does not fit.
+const NARROW_GAP: usize = 2;
+
+/// A table in Docker's layout, without colours.
+pub(crate) fn plain(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
+    // Images choose some of the texts.
+    let printable = |row: Vec<String>| row.iter().map(|cell| text::lines(cell)).collect();
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).map(printable).collect();
+    // Like Docker, count characters: scripts cut the lines at the positions of the headers.
+    let count = |cell: &str| cell.chars().count();
+    let widths: Vec<usize> = widths(&lines, count).into_iter().map(|width| width.max(MIN_WIDTH) + GAP).collect();
+    lines.iter().map(|line| join(line, &widths, count) + "\n").collect()
+}
+
+/// A table with colours, if they are enabled. With a `limit`, no line is wider than that.
+pub(super) fn styled(columns: &[Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> String {
+    let header = columns.iter().map(|column| column.header.to_owned()).collect();
+    let printable = |cell: &String| if limit.is_some() { text::line(cell, usize::MAX) } else { text::lines(cell) };
+    let rows = rows.iter().map(|row| row.iter().map(printable).collect());
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
+    let measure = |cell: &str| match limit {
+        Some(_) => measure_text_width(cell),
+        None => console::strip_ansi_codes(cell).chars().count(),
+    };
+    let natural = widths(&lines, measure);
+    let roomy: Vec<usize> = natural.iter().map(|width| MIN_WIDTH.max(*width)).collect();
+    let (gap, widths) = match limit {
+        Some(limit) if total(&roomy, GAP) > limit => {
+            let is_empty = |index: usize| lines.len() > 1 && lines[1..].iter().all(|row| row[index].is_empty());
+            (NARROW_GAP, fit(columns, &natural, is_empty, limit))
+        }
+        _ => (GAP, roomy),
+    };
+    let shown: Vec<usize> = (0..columns.len()).filter(|index| widths[*index] > 0).collect();
+    let padded: Vec<usize> = shown.iter().map(|index| widths[*index] + gap).collect();
+    let mut out = String::new();
+    for (number, line) in lines.iter().enumerate() {
+        let cell = |&index: &usize| {
+            let tone = if number == 0 { Tone::Heading } else { (columns[index].tone)(&line[index]) };
+            tone.paint(truncate_str(&line[index], limit.map_or(usize::MAX, |_| widths[index]), "…"))
+        };
+        out += &join(&shown.iter().map(cell).collect::<Vec<_>>(), &padded, measure);
+        out.push('\n');
+    }
+    out
+}
+
+/// The width of each column on a narrow terminal; 0 for those that are left out.
+fn fit(columns: &[Column], natural: &[usize], is_empty: impl Fn(usize) -> bool, limit: usize) -> Vec<usize> {
+    let shortest = |index: usize| columns[index].min_width.map_or(natural[index], |width| width.min(natural[index]));
+    let priority = |index: usize| if is_empty(index) { Priority::Low } else { columns[index].priority };
+    let mut order: Vec<usize> = (0..columns.len()).collect();
+    order.sort_by_key(|index| (priority(*index), is_empty(*index)));
+
+    let (mut widths, mut shortened) = (vec![0; columns.len()], vec![0; columns.len()]);
+    for index in order {
+        (widths[index], shortened[index]) = (natural[index], shortest(index));
+        let is_kept = match priority(index) {
+            Priority::Essential => true,
+            Priority::Normal => total(&shortened, NARROW_GAP) <= limit,
+            Priority::Low => total(&widths, NARROW_GAP) <= limit,
+        };
+        // A table has at least one column.
+        if !is_kept && widths.iter().filter(|width| **width > 0).count() > 1 {
+            (widths[index], shortened[index]) = (0, 0);
+        }
+    }
+    // Essential columns are cut below their minimum only if nothing else helps.
+    for floor in [shortened, vec![1; columns.len()]] {
+        while total(&widths, NARROW_GAP) > limit
+            && let Some(widest) = (0..widths.len()).filter(|i| widths[*i] > floor[*i]).max_by_key(|i| widths[*i])
+        {
+            widths[widest] -= 1;
+        }
+    }
+    widths
+}
+
+/// The width of the widest cell of each column.
+fn widths(lines: &[Vec<String>], measure: impl Fn(&str) -> usize) -> Vec<usize> {
+    let columns = lines.iter().map(Vec::len).max().unwrap_or(0);
+    let widest = |index| lines.iter().filter_map(|line| line.get(index)).map(|cell: &String| measure(cell)).max();
+    (0..columns).map(|index| widest(index).unwrap_or(0)).collect()
+}
+
+/// The width of a line.
+fn total(widths: &[usize], gap: usize) -> usize {
+    widths.iter().filter(|width| **width > 0).map(|width| width + gap).sum::<usize>().saturating_sub(gap)
+}
+
+/// Pads all cells but the last to their widths.
+fn join(cells: &[String], widths: &[usize], measure: impl Fn(&str) -> usize) -> String {
+    let Some((last, others)) = cells.split_last() else { return String::new() };
+    let pad = |(cell, width): (&String, &usize)| cell.clone() + &" ".repeat(width.saturating_sub(measure(cell)));
+    others.iter().zip(widths).map(pad).collect::<String>() + last
+}
