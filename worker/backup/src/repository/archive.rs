@@ -50,6 +50,7 @@ impl Repository {
     fn archive(&self, directory: &Path, name: &str, time: Timestamp, read_all: bool) -> io::Result<Option<Snapshot>> {
         let backend = &self.backend;
         backend.context.count(|summary| (summary.files, summary.size) = (0, 0));
+        backend.context.begin(None);
         let parent = self.own_snapshots(name)?.pop();
         let mut file = SnapshotFile {
             time: time.to_zoned(TimeZone::UTC),

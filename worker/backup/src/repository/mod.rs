@@ -94,6 +94,10 @@ pub struct Summary {
 pub struct BackupProgress {
     /// The work that is done.
     pub summary: Summary,
+    /// Bytes of files that were read, written or found unchanged. Unlike [`Summary::size`], it grows during a large file.
+    pub processed: u64,
+    /// Size of all files of the snapshot that is restored, if the snapshot records it.
+    pub total: Option<u64>,
     /// Describes the lock of another program for which the work waits.
     pub waiting: Option<String>,
 }
@@ -117,6 +121,15 @@ impl Context {
 
     fn count(&self, change: impl FnOnce(&mut Summary)) {
         self.progress.send_modify(|progress| change(&mut progress.summary));
+    }
+
+    /// Begins a pass over all files.
+    fn begin(&self, total: Option<u64>) {
+        self.progress.send_modify(|progress| (progress.processed, progress.total) = (0, total));
+    }
+
+    fn advance(&self, bytes: u64) {
+        self.progress.send_modify(|progress| progress.processed = progress.processed.saturating_add(bytes));
     }
 
     /// Waits for about this time. It varies, because two programs that wait for each other must not try again at the same moment.

@@ -45,6 +45,7 @@ impl Repository {
     pub(crate) fn restore(&self, snapshot: &Snapshot, into: &Path) -> io::Result<Summary> {
         let (into, backend) = (Root::open_path(into)?, &*self.backend);
         backend.context.count(|summary| *summary = Summary::default());
+        backend.context.begin(snapshot.size);
         self.with_lock(false, || {
             // The checked index leaves out lost pack files, whose blobs may exist twice. It fails on any truncated file.
             let library = match self.library()?.to_indexed_checked() {
@@ -145,6 +146,7 @@ impl Restorer<'_> {
                 }
                 position += block.len() as u64;
             }
+            self.backend.context.advance(content.len() as u64);
         }
         file.set_len(position)?;
         self.backend.context.count(|summary| summary.size += position);

@@ -30,13 +30,16 @@ pub struct Snapshot {
     pub(super) tree: TreeId,
     /// The directories that were read.
     pub(super) paths: Vec<String>,
+    /// Size of all files in bytes. Old versions of restic do not record it.
+    pub(super) size: Option<u64>,
 }
 
 impl Snapshot {
     pub(super) fn new(id: SnapshotId, file: SnapshotFile) -> Self {
         let (time, paths) = (file.time.timestamp(), file.paths.iter().cloned().collect());
         let machine_id = file.tags.iter().find_map(|tag| Some(tag.strip_prefix(MACHINE_TAG)?.to_owned()));
-        Self { time, hostname: file.hostname, machine_id, id, parent: file.parent, tree: file.tree, paths }
+        let size = file.summary.as_ref().map(|summary| summary.total_bytes_processed);
+        Self { time, hostname: file.hostname, machine_id, id, parent: file.parent, tree: file.tree, paths, size }
     }
 
     /// Its id, with 64 hexadecimal digits.

@@ -152,8 +152,15 @@ impl Read for Content {
                 self.backend.fail(root::at("read", &self.path, error));
                 Err(kind.into())
             }
-            result => result,
+            result => result.inspect(|length| self.backend.context.advance(*length as u64)),
         }
+    }
+}
+
+impl Drop for Content {
+    /// A file that is as in the last snapshot is dropped without being read.
+    fn drop(&mut self) {
+        self.backend.context.advance(self.file.limit());
     }
 }
 
