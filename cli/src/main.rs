@@ -6,7 +6,6 @@
 
 mod client;
 mod commands;
-mod connect;
 mod flags;
 mod streams;
 mod ui;
@@ -22,8 +21,7 @@ use clap::builder::ValueRange;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use client::Client;
-use connect::{Certificates, NodeAddress};
+use skep_client::{Certificates, Client, NodeAddress};
 
 /// Exit code for an invalid command line, the same as Docker's.
 const USAGE_ERROR: u8 = 125;
@@ -79,7 +77,7 @@ impl NodeArgs {
         } else {
             None
         };
-        NodeAddress::parse(&host, certificates)
+        Ok(NodeAddress::parse(&host, certificates)?)
     }
 }
 
@@ -295,7 +293,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Command::Shim => Ok(ExitCode::FAILURE),
         Command::Tunnel { directory } => skep_tunnel::run(&directory).map(|()| ExitCode::SUCCESS),
         command => {
-            let client = Client::new(cli.node.address()?);
+            let client = Client::new(cli.node.address()?).on_warning(ui::output::warning);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(run_on_node(&client, command))
         }

@@ -1,2 +1,69 @@
-//! A typed client for the Engine API of a Skep node.
+//! A typed client for the Engine API of a Skep node. It opens a connection for each request.
+//!
+//! Each resource has a module with its calls, such as `client.services().list(&filters)`, and with extension traits that read
+//! the optional members of its objects. Calls named `inspect` return the JSON unchanged, for output that shows all of it.
 #![forbid(unsafe_code)]
+
+mod connect;
+mod error;
+mod filters;
+mod request;
+mod response;
+
+pub mod services;
+
+use http::Method;
+
+pub use connect::{AddressError, Certificates, ConnectError, DEFAULT_HOST, NodeAddress, Secret, Stream};
+pub use error::{Error, OrNone, Result, rename_commands};
+pub use filters::{FilterError, Filters};
+pub use request::{Connection, Request, escape};
+pub use response::{ByteStream, Frame, Frames, Messages, Output, Response, frames};
+
+/// A client for the API of one node.
+#[derive(Debug, Clone)]
+pub struct Client {
+    address: NodeAddress,
+    /// Credentials for a registry, sent with each request.
+    credentials: Option<Secret>,
+    on_warning: fn(&str),
+}
+
+impl Client {
+    /// Creates a client that ignores warnings. It connects at the first request.
+    pub fn new(address: NodeAddress) -> Self {
+        Self { address, credentials: None, on_warning: |_| {} }
+    }
+
+    /// Passes the text of each `Warning` header of a response to `on_warning`.
+    pub fn on_warning(self, on_warning: fn(&str)) -> Self {
+        Self { on_warning, ..self }
+    }
+
+    /// Returns a client that also sends credentials for a registry, encoded as the header `X-Registry-Auth` requires.
+    pub fn with_credentials(&self, credentials: String) -> Self {
+        Self { credentials: Some(Secret(credentials)), ..self.clone() }
+    }
+
+    /// Opens a connection to the node without sending a request.
+    pub async fn connect(&self) -> Result<Box<dyn Stream>> {
+        self.address.connect().await
+    }
+
+    /// Starts a request for any route. Names in `path` must have passed [`escape`].
+    pub fn request(&self, method: Method, path: impl Into<String>) -> Request<'_> {
+        Request::new(self, method, path.into())
+    }
+
+    pub(crate) fn get(&self, path: impl Into<String>) -> Request<'_> {
+        self.request(Method::GET, path)
+    }
+
+    pub(crate) fn post(&self, path: impl Into<String>) -> Request<'_> {
+        self.request(Method::POST, path)
+    }
+
+    pub(crate) fn delete(&self, path: impl Into<String>) -> Request<'_> {
+        self.request(Method::DELETE, path)
+    }
+}

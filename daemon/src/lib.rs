@@ -20,7 +20,7 @@ mod logging;
 mod member;
 mod new_cluster;
 mod node;
-pub mod pem;
+mod pem;
 mod program;
 mod servers;
 

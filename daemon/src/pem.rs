@@ -1,4 +1,4 @@
-//! Reads certificates and keys from PEM files, for the Engine API over TLS and its clients.
+//! Reads certificates and keys from PEM files, for the Engine API over TLS.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 ///
 /// # Errors
 /// The file can't be read or is not a PEM file with certificates.
-pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     read.with_context(|| format!("can't read a certificate from {}", path.display()))
 }
@@ -20,7 +20,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 ///
 /// # Errors
 /// Like [`certificates`].
-pub fn authorities(path: &Path) -> Result<RootCertStore> {
+pub(crate) fn authorities(path: &Path) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
         roots.add(certificate).with_context(|| format!("invalid certificate in {}", path.display()))?;
@@ -32,6 +32,6 @@ pub fn authorities(path: &Path) -> Result<RootCertStore> {
 ///
 /// # Errors
 /// The file can't be read or contains no private key.
-pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>> {
+pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_file(path).with_context(|| format!("can't read a private key from {}", path.display()))
 }

@@ -9,10 +9,10 @@ use sha2::{Digest as _, Sha256};
 use skep_common::Hinted;
 
 use crate::client::DEFAULT_HOST;
-use crate::connect::{Certificates, NodeAddress};
 use crate::ui::output::{self, List, ListArgs, line};
 use crate::user_config::{self, UserConfig};
 use crate::value::At;
+use skep_client::{Certificates, NodeAddress};
 
 /// The context that is used if the user has selected none.
 const DEFAULT: &str = "default";

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::flags::parse;
 use crate::ui::human;
 use crate::ui::output::{self, List, ListArgs, error_text, line};

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 use skep_compose::NAMESPACE_LABEL;
 
-use crate::client::{Client, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::ui::names::task_name;
 use crate::ui::{changes, output};
 use crate::value::At;

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::ui::names::{Names, task_name};
 use crate::ui::output::{self, List, ListArgs, error_text};
 use crate::ui::{human, logs};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::client::{Client, escape, filters};
+use crate::client::{Client, Untyped, escape, filters};
 use crate::streams;
 use crate::ui::names::{Names, task_name};
 use crate::value::At;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::flags::parse;
 use crate::streams::{Sink, read};
 use crate::ui::human;

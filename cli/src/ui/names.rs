@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::value::At;
 
 /// Resolves ids to names, and caches them.

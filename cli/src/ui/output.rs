@@ -180,6 +180,11 @@ pub(crate) fn error_text(error: &anyhow::Error) -> String {
     skep_common::text::lines(&skep_common::error_chain(error.as_ref()))
 }
 
+/// Prints a warning of a node on standard error.
+pub(crate) fn warning(text: &str) {
+    note(format!("WARNING: {text}"));
+}
+
 /// Combines the errors of several objects into one.
 pub(crate) fn join_errors(failed: Vec<String>) -> Result<()> {
     if failed.is_empty() { Ok(()) } else { bail!("{}", failed.join("\n")) }

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Client, Connection};
+use crate::client::{Client, Connection, Untyped};
 use crate::streams::{Sink, read};
 
 /// Key sequence that detaches the client, Ctrl-P Ctrl-Q. The container continues to run.

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use skep_build::Excluded;
 use skep_common::Hinted;
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::commands::image::layout::{CHUNK_BYTES, stream};
 use crate::flags::input;
 use crate::ui::output;

@@ -27,7 +27,7 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::commands::image::registry;
 use crate::flags::parse;
 

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt};
 use tar::EntryType;
 use tokio::runtime::Handle;
 
-use crate::client::{Client, container_path};
+use crate::client::{Client, Untyped, container_path};
 use crate::commands::image::layout::{CHUNK_BYTES, stream};
 use crate::ui::output;
 

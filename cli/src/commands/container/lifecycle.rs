@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Query, container_path, escape, is_not_found};
+use crate::client::{Client, Query, Untyped, container_path, escape, is_not_found};
 use crate::commands::container::copy;
 use crate::commands::container::create::Flags;
 use crate::commands::image::{self, registry};

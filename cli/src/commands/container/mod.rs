@@ -10,7 +10,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::commands::container::lifecycle::{self, Command as Lifecycle};
 use crate::commands::network::confirmed;
 use crate::streams::{Sink, read};

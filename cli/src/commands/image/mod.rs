@@ -14,7 +14,7 @@ use futures::{Stream, StreamExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::commands::image::registry;
 use crate::commands::network::confirmed;
 use crate::commands::node;

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, filters};
+use crate::client::{Client, Untyped, escape, filters};
 use crate::ui::output::{self, line};
 use crate::user_config::UserConfig;
 use crate::value::At;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use skep_migrate::engine::{Container, Engine, Image};
 use skep_migrate::takeover::{self, Journal, MovedVolume};
 
-use crate::client::{Client, container_path, escape, is_not_found};
+use crate::client::{Client, Untyped, container_path, escape, is_not_found};
 use crate::ui::output::{self, error_text, line};
 use crate::value::At;
 

@@ -16,7 +16,7 @@ use skep_migrate::engine::Engine;
 use skep_migrate::swarm::{Hold, ImportRequest, Store, request};
 use skep_migrate::takeover::Journal;
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::commands::network::confirmed;
 use crate::ui::output::{self, line};
 use crate::value::At;

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 use skep_migrate::swarm::started;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::ui::output::line;
 use crate::value::At;
 

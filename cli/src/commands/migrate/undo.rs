@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use skep_migrate::takeover::{Journal, move_back};
 
-use crate::client::{Client, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::commands::network::confirmed;
 use crate::ui::output::line;
 use crate::value::At;

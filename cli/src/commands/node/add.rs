@@ -12,7 +12,7 @@ use skep_common::Hinted;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::ssh::Ssh;
-use crate::client::{Client, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::ui::output::{error_text, join_errors, line};
 use crate::value::At;
 
@@ -198,7 +198,7 @@ async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -
         }
     }
     let program = if facts.program.is_empty() { PROGRAM } else { &facts.program };
-    let there = Client::new(ssh.api(program));
+    let there = Client::new(ssh.api(program)).on_warning(crate::ui::output::warning);
     let info = there.get("/info", &[]).await?;
     if matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
         let advertised = args.advertise_addr.as_ref().unwrap_or(&facts.address);

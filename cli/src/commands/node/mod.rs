@@ -11,7 +11,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use skep_common::schedule_labels::{DRAIN, START_FIRST};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::commands::task;
 use crate::flags::parse;
 use crate::ui::human;

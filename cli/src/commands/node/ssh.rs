@@ -11,7 +11,7 @@ use skep_common::Hinted;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::process::{Child, Command};
 
-use crate::connect::{NodeAddress, Secret};
+use skep_client::{NodeAddress, Secret};
 
 /// How long a connection may take. Long, because ssh may ask for a password meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);

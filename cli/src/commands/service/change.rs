@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_common::Hinted;
 
 use super::flags::CONTAINER;
-use crate::client::{Client, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::flags::parse::{self, FileReference};
 use crate::value::At;
 
@@ -297,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn list_entries_are_added_or_replaced_by_key() {
-        let client = Client::new(crate::connect::NodeAddress::parse("unix:///nowhere", None).unwrap());
+        let client = Client::new(skep_client::NodeAddress::parse("unix:///nowhere", None).unwrap());
         let mut spec = json!({});
         let strings = |items: &[&str]| items.iter().map(|i| (*i).to_owned()).collect::<Vec<_>>();
         let first = Lists {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::change::{Lists, read_env_files};
 use super::flags::{CONTAINER, CommonFlags};
 use super::{Changed, WaitFlags, wait, warn};
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::flags::parse;
 use crate::ui::output::line;
 use crate::ui::progress::Operation;

@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use skep_compose::{Difference, differences};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::ui::{changes, human, output};
 use crate::value::At;
 

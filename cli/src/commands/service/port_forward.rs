@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::{Client, container_path, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, container_path, escape, filters, is_not_found};
 use crate::ui::output::{self, error_text};
 use crate::value::At;
 

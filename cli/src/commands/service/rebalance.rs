@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use super::{Changed, WaitFlags, find, wait};
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::ui::names::Names;
 use crate::ui::output::{error_text, join_errors, line};
 use crate::ui::progress::Operation;

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZoneDatabase;
 use serde_json::Value;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::ui::{failure, human, output};
 use crate::value::At;
 

@@ -11,7 +11,7 @@ use skep_compose::{Condition, Difference, Object, Service, Stack};
 use super::ComposeFlags;
 use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
-use crate::client::{Client, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::commands::image::registry;
 use crate::commands::service::Changed;
 use crate::commands::{build, service};

@@ -7,7 +7,7 @@ use serde_json::Value;
 use skep_compose::Stack;
 
 use super::objects;
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::value::At;
 
 /// The objects of a stack by name.

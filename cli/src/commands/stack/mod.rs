@@ -13,7 +13,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use skep_compose::{NAMESPACE_LABEL, Sources, Stack};
 
-use crate::client::{Client, escape, filters, is_not_found};
+use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::commands::{service, task};
 use crate::flags::input;
 use crate::ui::changes::width;

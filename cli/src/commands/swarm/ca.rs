@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::flags::parse;
 use crate::ui::output::{line, note};
 use crate::value::At;

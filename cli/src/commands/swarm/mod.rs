@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::commands::swarm::backup as swarm_backup;
 use crate::flags::parse;
 use crate::ui::output::line;

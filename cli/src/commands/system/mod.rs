@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 
-use crate::client::{Client, ErrorResponse, escape, filters, rename_commands};
+use crate::client::{Client, Untyped, escape, filters, rename_commands};
 use crate::commands::network::confirmed;
 use crate::flags::parse;
 use crate::ui::human;
@@ -258,8 +258,8 @@ pub(crate) async fn inspect(client: &Client, args: InspectArgs) -> Result<()> {
 }
 
 fn is_absent(error: &anyhow::Error) -> bool {
-    let refused = error.downcast_ref::<ErrorResponse>();
-    refused.is_some_and(|refused| [StatusCode::NOT_FOUND, StatusCode::SERVICE_UNAVAILABLE].contains(&refused.status))
+    let refused = error.downcast_ref().and_then(skep_client::Error::status);
+    refused.is_some_and(|refused| [StatusCode::NOT_FOUND, StatusCode::SERVICE_UNAVAILABLE].contains(&refused))
 }
 
 /// Prints information about the node and its swarm.

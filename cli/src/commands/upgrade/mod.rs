@@ -18,7 +18,7 @@ use skep_api::ProgramFacts;
 use skep_common::Hinted;
 use tokio::time::Instant;
 
-use crate::client::{Client, ErrorResponse, escape, is_not_found};
+use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::flags::parse;
 use crate::ui::output::{error_text, line, raw, table};
 use crate::value::At;
@@ -218,7 +218,7 @@ async fn replace(client: &Client, member: &UpgradeNode, programs: &[NewProgram],
     let query = [("digest", program.digest.as_str()), ("filters", &of_node(&member.id))];
     let upload = tokio::time::timeout(UPLOAD_TIMEOUT, client.upload("/program", &query, stream::iter(parts))).await;
     let broken = match upload.context("the upload took too long").flatten() {
-        Err(error) if error.is::<ErrorResponse>() => {
+        Err(error) if error.downcast_ref().and_then(skep_client::Error::status).is_some() => {
             let message = format!("the upgrade has stopped at {}: {}", member.name, error_text(&error));
             return Err(Hinted::new(message, REPEAT).into());
         }

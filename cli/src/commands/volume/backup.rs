@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::ui::human;
 use crate::ui::output::{self, line};
 use crate::value::At as _;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape, filters};
+use crate::client::{Client, Untyped, escape, filters};
 use crate::commands::network::confirmed;
 use crate::commands::volume::backup as volume_backup;
 use crate::flags::parse;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use skep_common::schedule_labels::TIME_ZONE;
 
-use crate::client::{Client, ErrorResponse, escape};
+use crate::client::{Client, Untyped, escape};
 use crate::commands::service::{Changed, runs};
 use crate::ui::{changes, failure, output};
 use crate::value::At;
@@ -339,7 +339,7 @@ async fn converge(client: &Client, service: &Changed, display: &mut Display, ope
 
 /// Whether the node may answer later: it restarts, or the managers elect a leader.
 fn is_temporary(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ErrorResponse>().is_none_or(|answer| answer.status == http::StatusCode::SERVICE_UNAVAILABLE)
+    error.downcast_ref().is_none_or(skep_client::Error::is_temporary)
 }
 
 /// Why tasks have no node, if nothing else is still in progress.

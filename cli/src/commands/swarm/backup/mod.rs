@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use skep_api::facilities::Restored;
 use skep_daemon::backup::{Contents, read};
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::commands::swarm::AddressFlags;
 use crate::ui::human;
 use crate::ui::output::{line, note};

@@ -11,7 +11,7 @@ use clap::ValueEnum;
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
-use crate::client::Client;
+use crate::client::{Client, Untyped};
 use crate::ui::{changes, human, output};
 use crate::value::At;
 use history::Metric;

@@ -8,50 +8,113 @@ use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
 use http::Uri;
-use skep_common::Hinted;
-use skep_daemon::pem;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{ChildStdin, Command};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
+
+use crate::{Error, Result};
+
+/// Default address of the node.
+pub const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 
 /// Time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Why a text is not the address of a node.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    /// The scheme is missing or unknown.
+    #[error("host {0:?} is not valid: give unix:///path/to/socket, tcp://host:port or ssh://user@host")]
+    Scheme(String),
+    /// An ssh address is not a URI.
+    #[error("invalid host {0:?}")]
+    Uri(String, #[source] http::uri::InvalidUri),
+    /// An ssh address has no host.
+    #[error("the host name is missing")]
+    NoHost,
+    /// An ssh address has a password.
+    #[error("ssh:// does not support passwords: use a key")]
+    Password,
+    /// The remote shell would interpret characters of the path.
+    #[error("the socket path {0:?} may only have letters, digits and / . _ -")]
+    SocketPath(String),
+}
+
+/// Why there is no connection to a node.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The socket or the TLS handshake has failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The node has not answered in time.
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
+    /// No certificate can have the host's name.
+    #[error(transparent)]
+    Name(#[from] InvalidDnsNameError),
+    /// A file with certificates is missing or damaged.
+    #[error("can't read a certificate from {}", .0.display())]
+    Certificate(PathBuf, #[source] pem::Error),
+    /// A certificate can't serve as a CA.
+    #[error("invalid certificate in {}", .0.display())]
+    Authority(PathBuf, #[source] rustls::Error),
+    /// The file with the key is missing or damaged.
+    #[error("can't read a private key from {}", .0.display())]
+    Key(PathBuf, #[source] pem::Error),
+    /// The key belongs to another certificate.
+    #[error("the client certificate does not match its key")]
+    KeyMismatch(#[source] rustls::Error),
+    /// The program `ssh` does not start.
+    #[error("ssh can't be run")]
+    Ssh(#[source] io::Error),
+}
+
 /// A byte stream to a node.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 
 /// Certificate files for mutual TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Certificates {
+pub struct Certificates {
     /// CA certificate that has signed the node's certificate.
-    pub(crate) authority: PathBuf,
+    pub authority: PathBuf,
     /// Client certificate.
-    pub(crate) certificate: PathBuf,
+    pub certificate: PathBuf,
     /// Private key of the client certificate.
-    pub(crate) key: PathBuf,
+    pub key: PathBuf,
 }
 
 impl Certificates {
     /// The files in a directory, with the names that the `docker` command uses.
-    pub(crate) fn in_directory(directory: &Path) -> Self {
+    pub fn in_directory(directory: &Path) -> Self {
         let [authority, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| directory.join(name));
         Self { authority, certificate, key }
     }
 
-    fn connector(&self) -> Result<TlsConnector> {
+    fn connector(&self) -> Result<TlsConnector, ConnectError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in read_certificates(&self.authority)? {
+            roots.add(certificate).map_err(|error| ConnectError::Authority(self.authority.clone(), error))?;
+        }
+        let chain = read_certificates(&self.certificate)?;
+        let key =
+            PrivateKeyDer::from_pem_file(&self.key).map_err(|error| ConnectError::Key(self.key.clone(), error))?;
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-        let builder =
-            builder.with_safe_default_protocol_versions()?.with_root_certificates(pem::authorities(&self.authority)?);
-        let config = builder.with_client_auth_cert(pem::certificates(&self.certificate)?, pem::key(&self.key)?);
-        Ok(TlsConnector::from(Arc::new(config.context("the client certificate does not match its key")?)))
+        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+        let config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key);
+        Ok(TlsConnector::from(Arc::new(config.map_err(ConnectError::KeyMismatch)?)))
     }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    read.map_err(|error| ConnectError::Certificate(path.to_owned(), error))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,9 +126,9 @@ enum Transport {
     Ssh(Vec<String>, Secret),
 }
 
-/// Text that is written to a command's standard input, and never shown.
+/// Text that is sent to a node, and never shown.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Secret(pub(crate) String);
+pub struct Secret(pub String);
 
 impl std::fmt::Debug for Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -75,15 +138,15 @@ impl std::fmt::Debug for Secret {
 
 /// Address of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NodeAddress {
+pub struct NodeAddress {
     transport: Transport,
     /// The address as the user wrote it.
-    pub(crate) host: String,
+    host: String,
 }
 
 impl NodeAddress {
     /// Parses `unix:///path`, `tcp://host:port` or `ssh://user@host`.
-    pub(crate) fn parse(host: &str, certificates: Option<Certificates>) -> Result<Self> {
+    pub fn parse(host: &str, certificates: Option<Certificates>) -> Result<Self, AddressError> {
         let transport = match host.split_once("://") {
             Some(("unix", path)) => Transport::Unix(PathBuf::from(path)),
             Some(("tcp" | "http" | "https", authority)) => {
@@ -97,27 +160,30 @@ impl NodeAddress {
                 }
             }
             Some(("ssh", _)) => Transport::Ssh(ssh_arguments(host)?, Secret::default()),
-            _ => bail!("host {host:?} is not valid: give unix:///path/to/socket, tcp://host:port or ssh://user@host"),
+            _ => return Err(AddressError::Scheme(host.to_owned())),
         };
         Ok(Self { transport, host: host.to_owned() })
     }
 
     /// The address of a node that `ssh` reaches with these arguments. The command there reads `first` before the connection starts.
     /// `host` is for messages.
-    pub(crate) fn through_ssh(arguments: Vec<String>, first: Secret, host: String) -> Self {
+    pub fn through_ssh(arguments: Vec<String>, first: Secret, host: String) -> Self {
         Self { transport: Transport::Ssh(arguments, first), host }
     }
 
-    /// Connects to the node.
-    pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>> {
-        let failed = || {
-            let message = format!("Cannot connect to the Skep daemon at {}", self.host);
-            Hinted::new(message, "Is the skep daemon running? `--host` names the node to connect to.")
-        };
-        tokio::time::timeout(CONNECT_TIMEOUT, self.open()).await.with_context(failed)?.with_context(failed)
+    /// The address as the user wrote it.
+    pub fn host(&self) -> &str {
+        &self.host
     }
 
-    async fn open(&self) -> Result<Box<dyn Stream>> {
+    /// Connects to the node.
+    pub async fn connect(&self) -> Result<Box<dyn Stream>> {
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.open()).await;
+        let opened = opened.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        opened.map_err(|source| Error::Connect { host: self.host.clone(), source })
+    }
+
+    async fn open(&self) -> Result<Box<dyn Stream>, ConnectError> {
         Ok(match &self.transport {
             Transport::Unix(path) => Box::new(UnixStream::connect(path).await?),
             Transport::Tcp(authority) => Box::new(TcpStream::connect(authority).await?),
@@ -130,14 +196,17 @@ impl NodeAddress {
             Transport::Ssh(arguments, first) => {
                 let mut command = Command::new("ssh");
                 command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
-                let mut child = command.spawn().context("ssh can't be run")?;
+                let mut child = command.spawn().map_err(ConnectError::Ssh)?;
                 let (mut input, output) = (child.stdin.take(), child.stdout.take());
                 if let Some(input) = &mut input {
                     input.write_all(first.0.as_bytes()).await?;
                 }
                 // ssh exits when its standard input is closed.
                 tokio::spawn(async move { child.wait().await });
-                Box::new(tokio::io::join(output.context("no output")?, ChildInput(input)))
+                Box::new(tokio::io::join(
+                    output.ok_or_else(|| io::Error::other("ssh has no output"))?,
+                    ChildInput(input),
+                ))
             }
         })
     }
@@ -165,11 +234,13 @@ impl AsyncWrite for ChildInput {
 }
 
 /// Arguments for `ssh`: runs `skep system dial-stdio` on the remote host, which forwards the connection to its socket.
-fn ssh_arguments(host: &str) -> Result<Vec<String>> {
-    let uri: Uri = host.parse().with_context(|| format!("invalid host {host:?}"))?;
-    let authority = uri.authority().context("the host name is missing")?;
+fn ssh_arguments(host: &str) -> Result<Vec<String>, AddressError> {
+    let uri: Uri = host.parse().map_err(|error| AddressError::Uri(host.to_owned(), error))?;
+    let authority = uri.authority().ok_or(AddressError::NoHost)?;
     let user = authority.as_str().rsplit_once('@').map(|(user, _)| user);
-    ensure!(user.is_none_or(|user| !user.contains(':')), "ssh:// does not support passwords: use a key");
+    if user.is_some_and(|user| user.contains(':')) {
+        return Err(AddressError::Password);
+    }
     let mut arguments = vec!["-T".to_owned()];
     for (flag, value) in [("-l", user.map(str::to_owned)), ("-p", authority.port().map(|port| port.to_string()))] {
         arguments.extend(value.into_iter().flat_map(|value| [flag.to_owned(), value]));
@@ -178,7 +249,9 @@ fn ssh_arguments(host: &str) -> Result<Vec<String>> {
     let socket = uri.path().trim_end_matches('/');
     if !socket.is_empty() {
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"/._-".contains(&b);
-        ensure!(socket.bytes().all(plain), "the socket path {socket:?} may only have letters, digits and / . _ -");
+        if !socket.bytes().all(plain) {
+            return Err(AddressError::SocketPath(socket.to_owned()));
+        }
         arguments.extend(["--host".to_owned(), format!("unix://{socket}")]);
     }
     arguments.extend(["system", "dial-stdio"].map(str::to_owned));
@@ -190,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_parsed_or_refused() -> Result<()> {
+    fn hosts_are_parsed_or_refused() -> Result<(), AddressError> {
         let certificates = Certificates::in_directory(Path::new("/c"));
         let ssh = |words: &str| Transport::Ssh(words.split(' ').map(str::to_owned).collect(), Secret::default());
         for (host, tls, transport) in [

@@ -1,0 +1,140 @@
+//! The errors of a request.
+
+use http::StatusCode;
+use skep_common::Hinted;
+
+use crate::ConnectError;
+use crate::response::MAX_RESPONSE;
+
+/// The result of a request.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a request has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The node has answered with an error status.
+    #[error("{}", rename_commands(message))]
+    Response {
+        /// HTTP status.
+        status: StatusCode,
+        /// The node's message.
+        message: String,
+    },
+    /// The node has reported an error within a stream, after a successful status.
+    #[error("{0}")]
+    Stream(String),
+    /// There is no connection to the node.
+    #[error("{}", cannot_connect(host))]
+    Connect {
+        /// The node's address.
+        host: String,
+        /// The cause.
+        source: ConnectError,
+    },
+    /// The connection has ended before the response began.
+    #[error("no response from {host}")]
+    NoResponse {
+        /// The node's address.
+        host: String,
+        /// The cause.
+        source: hyper::Error,
+    },
+    /// The connection has ended before the response was complete.
+    #[error("the connection closed during the response")]
+    Closed(#[source] std::io::Error),
+    /// The node has answered a request for an upgrade with an ordinary response.
+    #[error("{host} refused to upgrade the connection")]
+    NotUpgraded {
+        /// The node's address.
+        host: String,
+    },
+    /// A response that is read into memory exceeds the limit.
+    #[error("the response is larger than {} MiB", MAX_RESPONSE >> 20)]
+    TooLarge,
+    /// The response is not JSON, or does not have the expected type.
+    #[error("the response of {host} to {path} is not {}", if source.is_data() { "valid" } else { "JSON" })]
+    Decode {
+        /// The node's address.
+        host: String,
+        /// The path of the request.
+        path: String,
+        /// The cause.
+        source: serde_json::Error,
+    },
+    /// A segment of the path is empty, so the request would reach another route.
+    #[error("the name or id in the request is empty: give a name or an id")]
+    EmptyName,
+    /// The path or a header has characters that HTTP does not allow.
+    #[error("invalid request path {path:?}")]
+    Request {
+        /// The path of the request.
+        path: String,
+        /// The cause.
+        source: http::Error,
+    },
+    /// The body or the query has no JSON form.
+    #[error("the request can't be encoded")]
+    Encode(#[source] serde_json::Error),
+}
+
+impl Error {
+    /// The status of the response, if the node has refused the request.
+    pub fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Response { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    /// Whether the object does not exist.
+    pub fn is_not_found(&self) -> bool {
+        self.status() == Some(StatusCode::NOT_FOUND)
+    }
+
+    /// Whether the object has changed since it was read.
+    pub fn is_version_conflict(&self) -> bool {
+        matches!(self, Self::Response { message, .. } if message.contains("update out of sequence"))
+    }
+
+    /// Whether the node may answer later: it restarts, or the managers elect a leader.
+    pub fn is_temporary(&self) -> bool {
+        self.status().is_none_or(|status| status == StatusCode::SERVICE_UNAVAILABLE)
+    }
+}
+
+/// For requests whose object may be missing.
+pub trait OrNone<T> {
+    /// Turns "not found" into `None`.
+    fn or_none(self) -> Result<Option<T>>;
+}
+
+impl<T> OrNone<T> for Result<T> {
+    fn or_none(self) -> Result<Option<T>> {
+        match self {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+/// Replaces `docker` with `skep` in commands that the node's messages suggest.
+pub fn rename_commands(message: &str) -> String {
+    message.replace("\"docker ", "\"skep ")
+}
+
+fn cannot_connect(host: &str) -> Hinted {
+    let message = format!("Cannot connect to the Skep daemon at {host}");
+    Hinted::new(message, "Is the skep daemon running? `--host` names the node to connect to.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggested_commands_name_skep() {
+        let message = "Use \"docker swarm init\" or \"docker swarm join\"; docker".to_owned();
+        let refused = Error::Response { status: StatusCode::SERVICE_UNAVAILABLE, message };
+        assert_eq!(refused.to_string(), "Use \"skep swarm init\" or \"skep swarm join\"; docker");
+    }
+}

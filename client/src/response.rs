@@ -1,0 +1,166 @@
+//! Reads a response: as one value, as bytes, as JSON lines, or as the output of a container.
+
+use std::io;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt};
+use http::{HeaderMap, StatusCode, header};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use serde::de::DeserializeOwned;
+use skep_common::frames as format;
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use crate::{Error, Result};
+
+/// Maximum length of one JSON message in a stream, in bytes.
+const MAX_LINE: usize = 1 << 20;
+
+/// Maximum size of a response that is not a stream, in bytes.
+pub(crate) const MAX_RESPONSE: usize = 256 << 20;
+
+/// The body of a response, as it arrives.
+pub type ByteStream = BoxStream<'static, Result<Bytes>>;
+
+/// The JSON messages of a response, as they arrive.
+pub type Messages<T> = BoxStream<'static, Result<T>>;
+
+/// The output of a container, as it arrives.
+pub type Frames = BoxStream<'static, Result<Frame>>;
+
+/// An output stream of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Output {
+    /// Standard output.
+    Stdout,
+    /// Standard error.
+    Stderr,
+}
+
+/// A part of the output of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Frame {
+    /// The stream that the container wrote to.
+    pub output: Output,
+    /// The content.
+    pub bytes: Bytes,
+}
+
+/// A successful response whose body is not read yet.
+#[derive(Debug)]
+pub struct Response {
+    http: http::Response<Incoming>,
+    host: String,
+    path: String,
+}
+
+impl Response {
+    pub(crate) fn new(http: http::Response<Incoming>, host: String, path: String) -> Self {
+        Self { http, host, path }
+    }
+
+    /// Turns an error status into an error with the node's message.
+    pub(crate) async fn check_status(self) -> Result<Self> {
+        let status = self.status();
+        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(self);
+        }
+        let bytes = self.bytes().await?;
+        let message = match serde_json::from_slice::<bollard_stubs::models::ErrorResponse>(&bytes) {
+            Ok(body) => body.message,
+            Err(_) => format!("{status}: {}", String::from_utf8_lossy(&bytes).trim()),
+        };
+        Err(Error::Response { status, message })
+    }
+
+    /// The texts of the `Warning` headers, which have the form `299 skep "text"`.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = &str> {
+        self.headers().get_all(header::WARNING).into_iter().filter_map(|value| value.to_str().ok()?.split('"').nth(1))
+    }
+
+    pub(crate) fn into_http(self) -> http::Response<Incoming> {
+        self.http
+    }
+
+    /// The status.
+    pub fn status(&self) -> StatusCode {
+        self.http.status()
+    }
+
+    /// The headers.
+    pub fn headers(&self) -> &HeaderMap {
+        self.http.headers()
+    }
+
+    /// Decodes the body. An empty body counts as `null`.
+    pub async fn json<T: DeserializeOwned>(self) -> Result<T> {
+        let (host, path) = (self.host.clone(), self.path.clone());
+        let bytes = self.bytes().await?;
+        let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
+        serde_json::from_slice(json).map_err(|source| Error::Decode { host, path, source })
+    }
+
+    /// Reads the whole body.
+    pub async fn bytes(self) -> Result<Bytes> {
+        let (mut pieces, mut all) = (self.stream(), BytesMut::new());
+        while let Some(piece) = pieces.try_next().await? {
+            all.extend_from_slice(&piece);
+            if all.len() > MAX_RESPONSE {
+                return Err(Error::TooLarge);
+            }
+        }
+        Ok(all.freeze())
+    }
+
+    /// The body as a stream of bytes.
+    pub fn stream(self) -> ByteStream {
+        self.http.into_body().into_data_stream().map_err(|error| Error::Closed(io::Error::other(error))).boxed()
+    }
+
+    /// The body as a stream with one JSON message on each line.
+    pub fn messages<T: DeserializeOwned + 'static>(self) -> Messages<T> {
+        let Self { http, host, path } = self;
+        let reader = StreamReader::new(http.into_body().into_data_stream().map_err(io::Error::other));
+        let messages = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_LINE)).map(move |line| {
+            let line = line.map_err(|error| Error::Closed(io::Error::other(error)))?;
+            serde_json::from_str(&line).map_err(|source| Error::Decode {
+                host: host.clone(),
+                path: path.clone(),
+                source,
+            })
+        });
+        messages.boxed()
+    }
+}
+
+/// Splits the output of a container into standard output and standard error. With `tty` all of it is standard output.
+pub fn frames(bytes: impl Stream<Item = Result<Bytes>> + Send + 'static, tty: bool) -> Frames {
+    if tty {
+        return bytes.map_ok(|bytes| Frame { output: Output::Stdout, bytes }).boxed();
+    }
+    let frames = stream::try_unfold((Box::pin(bytes), BytesMut::new()), |(mut source, mut buffer)| async move {
+        loop {
+            if let Some(frame) = take_frame(&mut buffer)? {
+                return Ok(Some((frame, (source, buffer))));
+            }
+            let Some(bytes) = source.try_next().await? else { return Ok(None) };
+            buffer.extend_from_slice(&bytes);
+        }
+    });
+    frames.boxed()
+}
+
+/// Removes the first frame from the buffer, if it is complete.
+fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>> {
+    let first = format::first(buffer).map_err(|damage| Error::Stream(damage.to_string()))?;
+    let Some((output, length)) = first else { return Ok(None) };
+    buffer.advance(format::HEADER);
+    let bytes = buffer.split_to(length).freeze();
+    match output {
+        format::Output::Stdout => Ok(Some(Frame { output: Output::Stdout, bytes })),
+        format::Output::Stderr => Ok(Some(Frame { output: Output::Stderr, bytes })),
+        format::Output::System => Err(Error::Stream(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
+    }
+}
