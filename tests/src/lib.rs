@@ -446,13 +446,10 @@ mod tests {
     #[test]
     fn one_test_at_a_time_has_the_permit_and_a_failed_test_releases_it() {
         let permit = ClusterPermit::wait();
-        assert!(matches!(CLUSTERS.try_lock(), Err(std::sync::TryLockError::WouldBlock)));
+        assert!(CLUSTERS.is_locked());
         let shared = Rc::clone(&permit);
         drop(permit);
-        assert!(
-            matches!(CLUSTERS.try_lock(), Err(std::sync::TryLockError::WouldBlock)),
-            "a cluster of it still stands"
-        );
+        assert!(CLUSTERS.is_locked(), "a cluster of it still stands");
         drop(shared);
         let failed = std::thread::spawn(|| {
             let _permit = ClusterPermit::wait();

@@ -47,9 +47,7 @@ impl Node {
     }
 
     async fn restart_member(&self, member: &Member) {
-        if let Ok(mut current) = self.member.write() {
-            *current = None;
-        }
+        *self.member.write() = None;
         member.shutdown_without_grace().await;
         let identity = member.identity();
         identity.set_detour(None);

@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::image::registry;
 use crate::commands::network::confirmed;
 use crate::commands::node;
 use crate::ui::human;

@@ -17,7 +17,6 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Untyped, escape, filters, is_not_found, is_version_conflict};
-use crate::commands::service::port_forward;
 use crate::commands::task;
 use crate::ui::output::{self, List, ListArgs, error_text, line, note};
 use crate::ui::progress::{Operation, ProgressOutput};

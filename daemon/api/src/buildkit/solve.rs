@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bollard_buildkit_proto::moby::buildkit::v1::Exporter;
+use parking_lot::Mutex;
 use skep_build::{Built, Dockerfile, Excluded, NamedContext, Plan};
 use skep_image::Workspace;
 use tokio::sync::watch;

@@ -29,7 +29,6 @@ use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
 
 use super::facilities::Upload;
 use super::{ApiError, ApiVersion, events};
-use crate::images::{disk_usage, registries};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::{body, clock, pipe};

@@ -23,7 +23,7 @@ use crate::protocol::body::{JsonBody, OptionalJson};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
-use crate::services::{image as service_image, names};
+use crate::services::image as service_image;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 

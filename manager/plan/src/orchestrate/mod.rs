@@ -26,8 +26,7 @@ use crate::dirty::{Dirty, DirtyServices, Outcome, SlotId};
 use crate::draft::Draft;
 use crate::drain::stop;
 use crate::nodes::{is_lost, is_tied, node_state};
-use crate::orchestrate::slots::{self, Ids, Slot, SlotKey, SlotState, Slots, back_off, create_task};
-use crate::orchestrate::{job, restart, runs, update};
+use crate::orchestrate::slots::{Ids, Slot, SlotKey, SlotState, Slots, back_off, create_task};
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
 /// not delay the others.

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use skep_proto::v1::{
-    Action, Command, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Object, SessionRequest, action, object,
+    Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Object,
+    PublishLogsRequest, SessionRequest, action, object,
 };
 
 use super::*;

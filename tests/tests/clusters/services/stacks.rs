@@ -87,13 +87,13 @@ fn compose_files_of_many_kinds_are_deployed_changed_rolled_back_and_removed() ->
             scope.spawn(|| {
                 while let Some(name) = names.get(next.fetch_add(1, Ordering::Relaxed)) {
                     if let Err(error) = live(lab, name).with_context(|| name.clone()) {
-                        failed.lock().expect("no thread panics").push(format!("{error:#}"));
+                        failed.lock().push(format!("{error:#}"));
                     }
                 }
             });
         }
     });
-    let failed = failed.into_inner()?;
+    let failed = failed.into_inner();
     ensure!(failed.is_empty(), "{}", failed.join("\n"));
     for (node, list) in [
         ("n1", "stack ls"),

@@ -23,7 +23,7 @@ use crate::error::{Error, Result, io_at};
 use crate::manifest::Descriptor;
 use crate::reference::Reference;
 use crate::store::blob::Blobs;
-use crate::store::staging::{self, Lock, Staging};
+use crate::store::staging::{Lock, Staging};
 
 /// Name of a layer's record, beside its files.
 pub(crate) const LAYER_FILE: &str = "layer.json";

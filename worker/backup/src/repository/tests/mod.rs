@@ -375,7 +375,7 @@ fn a_repository_of_an_earlier_version_is_restored_and_continued() {
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples/repository");
     assert!(Command::new("cp").arg("-r").arg(sample).arg(&target).status().unwrap().success());
     let mut repository = open(&target, false).unwrap();
-    repository.hostname = "n1".to_owned();
+    repository.machine.hostname = "n1".to_owned();
     if rustix::process::geteuid().is_root() {
         let copy = restore(&repository, temp.path(), "copy");
         let (program, about) =

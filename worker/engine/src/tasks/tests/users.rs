@@ -32,7 +32,7 @@ impl Supervised {
     /// The steps since the last call, once all other tasks wait. The clock must be paused.
     async fn steps(&self) -> Vec<&'static str> {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        std::mem::take(&mut self.steps.done.lock().unwrap())
+        std::mem::take(&mut self.steps.done.lock())
     }
 }
 
@@ -53,7 +53,7 @@ async fn requests_are_answered_when_they_are_complete() {
         (Request::Remove { force: false }, vec!["remove"], vec![Destroy]),
     ] {
         container.request(request).await.unwrap();
-        assert_eq!(std::mem::take(&mut *container.memory.0.lock().unwrap()), events, "{request:?}");
+        assert_eq!(std::mem::take(&mut *container.memory.0.lock()), events, "{request:?}");
         assert_eq!(container.steps().await, steps, "{request:?}");
     }
     assert_eq!(container.supervisor.await.unwrap(), Ended::Gone);
@@ -101,7 +101,7 @@ async fn an_exit_waits_for_the_holder_of_the_lock() {
             None => drop(lock),
         }
         assert_eq!(container.steps().await, steps, "{request:?}");
-        assert_eq!(container.memory.0.lock().unwrap().contains(&Stop), request.is_some());
+        assert_eq!(container.memory.0.lock().contains(&Stop), request.is_some());
     }
 }
 
@@ -120,7 +120,7 @@ async fn a_users_failed_stop_of_a_task_is_not_repeated_or_reported() {
     let world = World::new(Fake { failing: Some("stop"), ..Fake::default() });
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Running).await;
-    let entry = world.steps.created.lock().unwrap().clone().unwrap();
+    let entry = world.steps.created.lock().clone().unwrap();
     assert!(entry.request(entry.lock().await, Request::Stop, RequestOptions::default()).await.is_err());
     tokio::time::sleep(Duration::from_secs(60)).await;
     let status = world.statuses.get("t").unwrap();
