@@ -1,0 +1,89 @@
+//! The membership of a node, and backups of the swarm.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::docker;
+
+/// The body of `POST /swarm/init`. Docker's type lacks `Availability` and `AutoLockManagers`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct InitRequest {
+    /// The address for connections of other nodes. `None`: that of the node's settings.
+    pub listen_addr: Option<String>,
+    /// The address at which other nodes reach this one.
+    pub advertise_addr: Option<String>,
+    /// The address for the traffic of overlay networks.
+    pub data_path_addr: Option<String>,
+    /// The UDP port of overlay networks.
+    pub data_path_port: Option<u32>,
+    /// The ranges from which networks get their subnets.
+    pub default_addr_pool: Option<Vec<String>>,
+    /// The prefix length of these subnets.
+    pub subnet_size: Option<u32>,
+    /// Makes this manager the only one of its swarm.
+    pub force_new_cluster: Option<bool>,
+    /// Managers need the unlock key after a restart.
+    pub auto_lock_managers: Option<bool>,
+    /// `active`, `pause` or `drain`.
+    pub availability: Option<String>,
+    /// The settings of the swarm.
+    pub spec: Option<docker::SwarmSpec>,
+}
+
+/// The body of `POST /swarm/join`. Docker's type lacks `Availability`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JoinRequest {
+    /// The address for connections of other nodes. `None`: that of the node's settings.
+    pub listen_addr: Option<String>,
+    /// The address at which other nodes reach this one.
+    pub advertise_addr: Option<String>,
+    /// The address for the traffic of overlay networks.
+    pub data_path_addr: Option<String>,
+    /// The addresses of managers.
+    pub remote_addrs: Option<Vec<String>>,
+    /// The token of the node's role.
+    pub join_token: Option<String>,
+    /// `active`, `pause` or `drain`.
+    pub availability: Option<String>,
+}
+
+/// The body of `POST /swarm/unlock`, and the answer to `GET /swarm/unlockkey`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UnlockKey {
+    /// Empty: the managers are not locked.
+    pub unlock_key: String,
+}
+
+/// The query of `POST /swarm/restore`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", default)]
+#[into_params(parameter_in = Query)]
+pub struct RestoreQuery {
+    /// The address for connections of other nodes.
+    pub listen_addr: String,
+    /// The address at which other nodes reach this one.
+    pub advertise_addr: String,
+    /// The address for the traffic of overlay networks.
+    pub data_path_addr: String,
+    /// `active`, `pause` or `drain`.
+    pub availability: String,
+    /// Nodes that may connect again, although they were removed after the backup.
+    pub with: Vec<String>,
+    /// Nodes that are removed from the restored swarm.
+    pub without: Vec<String>,
+}
+
+/// The answer to `POST /swarm/restore`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+#[schema(as = RestoredSwarm)]
+pub struct Restored {
+    /// The id of the first manager.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// What the user has to check, because the backup may be outdated.
+    pub warnings: Vec<String>,
+}

@@ -1,0 +1,176 @@
+//! Volumes and their backups.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::docker;
+
+/// A volume as in `GET /volumes/{name}`. Docker's type can't read its `Status`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Volume {
+    /// The name. In a list of several nodes, `NODE/NAME` for a volume of another node.
+    pub name: String,
+    /// The name of the driver.
+    pub driver: String,
+    /// The directory of the content on the node.
+    pub mountpoint: String,
+    /// Always `local`.
+    pub scope: String,
+    /// When the volume was created.
+    pub created_at: String,
+    /// `None` instead of an empty map.
+    pub labels: Option<BTreeMap<String, String>>,
+    /// The options of the driver. `None` instead of an empty map.
+    pub options: Option<BTreeMap<String, String>>,
+    /// `None`: the volume was never backed up, and has no schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<VolumeStatus>,
+    /// The size and the number of users. Only in `GET /system/df`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage_data: Option<docker::VolumeUsageData>,
+}
+
+/// The answer to `GET /volumes`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeList {
+    /// The volumes.
+    pub volumes: Vec<Volume>,
+    /// Why the volumes of some nodes are missing. `None` in the list of a single node.
+    pub warnings: Option<Vec<String>>,
+}
+
+/// The `Status` of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeStatus {
+    /// The past and future backups.
+    pub backup: BackupStatus,
+}
+
+/// The past and future backups of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupStatus {
+    /// The newest run that has made a snapshot.
+    pub last_good: Option<BackupRun>,
+    /// When the schedule starts the next run.
+    pub next: Option<String>,
+    /// Why the volume's labels for backups are invalid.
+    pub error: Option<String>,
+    /// The last runs, the oldest first.
+    pub runs: Vec<BackupRun>,
+}
+
+/// The body of the requests that make, list and restore backups. It has passwords, so it lacks `Debug`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRequest {
+    /// A directory or `s3://BUCKET/PATH`. Empty: the volume's labels say how it is backed up.
+    pub target: String,
+    /// Passwords and credentials by the names of environment variables. Without them, the node reads `EnvFile`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<BTreeMap<String, String>>,
+    /// A file of the node with passwords and credentials.
+    pub env_file: String,
+    /// The number of snapshots to keep.
+    pub keep: Option<usize>,
+    /// A command that runs in a container before the backup.
+    pub before: String,
+    /// A command that runs in a container after the backup.
+    pub after: String,
+    /// The container in which these commands run.
+    pub container: String,
+    /// Repeats the backup at these times.
+    pub schedule: String,
+    /// The time zone of the schedule.
+    pub time_zone: String,
+    /// For a restore: a prefix of the snapshot's id. Empty: the newest snapshot.
+    pub snapshot: String,
+    /// For a restore: the source volume, if it has another name.
+    pub from: String,
+    /// For a restore: replaces the content of the volume.
+    pub force: bool,
+}
+
+/// A line in the answer to a backup or restore: the progress every second, and at the end the result or an error.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum BackupMessage<T> {
+    /// The work continues.
+    Progress {
+        /// What is done so far.
+        #[serde(rename = "Progress")]
+        progress: BackupProgress,
+    },
+    /// The work has failed.
+    Failed {
+        /// Why it has failed.
+        error: String,
+    },
+    /// The work has ended.
+    Done(T),
+}
+
+/// What a backup or restore has done so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupProgress {
+    /// The number of files.
+    pub files: u64,
+    /// Their size in bytes.
+    pub size: u64,
+    /// The bytes that were added to the repository.
+    pub added: u64,
+    /// What the work waits for.
+    pub waiting: Option<String>,
+}
+
+/// The result of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRun {
+    /// When the run started.
+    pub time: String,
+    /// When the run ended.
+    pub ended: String,
+    /// The repository.
+    pub target: String,
+    /// The id of the new snapshot. Empty: the run has made none.
+    pub snapshot: String,
+    /// What has failed. A run can have both a snapshot and an error.
+    pub error: String,
+    /// The size of the files in bytes.
+    pub size: u64,
+    /// The bytes that were added to the repository.
+    pub added: u64,
+}
+
+/// A snapshot of a volume in a repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Snapshot {
+    /// The id of the snapshot.
+    #[serde(rename = "Snapshot")]
+    pub id: String,
+    /// When the backup began.
+    pub time: String,
+    /// The host name of the machine that made it.
+    pub host: String,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase")]
+pub struct RestoredVolume {
+    /// The snapshot that was restored.
+    #[serde(flatten)]
+    pub snapshot: Snapshot,
+    /// The number of files.
+    pub files: u64,
+    /// Their size in bytes.
+    pub size: u64,
+}
