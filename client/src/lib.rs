@@ -10,6 +10,9 @@ mod filters;
 mod request;
 mod response;
 
+pub mod networks;
+pub mod nodes;
+pub mod secrets;
 pub mod services;
 
 use http::Method;

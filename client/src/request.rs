@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 
+use bollard_stubs::models::ObjectVersion;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use http::{Method, StatusCode, header};
@@ -89,6 +90,11 @@ impl<'a> Request<'a> {
     /// Adds the parameter `filters`.
     pub fn filters(self, filters: &Filters) -> Self {
         self.query_json("filters", filters)
+    }
+
+    /// Adds the parameter `version`, with which the node refuses an update of an object that has changed since it was read.
+    pub fn version(self, version: Option<&ObjectVersion>) -> Self {
+        self.query("version", version.and_then(|version| version.index).unwrap_or(0))
     }
 
     /// Adds a header.

@@ -1,0 +1,161 @@
+//! The nodes of the swarm.
+
+use bollard_stubs::models::{
+    Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
+    TlsInfo,
+};
+use serde_json::Value;
+
+use crate::{Client, Filters, Result, escape};
+
+/// The calls for nodes. A `node` is a host name, an id, a prefix of an id, or `self`.
+#[derive(Debug, Clone, Copy)]
+pub struct Nodes<'a>(&'a Client);
+
+impl Client {
+    /// The calls for nodes.
+    pub fn nodes(&self) -> Nodes<'_> {
+        Nodes(self)
+    }
+}
+
+impl Nodes<'_> {
+    /// Lists nodes.
+    pub async fn list(self, filters: &Filters) -> Result<Vec<Node>> {
+        self.0.get("/nodes").filters(filters).json().await
+    }
+
+    /// Reads a node.
+    pub async fn get(self, node: &str) -> Result<Node> {
+        self.0.get(path(node)).json().await
+    }
+
+    /// Reads a node as the manager sends it.
+    pub async fn inspect(self, node: &str) -> Result<Value> {
+        self.0.get(path(node)).json().await
+    }
+
+    /// Replaces the spec of a node. Fails if the node has changed since `current` was read.
+    pub async fn update(self, current: &Node, spec: &NodeSpec) -> Result<()> {
+        let request = self.0.post(format!("{}/update", path(current.id())));
+        request.version(current.version.as_ref()).body(spec).done().await
+    }
+
+    /// Removes a node. `force`: also if it is not down.
+    pub async fn remove(self, node: &str, force: bool) -> Result<()> {
+        self.0.delete(path(node)).query("force", force).done().await
+    }
+}
+
+fn path(node: &str) -> String {
+    format!("/nodes/{}", escape(node))
+}
+
+/// A problem of a node that its state does not show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeProblem {
+    /// Its heartbeats are late, but its daemon is there.
+    Slow,
+    /// It can't connect, because its certificate has expired.
+    CertificateExpired,
+    /// Its clock differs from those of the managers.
+    ClockDiffers,
+}
+
+impl NodeProblem {
+    /// Docker's format of a node has no field for the problem, and managers store only the message.
+    fn of_message(message: &str) -> Option<Self> {
+        const PREFIXES: [(&str, NodeProblem); 3] = [
+            ("slow", NodeProblem::Slow),
+            ("its certificate expired", NodeProblem::CertificateExpired),
+            ("its clock", NodeProblem::ClockDiffers),
+        ];
+        PREFIXES.into_iter().find(|(prefix, _)| message.starts_with(prefix)).map(|(_, problem)| problem)
+    }
+}
+
+/// Reads the optional members of a node. A missing text is empty.
+pub trait NodeExt {
+    /// The id.
+    fn id(&self) -> &str;
+    /// The host name. Empty until the node has connected.
+    fn hostname(&self) -> &str;
+    /// The role that the node should have.
+    fn role(&self) -> Role;
+    /// Whether the node accepts tasks.
+    fn availability(&self) -> Availability;
+    /// The state as the managers see it.
+    fn state(&self) -> NodeState;
+    /// Explains the state.
+    fn message(&self) -> &str;
+    /// The problem that the message describes.
+    fn problem(&self) -> Option<NodeProblem>;
+    /// The address from which the node connects to managers.
+    fn address(&self) -> &str;
+    /// The version of the node's program.
+    fn engine_version(&self) -> &str;
+    /// The root certificate that the node trusts, and the issuer of its own certificate.
+    fn tls(&self) -> Option<&TlsInfo>;
+    /// Whether the node is the leader of the managers.
+    fn is_leader(&self) -> bool;
+    /// Whether the leader reaches this manager. `None` for a worker.
+    fn reachability(&self) -> Option<Reachability>;
+    /// `host:port` of a manager. `None` for a worker.
+    fn manager_address(&self) -> Option<&str>;
+}
+
+impl NodeExt for Node {
+    fn id(&self) -> &str {
+        self.id.as_deref().unwrap_or_default()
+    }
+
+    fn hostname(&self) -> &str {
+        self.description.as_ref().and_then(|description| description.hostname.as_deref()).unwrap_or_default()
+    }
+
+    fn role(&self) -> Role {
+        self.spec.as_ref().and_then(|spec| spec.role).unwrap_or(Role::WORKER)
+    }
+
+    fn availability(&self) -> Availability {
+        self.spec.as_ref().and_then(|spec| spec.availability).unwrap_or(Availability::ACTIVE)
+    }
+
+    fn state(&self) -> NodeState {
+        self.status.as_ref().and_then(|status| status.state).unwrap_or(NodeState::UNKNOWN)
+    }
+
+    fn message(&self) -> &str {
+        self.status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or_default()
+    }
+
+    fn problem(&self) -> Option<NodeProblem> {
+        NodeProblem::of_message(self.message())
+    }
+
+    fn address(&self) -> &str {
+        self.status.as_ref().and_then(|status| status.addr.as_deref()).unwrap_or_default()
+    }
+
+    fn engine_version(&self) -> &str {
+        let engine = self.description.as_ref().and_then(|description| description.engine.as_ref());
+        engine.and_then(|engine| engine.engine_version.as_deref()).unwrap_or_default()
+    }
+
+    fn tls(&self) -> Option<&TlsInfo> {
+        let tls = self.description.as_ref()?.tls_info.as_ref()?;
+        tls.trust_root.as_ref().is_some_and(|root| !root.is_empty()).then_some(tls)
+    }
+
+    fn is_leader(&self) -> bool {
+        self.manager_status.as_ref().is_some_and(|manager| manager.leader == Some(true))
+    }
+
+    fn reachability(&self) -> Option<Reachability> {
+        self.manager_status.as_ref()?.reachability
+    }
+
+    fn manager_address(&self) -> Option<&str> {
+        self.manager_status.as_ref()?.addr.as_deref().filter(|address| !address.is_empty())
+    }
+}

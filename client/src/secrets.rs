@@ -1,0 +1,107 @@
+//! Secrets and configs. They have the same calls, and a config is a [`Secret`] without a driver whose data can be read.
+
+use std::fmt;
+
+use bollard_stubs::models::{IdResponse, Secret, SecretSpec};
+use serde_json::Value;
+
+use crate::{Client, Filters, Result, escape};
+
+/// Whether the calls are for secrets or for configs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SecretKind {
+    /// Its data is never returned.
+    Secret,
+    /// Its data is part of its spec.
+    Config,
+}
+
+impl fmt::Display for SecretKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        })
+    }
+}
+
+/// The calls for secrets or for configs. A `name` can also be an id or a prefix of an id.
+#[derive(Debug, Clone, Copy)]
+pub struct Secrets<'a> {
+    client: &'a Client,
+    kind: SecretKind,
+}
+
+impl Client {
+    /// The calls for secrets.
+    pub fn secrets(&self) -> Secrets<'_> {
+        Secrets { client: self, kind: SecretKind::Secret }
+    }
+
+    /// The calls for configs.
+    pub fn configs(&self) -> Secrets<'_> {
+        Secrets { client: self, kind: SecretKind::Config }
+    }
+}
+
+impl Secrets<'_> {
+    /// The kind of the objects.
+    pub fn kind(self) -> SecretKind {
+        self.kind
+    }
+
+    /// Lists the objects.
+    pub async fn list(self, filters: &Filters) -> Result<Vec<Secret>> {
+        self.client.get(format!("/{}s", self.kind)).filters(filters).json().await
+    }
+
+    /// Reads an object.
+    pub async fn get(self, name: &str) -> Result<Secret> {
+        self.client.get(self.path(name)).json().await
+    }
+
+    /// Reads an object as the node sends it.
+    pub async fn inspect(self, name: &str) -> Result<Value> {
+        self.client.get(self.path(name)).json().await
+    }
+
+    /// Creates an object. Returns its id.
+    pub async fn create(self, spec: &SecretSpec) -> Result<String> {
+        let created: IdResponse = self.client.post(self.path("create")).body(spec).json().await?;
+        Ok(created.id)
+    }
+
+    /// Replaces the spec of an object, and updates the services that use it. Fails if the object has changed since `current`
+    /// was read.
+    pub async fn update(self, current: &Secret, spec: &SecretSpec) -> Result<()> {
+        let request = self.client.post(format!("{}/update", self.path(current.id())));
+        request.version(current.version.as_ref()).body(spec).done().await
+    }
+
+    /// Removes an object.
+    pub async fn remove(self, name: &str) -> Result<()> {
+        self.client.delete(self.path(name)).done().await
+    }
+
+    fn path(self, name: &str) -> String {
+        format!("/{}s/{}", self.kind, escape(name))
+    }
+}
+
+/// Reads the optional members of a secret or config. A missing text is empty.
+pub trait SecretExt {
+    /// The id.
+    fn id(&self) -> &str;
+    /// The name.
+    fn name(&self) -> &str;
+}
+
+impl SecretExt for Secret {
+    fn id(&self) -> &str {
+        self.id.as_deref().unwrap_or_default()
+    }
+
+    fn name(&self) -> &str {
+        self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
+    }
+}
