@@ -27,6 +27,11 @@ impl Filters {
         Self::default().with(name, value)
     }
 
+    /// The filter with which a manager passes a request on to another node. Without a node, there is no condition.
+    pub fn of_node(node: Option<&str>) -> Self {
+        node.map(|node| Self::by("node", node)).unwrap_or_default()
+    }
+
     /// Adds a condition.
     pub fn with(mut self, name: &str, value: impl Into<String>) -> Self {
         self.0.entry(name.to_owned()).or_default().push(value.into());

@@ -10,10 +10,14 @@ mod filters;
 mod request;
 mod response;
 
+pub mod backups;
 pub mod networks;
 pub mod nodes;
+pub mod program;
 pub mod secrets;
 pub mod services;
+pub mod swarm;
+pub mod volumes;
 
 use http::Method;
 

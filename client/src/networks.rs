@@ -1,8 +1,8 @@
 //! Networks of the swarm and of one node.
 
-use bollard_stubs::models::{Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
 use serde::Serialize;
 use serde_json::Value;
+use skep_model::docker::{Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
 
 use crate::{Client, Filters, Result, escape};
 
@@ -38,7 +38,7 @@ impl Networks<'_> {
         self.0.post("/networks/create").body(request).json().await
     }
 
-    /// Connects a container to a network. `settings` has the format of [`bollard_stubs::models::EndpointSettings`].
+    /// Connects a container to a network. `settings` has the format of [`skep_model::docker::EndpointSettings`].
     pub async fn connect(self, network: &str, container: &str, settings: &impl Serialize) -> Result<()> {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]

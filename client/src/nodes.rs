@@ -1,10 +1,10 @@
 //! The nodes of the swarm.
 
-use bollard_stubs::models::{
+use serde_json::Value;
+use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
     TlsInfo,
 };
-use serde_json::Value;
 
 use crate::{Client, Filters, Result, escape};
 

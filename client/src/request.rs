@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::io;
 
-use bollard_stubs::models::ObjectVersion;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use http::{Method, StatusCode, header};
@@ -15,6 +14,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skep_model::docker::ObjectVersion;
 
 use crate::{ByteStream, Client, Error, Filters, Messages, Response, Result};
 

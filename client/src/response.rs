@@ -94,6 +94,11 @@ impl Response {
         self.http.headers()
     }
 
+    /// The size of the body in bytes, if the node has announced it.
+    pub fn size(&self) -> Option<u64> {
+        self.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+    }
+
     /// Decodes the body. An empty body counts as `null`.
     pub async fn json<T: DeserializeOwned>(self) -> Result<T> {
         let (host, path) = (self.host.clone(), self.path.clone());

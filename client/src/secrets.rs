@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use bollard_stubs::models::{IdResponse, Secret, SecretSpec};
 use serde_json::Value;
+use skep_model::docker::{IdResponse, Secret, SecretSpec};
 
 use crate::{Client, Filters, Result, escape};
 

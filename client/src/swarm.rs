@@ -1,0 +1,152 @@
+//! The swarm: the membership of the node, the settings and keys, and backups of the whole state.
+
+use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
+use skep_model::import::{ImportRequest, Imported};
+use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, UnlockKey};
+
+use crate::{Client, Request, Response, Result};
+
+/// The calls for the swarm.
+#[derive(Debug, Clone, Copy)]
+pub struct Swarm<'a>(&'a Client);
+
+/// A credential of the swarm that can be replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// The token with which workers join.
+    WorkerToken,
+    /// The token with which managers join.
+    ManagerToken,
+    /// The key that unlocks managers.
+    UnlockKey,
+}
+
+impl Client {
+    /// The calls for the swarm.
+    pub fn swarm(&self) -> Swarm<'_> {
+        Swarm(self)
+    }
+}
+
+impl<'a> Swarm<'a> {
+    /// Reads the swarm, with its join tokens.
+    pub async fn get(self) -> Result<docker::Swarm> {
+        self.0.get("/swarm").json().await
+    }
+
+    /// Reads what the node knows about its own membership. Any node answers, also outside of a swarm.
+    pub async fn membership(self) -> Result<SwarmInfo> {
+        #[derive(serde::Deserialize)]
+        struct Info {
+            #[serde(rename = "Swarm", default)]
+            swarm: SwarmInfo,
+        }
+        Ok(self.0.get("/info").json::<Info>().await?.swarm)
+    }
+
+    /// Creates a swarm. Returns the id of the node.
+    pub async fn init(self, request: &InitRequest) -> Result<String> {
+        self.0.post("/swarm/init").body(request).json().await
+    }
+
+    /// Creates a swarm with the objects of another one.
+    pub async fn import(self, request: &ImportRequest) -> Result<Imported> {
+        self.0.post("/swarm/import").body(request).json().await
+    }
+
+    /// Joins a swarm.
+    pub async fn join(self, request: &JoinRequest) -> Result<()> {
+        self.0.post("/swarm/join").body(request).done().await
+    }
+
+    /// Leaves the swarm. `force`: also as a manager.
+    pub async fn leave(self, force: bool) -> Result<()> {
+        self.0.post("/swarm/leave").query("force", force).done().await
+    }
+
+    /// Gives up the state of this manager, which becomes a worker of the swarm that has replaced its own.
+    pub async fn follow(self) -> Result<()> {
+        self.0.post("/swarm/follow").done().await
+    }
+
+    /// Replaces the settings. Fails if the swarm has changed since `current` was read.
+    pub async fn update(self, current: &docker::Swarm, spec: &SwarmSpec) -> Result<()> {
+        self.start_update(current).body(spec).done().await
+    }
+
+    /// Replaces a credential by a new random one.
+    pub async fn rotate(self, credential: Credential) -> Result<()> {
+        let parameter = match credential {
+            Credential::WorkerToken => "rotateWorkerToken",
+            Credential::ManagerToken => "rotateManagerToken",
+            Credential::UnlockKey => "rotateManagerUnlockKey",
+        };
+        let current = self.get().await?;
+        self.start_update(&current).query(parameter, true).body(&current.spec).done().await
+    }
+
+    fn start_update(self, current: &docker::Swarm) -> Request<'a> {
+        self.0.post("/swarm/update").version(current.version.as_ref())
+    }
+
+    /// The key that unlocks managers. `None`: they are not locked.
+    pub async fn unlock_key(self) -> Result<Option<String>> {
+        let UnlockKey { unlock_key } = self.0.get("/swarm/unlockkey").json().await?;
+        Ok(Some(unlock_key).filter(|key| !key.is_empty()))
+    }
+
+    /// Unlocks this manager.
+    pub async fn unlock(self, key: &str) -> Result<()> {
+        self.0.post("/swarm/unlock").body(&UnlockKey { unlock_key: key.to_owned() }).done().await
+    }
+
+    /// Requests the whole state of the swarm. The body of the response has all keys and secrets, and is not encrypted.
+    pub async fn backup(self) -> Result<Response> {
+        self.0.post("/swarm/backup").send().await
+    }
+
+    /// Creates a swarm from the state that [`Swarm::backup`] has returned.
+    pub async fn restore(self, query: &RestoreQuery, state: Vec<u8>) -> Result<Restored> {
+        self.0.post("/swarm/restore").params(query).binary(state).json().await
+    }
+}
+
+/// Reads the optional members of the swarm. A missing text is empty.
+pub trait SwarmExt {
+    /// The token with which nodes of this role join.
+    fn join_token(&self, role: Role) -> &str;
+    /// The root certificates that nodes trust, in PEM.
+    fn trust_root(&self) -> &str;
+}
+
+impl SwarmExt for docker::Swarm {
+    fn join_token(&self, role: Role) -> &str {
+        let token = self.join_tokens.as_ref().and_then(|tokens| match role {
+            Role::MANAGER => tokens.manager.as_deref(),
+            Role::WORKER | Role::EMPTY => tokens.worker.as_deref(),
+        });
+        token.unwrap_or_default()
+    }
+
+    fn trust_root(&self) -> &str {
+        self.tls_info.as_ref().and_then(|tls| tls.trust_root.as_deref()).unwrap_or_default()
+    }
+}
+
+/// Reads the optional members of a node's membership.
+pub trait MembershipExt {
+    /// Whether the node belongs to a swarm, even if it is locked or has no connection.
+    fn is_member(&self) -> bool;
+    /// The id of the node. `None` outside of a swarm.
+    fn node_id(&self) -> Option<&str>;
+}
+
+impl MembershipExt for SwarmInfo {
+    fn is_member(&self) -> bool {
+        !matches!(self.local_node_state, None | Some(LocalNodeState::EMPTY | LocalNodeState::INACTIVE))
+    }
+
+    fn node_id(&self) -> Option<&str> {
+        self.node_id.as_deref().filter(|id| !id.is_empty())
+    }
+}
