@@ -1,212 +1,26 @@
 //! `skep`: the command line. It sends requests to a node's Engine API and prints the responses; `skep daemon` runs a node.
-//! Each module implements one group of commands.
 #![forbid(unsafe_code)]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
 
 mod client;
+mod command_line;
 mod commands;
+mod completion;
 mod flags;
+#[cfg(test)]
+mod reference;
 mod streams;
 mod ui;
 mod user_config;
 mod value;
 
-use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use clap::builder::ValueRange;
-use clap::error::ErrorKind;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use skep_client::Client;
 
-use skep_client::{Certificates, Client, NodeAddress};
-
-/// Exit code for an invalid command line, the same as Docker's.
-const USAGE_ERROR: u8 = 125;
-
-/// A swarm of containers in one binary
-#[derive(Parser)]
-#[command(name = "skep", version = skep_daemon::version().to_string(), disable_help_subcommand = true, max_term_width = 120)]
-struct Cli {
-    #[command(flatten)]
-    node: NodeArgs,
-    #[command(subcommand)]
-    command: Command,
-}
-
-/// Flags that select the node.
-#[derive(Debug, clap::Args)]
-struct NodeArgs {
-    /// Node to connect to: unix:///path, tcp://host:port or ssh://user@host [env: SKEP_HOST, DOCKER_HOST]
-    #[arg(short = 'H', long, value_name = "HOST", conflicts_with = "context")]
-    host: Option<String>,
-    /// Name of the context to use [env: DOCKER_CONTEXT]
-    #[arg(short, long)]
-    context: Option<String>,
-    /// Use TLS and verify the node [env: DOCKER_TLS_VERIFY]
-    #[arg(long)]
-    tlsverify: bool,
-    /// Trust certificates signed only by this CA [default: ca.pem in DOCKER_CERT_PATH or ~/.docker]
-    #[arg(long, value_name = "FILE")]
-    tlscacert: Option<PathBuf>,
-    /// Path to TLS certificate file [default: cert.pem there]
-    #[arg(long, value_name = "FILE")]
-    tlscert: Option<PathBuf>,
-    /// Path to TLS key file [default: key.pem there]
-    #[arg(long, value_name = "FILE")]
-    tlskey: Option<PathBuf>,
-}
-
-impl NodeArgs {
-    /// The node's address, from the flags, the environment or the current context.
-    fn address(self) -> Result<NodeAddress> {
-        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let host =
-            self.host.or_else(|| if self.context.is_some() { None } else { commands::context::host_of_environment() });
-        let Some(host) = host else { return commands::context::address(self.context.as_deref()) };
-        let certificates = if self.tlsverify || set("DOCKER_TLS_VERIFY").is_some() {
-            let directory = set("DOCKER_CERT_PATH").map_or_else(user_config::directory, |path| Ok(path.into()))?;
-            let default = Certificates::in_directory(&directory);
-            Some(Certificates {
-                authority: self.tlscacert.unwrap_or(default.authority),
-                certificate: self.tlscert.unwrap_or(default.certificate),
-                key: self.tlskey.unwrap_or(default.key),
-            })
-        } else {
-            None
-        };
-        Ok(NodeAddress::parse(&host, certificates)?)
-    }
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// Manage the swarm
-    #[command(subcommand)]
-    Swarm(commands::swarm::Command),
-    /// Manage swarm nodes
-    #[command(subcommand)]
-    Node(commands::node::Command),
-    /// Manage swarm services
-    #[command(subcommand)]
-    Service(Box<commands::service::Command>),
-    /// Deploy Compose files as stacks
-    #[command(subcommand)]
-    Stack(commands::stack::Command),
-    /// Show what is not healthy in the cluster, or the state of one object
-    Status {
-        /// List all problems, instead of those that fit in ten lines
-        #[arg(short, long)]
-        all: bool,
-        /// Node, service, stack, task or network
-        name: Option<String>,
-    },
-    /// Show the tasks of the swarm
-    #[command(subcommand)]
-    Task(commands::task::Command),
-    /// Manage networks
-    #[command(subcommand)]
-    Network(commands::network::Command),
-    /// Manage images
-    #[command(subcommand)]
-    Image(commands::image::Command),
-    /// Build an image from a Dockerfile
-    Build(Box<commands::build::Args>),
-    /// Manage the containers of this node
-    #[command(subcommand)]
-    Container(commands::container::Command),
-    /// Create, run and change containers
-    #[command(flatten)]
-    Lifecycle(commands::container::lifecycle::Command),
-    /// Manage volumes
-    #[command(subcommand)]
-    Volume(commands::volume::Command),
-    /// Manage swarm secrets
-    #[command(subcommand)]
-    Secret(commands::secret::Command),
-    /// Manage swarm configs
-    #[command(subcommand)]
-    Config(commands::secret::Command),
-    #[command(subcommand)]
-    Context(commands::context::Command),
-    #[command(subcommand)]
-    System(commands::system::Command),
-    /// Display system-wide information
-    Info(commands::system::FormatArgs),
-    /// Show the version of client and daemon
-    Version(commands::system::FormatArgs),
-    /// Get real time events from the node and, on a manager, from the swarm
-    Events(commands::system::EventsArgs),
-    /// Take over the swarm, images, volumes and containers of Docker's engine on this machine
-    Migrate(Box<commands::migrate::Args>),
-    /// Run a node
-    Daemon(commands::daemon::Args),
-    /// Check whether this machine can be a node
-    Doctor(commands::doctor::Args),
-    /// Run test clusters with several nodes on this machine
-    #[command(subcommand)]
-    Lab(commands::lab::Args),
-    /// Replace the program of all nodes, one after the other
-    Upgrade(commands::upgrade::Args),
-    /// Write the completion script for a shell
-    Completion {
-        /// The shell
-        shell: clap_complete::Shell,
-    },
-    /// Write the manual pages into a directory; used for packages
-    #[command(hide = true)]
-    Manual {
-        /// An existing directory
-        directory: PathBuf,
-    },
-    /// End the containers and networks that a stopped daemon has left; used when Skep is removed
-    #[command(hide = true)]
-    Halt(commands::daemon::Args),
-    /// List containers
-    #[command(hide = true)]
-    Ps(commands::container::LsArgs),
-    #[command(flatten)]
-    ImageShort(commands::image::Short),
-    /// Remove one or more images
-    #[command(hide = true)]
-    Rmi(commands::image::RmArgs),
-    /// Display detailed information on objects of any kind
-    Inspect(commands::system::InspectArgs),
-    /// List images
-    #[command(hide = true)]
-    Images(commands::image::LsArgs),
-    /// Fetch the logs of a container
-    #[command(hide = true)]
-    Logs(commands::container::LogsArgs),
-    /// Load images from an archive
-    #[command(hide = true)]
-    Load(commands::image::LoadArgs),
-    /// Download an image from a registry
-    Pull(commands::image::registry::PullArgs),
-    /// Upload an image to a registry
-    Push(commands::image::registry::PushArgs),
-    /// Log in to a registry
-    Login(commands::image::registry::LoginArgs),
-    /// Log out from a registry
-    Logout {
-        /// Registry; without one, Docker Hub
-        #[arg(default_value = "docker.io")]
-        server: String,
-    },
-    /// Search Docker Hub for images
-    Search(commands::image::registry::SearchArgs),
-    /// Supervise one container; used by the daemon
-    #[command(hide = true)]
-    Shim,
-    /// Encrypt what nodes send to each other; used by the daemon
-    #[command(hide = true)]
-    Tunnel {
-        /// Directory of the tunnel
-        directory: std::path::PathBuf,
-    },
-}
+use command_line::{Cli, Command};
 
 fn main() -> ExitCode {
     // Handle `shim` first: this process must stay single-threaded and small.
@@ -235,21 +49,12 @@ fn main() -> ExitCode {
             }
         };
     }
-    let cli = match command_line(std::env::args_os()) {
+    completion::answer_shell();
+    let cli = match command_line::parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(error) => {
-            let code = if error.use_stderr() { USAGE_ERROR } else { 0 };
-            match ui::missing::hint(&error, &arguments) {
-                Some(error) => ui::output::note(format!("Error: {error}")),
-                None if error.kind() == ErrorKind::ValueValidation => {
-                    let text = error.to_string().replace("invalid digit found in string", "give a whole number");
-                    ui::output::note(text.trim_end());
-                }
-                None => drop(error.print()),
-            }
-            return ExitCode::from(code);
-        }
+        Err(error) => return command_line::explain(&error, &arguments),
     };
+    ui::style::init(cli.color);
     match run(cli) {
         Ok(code) => code,
         Err(error) if broken_pipe(&error) => ExitCode::from(141),
@@ -276,14 +81,9 @@ fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
         Command::Daemon(args) => commands::daemon::run(args),
         Command::Lab(args) => commands::lab::run(args),
-        Command::Completion { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut script);
-            ui::output::raw(&script)?;
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Completion { shell } => completion::print_script(shell).map(|()| ExitCode::SUCCESS),
         Command::Manual { directory } => {
-            clap_mangen::generate_to(Cli::command(), &directory)
+            clap_mangen::generate_to(command_line::definition(), &directory)
                 .with_context(|| format!("the manual pages can't be written to {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)
         }
@@ -340,79 +140,4 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Shim | Command::Tunnel { .. } => {}
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Parses the command line.
-fn command_line<T: Into<OsString> + Clone>(args: impl IntoIterator<Item = T>) -> Result<Cli, clap::Error> {
-    let mut command = allow_hyphen_values(Cli::command());
-    let matches = command.try_get_matches_from_mut(args)?;
-    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
-}
-
-/// Allows option values to start with a hyphen, so that `--replicas -1` fails with "invalid value" and not with "unexpected
-/// argument".
-fn allow_hyphen_values(command: clap::Command) -> clap::Command {
-    let command = command.mut_args(|arg| {
-        let one = arg.get_num_args().is_none_or(|values| values == ValueRange::SINGLE);
-        let is_option = arg.get_action().takes_values() && !arg.is_positional();
-        if one && is_option { arg.allow_hyphen_values(true) } else { arg }
-    });
-    let names: Vec<String> = command.get_subcommands().map(|command| command.get_name().to_owned()).collect();
-    names.into_iter().fold(command, |command, name| command.mut_subcommand(name, allow_hyphen_values))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_option_value_may_start_with_a_hyphen() {
-        for (line, said) in [
-            ("skep service create --replicas -1 whoami", "invalid value '-1' for '--replicas"),
-            ("skep service create --nothing -1 whoami", "unexpected argument '--nothing'"),
-            ("skep service create -1 whoami", "unexpected argument '-1'"),
-        ] {
-            let error = command_line(line.split(' ')).map(|_| ()).map_err(|error| error.to_string());
-            assert!(error.as_ref().is_err_and(|error| error.contains(said)), "{line}: {error:?}");
-        }
-        for line in ["skep service create --env -a=-b --publish -1:80 whoami -c x", "skep service logs --tail -1 web"] {
-            assert!(command_line(line.split(' ')).is_ok(), "{line}");
-        }
-    }
-
-    #[test]
-    fn commands_that_skep_lacks_are_answered_with_an_alternative() {
-        for (line, part) in [
-            ("skep compose up", Some("skep stack deploy")),
-            ("skep sevrice ls", None),
-            ("skep lab start n1", None),
-            ("skep service ls --nothing", None),
-        ] {
-            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let hint = command_line(&words).err().and_then(|error| ui::missing::hint(&error, &words));
-            assert_eq!(hint.is_some(), part.is_some(), "{line}: {hint:?}");
-            assert!(
-                part.is_none_or(|part| hint.as_ref().is_some_and(|hint| hint.hint.contains(part))),
-                "{line}: {hint:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn arguments_after_the_image_belong_to_the_container() {
-        for line in
-            ["whoami --name x --replicas 3", "whoami --host 0.0.0.0", "whoami -d", "whoami -- sh", "whoami sh -c --env"]
-        {
-            let words = format!("skep service create --name own {line}");
-            let parsed = command_line(words.split(' ')).map(|cli| format!("{:?}", cli.command)).unwrap_or_default();
-            let args: Vec<&str> = line.split(' ').collect();
-            assert!(parsed.contains(&format!("image_and_args: {args:?}")), "{line}: {parsed}");
-            assert!(parsed.contains("name: \"own\""), "{line}: {parsed}");
-        }
-    }
-
-    #[test]
-    fn the_command_definition_is_valid() {
-        Cli::command().debug_assert();
-    }
 }

@@ -49,8 +49,22 @@ impl Node {
         self.args(&line.split_whitespace().collect::<Vec<_>>()).await
     }
 
+    /// What bash offers for the last word of a line.
+    async fn complete(&self, line: &str) -> Vec<String> {
+        let words: Vec<&str> = ["--", "skep"].into_iter().chain(line.split(' ')).collect();
+        let index = (words.len() - 2).to_string();
+        let seen = self.run(&words, &[("SKEP_COMPLETE", "bash"), ("_CLAP_COMPLETE_INDEX", &index)]).await;
+        assert_eq!((seen.code, seen.err.as_str()), (0, ""), "{line}");
+        seen.out.lines().map(str::to_owned).collect()
+    }
+
     async fn args(&self, args: &[&str]) -> CommandOutput {
+        self.run(args, &[]).await
+    }
+
+    async fn run(&self, args: &[&str], variables: &[(&str, &str)]) -> CommandOutput {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_skep"));
+        command.envs(variables.iter().copied());
         command.args(args).env_remove("SKEP_HOST").env("DOCKER_HOST", &self.host);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(DEADLINE, command.output()).await;
@@ -250,7 +264,39 @@ async fn tasks_of_the_swarm_are_listed_inspected_and_logged() {
     let prefix = first(shared.expect("two ids with one first character"));
     node.fails(&format!("task inspect {prefix}"), &format!("task {prefix} is ambiguous")).await;
     node.fails(&format!("task logs {prefix}"), &format!("task {prefix} is ambiguous")).await;
-    assert!(node.ok("completion bash").await.contains("skep__subcmd__task__subcmd__logs"), "no completions");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shell_completes_commands_and_names() {
+    let node = Node::start();
+    assert!(node.ok("completion bash").await.contains("SKEP_COMPLETE=\"bash\""));
+    assert_eq!(node.complete("task lo").await, ["logs"]);
+    assert_eq!(node.complete("service rm w").await, [""; 0], "an error of the node is not shown");
+    node.ok("swarm init").await;
+    node.ok("service create -d --name web busybox").await;
+    node.ok("service create -d --name shop_db --label com.docker.stack.namespace=shop busybox").await;
+    for (line, names) in [
+        ("service rm shop_db w", &["web"][..]),
+        ("service logs w", &["web"]),
+        ("service scale w", &["web="]),
+        ("node drain f", &["fake"]),
+        ("stack ps s", &["shop"]),
+        ("status s", &["shop", "shop_db"]),
+        ("-H unix:///nowhere/at/all.sock service rm w", &[]),
+    ] {
+        assert_eq!(node.complete(line).await, names, "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipe_has_colours_only_on_request() {
+    let node = Node::start();
+    assert!(node.skep("node ls --color always").await.err.starts_with("\x1b[1m\x1b[31mError:\x1b[0m This node"));
+    node.ok("swarm init").await;
+    assert!(node.ok("--color always node ls").await.contains("\x1b[32mReady\x1b[0m"));
+    for line in ["node ls", "node ls --color always --format table", "node ls --color always -q", "--help"] {
+        assert!(!node.ok(line).await.contains('\x1b'), "{line}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@ pub(crate) mod bars;
 pub(crate) mod changes;
 pub(crate) mod download;
 pub(crate) mod failure;
+pub(crate) mod help;
 pub(crate) mod human;
 pub(crate) mod logs;
 pub(crate) mod missing;

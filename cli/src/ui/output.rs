@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::ui::style::Tone;
 use crate::ui::template::Template;
 
 /// Fields that the API may leave out when they are empty.
@@ -65,10 +66,17 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<()> {
     out.write_all(bytes).and_then(|()| out.flush()).context("standard output")
 }
 
-/// Prints a message on standard error.
+/// Prints a message on standard error. A label such as `Error:` at the start of a line has a colour.
 pub(crate) fn note(text: impl AsRef<str>) {
+    let painted = |line: &str| match line.split_once(' ') {
+        Some((label @ "Error:", rest)) => format!("{} {rest}", Tone::Error.paint_stderr(label)),
+        Some((label @ "Hint:", rest)) => format!("{} {rest}", Tone::Hint.paint_stderr(label)),
+        Some((label @ ("Warning:" | "WARNING:"), rest)) => format!("{} {rest}", Tone::Warning.paint_stderr(label)),
+        _ => line.to_owned(),
+    };
+    let text: String = text.as_ref().split_inclusive('\n').map(painted).collect();
     // Ignored: there is no other place to report an error.
-    let _ = writeln!(std::io::stderr().lock(), "{}", text.as_ref());
+    let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
 impl List {

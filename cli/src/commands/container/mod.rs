@@ -11,7 +11,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::container::lifecycle::{Command as Lifecycle};
+use crate::commands::container::lifecycle::Command as Lifecycle;
 use crate::commands::network::confirmed;
 use crate::streams::{Sink, read};
 use crate::ui::human;

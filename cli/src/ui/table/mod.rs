@@ -4,6 +4,8 @@
 //! serialized names.
 
 mod layout;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -14,6 +16,8 @@ use serde_json::Value;
 use crate::ui::output::{self, ListArgs, line, raw};
 use crate::ui::style::Tone;
 use crate::ui::template::Template;
+
+pub(super) use layout::plain;
 
 /// Which columns remain if the terminal is too narrow for all. Among equals, those on the left remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -192,5 +196,3 @@ fn cells<'a>(row: &impl Serialize, columns: impl IntoIterator<Item = &'a Column>
     };
     columns.into_iter().map(cell).collect()
 }
-
-pub(super) use layout::plain;

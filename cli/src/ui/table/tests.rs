@@ -1,0 +1,81 @@
+//! Tests of tables on terminals, in pipes and with `--format`.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    #[serde(rename = "ID")]
+    id: &'static str,
+    name: &'static str,
+    image: &'static str,
+    ports: &'static str,
+    labels: Labels,
+}
+
+const COLUMNS: [Column; 5] = [
+    Column::new("ID", "ID").priority(Priority::Low),
+    Column::new("Name", "NAME").priority(Priority::Essential),
+    Column::new("Image", "IMAGE").shortens_to(8),
+    Column::new("Ports", "PORTS"),
+    Column::new("Labels", "LABELS").hidden(),
+];
+
+fn rows(name: &'static str, ports: &'static str) -> [Row; 1] {
+    let labels = [("a", "1,b=3"), ("b", "2")].into_iter().collect();
+    [Row { id: "z24u6mnj4rjt", name, image: "library/nginx", ports, labels }]
+}
+
+#[test]
+fn a_narrow_terminal_drops_and_shortens_columns_by_priority() {
+    let rows = rows("web", "*:80->80/tcp");
+    let docker =
+        "ID             NAME      IMAGE           PORTS\nz24u6mnj4rjt   web       library/nginx   *:80->80/tcp\n";
+    for (width, expected) in [
+        (None, docker),
+        (Some(53), docker),
+        (Some(47), "ID            NAME  IMAGE          PORTS\nz24u6mnj4rjt  web   library/nginx  *:80->80/tcp\n"),
+        (Some(46), "NAME  IMAGE          PORTS\nweb   library/nginx  *:80->80/tcp\n"),
+        (Some(28), "NAME  IMAGE     PORTS\nweb   library…  *:80->80/tcp\n"),
+        (Some(27), "NAME  IMAGE\nweb   library/nginx\n"),
+        (Some(3), "NA…\nweb\n"),
+    ] {
+        assert_eq!(Table::new(&COLUMNS, &rows).render(width).unwrap(), expected, "{width:?}");
+    }
+}
+
+#[test]
+fn an_empty_column_is_dropped_first() {
+    let table = Table::new(&COLUMNS, &rows("web", "")).render(Some(35)).unwrap();
+    assert_eq!(table, "ID            NAME  IMAGE\nz24u6mnj4rjt  web   library/nginx\n");
+}
+
+#[test]
+fn no_line_is_wider_than_the_terminal() {
+    let rows = rows("日本語のサービス", "one\ttwo\nthree\x1b[2J");
+    for width in 1..100 {
+        let table = Table::new(&COLUMNS, &rows).render(Some(width)).unwrap();
+        assert!(table.lines().count() == 2 && !table.contains(['\t', '\x1b']), "{table}");
+        assert!(table.lines().all(|line| console::measure_text_width(line) <= width), "{width}: {table}");
+    }
+}
+
+#[test]
+fn formats_offer_all_fields() {
+    let rows = rows("web", "");
+    let json = r#"{"ID":"z24u6mnj4rjt","Image":"library/nginx","Labels":"a=1,b=3,b=2","Name":"web","Ports":""}"#;
+    for (format, expected) in [
+        ("json", json),
+        ("{{.ID}} {{.name | upper}}", "z24u6mnj4rjt WEB"),
+        (r"table {{.Name}}\t{{.Labels}}", "NAME      LABELS\nweb       a=1,b=3,b=2"),
+    ] {
+        assert_eq!(Table::new(&COLUMNS, &rows).labels(|row| &row.labels).format(format).unwrap().trim_end(), expected);
+    }
+}
+
+#[test]
+fn a_template_with_an_unknown_field_is_an_error_that_lists_the_known_ones() {
+    let error = Table::<Row>::new(&COLUMNS[..2], &[]).format("{{.Bogus}}").unwrap_err();
+    assert_eq!(error.to_string(), "template: there is no field \"Bogus\" in this list; it has ID, Name");
+}
