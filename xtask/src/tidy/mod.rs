@@ -2,6 +2,7 @@
 
 mod architecture;
 mod arrows;
+mod commands;
 mod docs;
 mod places;
 mod purity;
@@ -25,6 +26,7 @@ pub(crate) struct Findings {
 pub(crate) fn check(world: &World) -> Findings {
     let mut errors = Vec::new();
     errors.extend(arrows::check(world));
+    errors.extend(commands::check(world));
     errors.extend(purity::check(world));
     errors.extend(unsafety::check(world));
     errors.extend(docs::missing(world));
