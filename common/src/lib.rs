@@ -4,6 +4,7 @@
 pub mod callers;
 pub mod container;
 pub mod debounce;
+pub mod env_file;
 pub mod file;
 pub mod frames;
 mod hint;

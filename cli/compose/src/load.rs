@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use crate::env_file;
+use crate::env_file::{self, Syntax};
 use crate::error::{Error, Result};
 use crate::fields::text;
 use crate::merge::merge;
@@ -79,7 +79,7 @@ impl Loader<'_> {
                 Err(error) if file == &default && !matches!(error.kind(), FileTooLarge | TimedOut) => continue,
                 content => self.text(file, content)?,
             };
-            let parsed = env_file::parse(&content, &self.variables);
+            let parsed = env_file::parse(&content, Syntax::Compose, &self.variables);
             found.extend(parsed.map_err(|reason| Error::new(file.display().to_string(), reason))?);
         }
         for (name, value) in found {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 use skep_common::host_ips;
 
-use crate::env_file;
+use crate::env_file::{self, Syntax};
 use crate::error::{Error, Result};
 use crate::fields::{Fields, text};
 use crate::objects::Context;
@@ -196,7 +196,7 @@ impl Context<'_> {
             self.budget.spend_file(&path, content.as_bytes())?;
             let known =
                 Variables { values: self.variables.clone(), budget: self.budget.clone(), ..Variables::default() };
-            let parsed = if is_raw { Ok(env_file::parse_raw(&content)) } else { env_file::parse(&content, &known) };
+            let parsed = env_file::parse(&content, if is_raw { Syntax::Literal } else { Syntax::Compose }, &known);
             all.extend(parsed.map_err(|reason| Error::new(&path, reason))?);
             file.finish();
         }

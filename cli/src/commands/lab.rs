@@ -199,7 +199,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         Args::Link { lab, one, other, delay, loss, undo } => {
             let loss = loss.trim_end_matches('%').parse().ok().filter(|loss| (0.0..=100.0).contains(loss));
             let loss: f64 = loss.context("--loss is a percentage from 0 to 100, such as 0.5")?;
-            let delay = std::time::Duration::from_nanos(parse::duration(&delay)?.cast_unsigned());
+            let delay = parse::duration(&delay)?;
             let impairment = (!undo).then_some(Impairment { delay, loss });
             Lab::open(&lab.name)?.link(&one, &other, impairment)?;
         }

@@ -236,8 +236,8 @@ fn ipam(args: &Ipam) -> Result<Vec<Value>> {
         }
     }
     for (name, address) in parse::pairs(&args.aux_addresses) {
-        let at = position("--aux-address", address.as_str().unwrap_or_default())?;
-        configs[at]["AuxiliaryAddresses"][name] = address;
+        let at = position("--aux-address", &address)?;
+        configs[at]["AuxiliaryAddresses"][name] = address.into();
     }
     Ok(configs)
 }

@@ -1,7 +1,6 @@
 //! The flags of health checks, for containers and for services.
 
-use anyhow::Result;
-use serde_json::{Value, json};
+use skep_model::docker::HealthConfig;
 
 use crate::flags::parse;
 
@@ -32,22 +31,22 @@ pub(crate) struct HealthFlags {
 }
 
 impl HealthFlags {
-    /// The fields of the API's `Healthcheck` for the given flags.
-    pub(crate) fn fields(&self) -> Result<Vec<(&'static str, Value)>> {
-        let test = self.health_cmd.as_ref().map(|command| json!(["CMD-SHELL", command]));
-        let test = if self.no_healthcheck { Some(json!(["NONE"])) } else { test };
-        let mut fields: Vec<_> = test.map(|test| ("Test", test)).into_iter().collect();
-        for (name, time) in [
-            ("Interval", &self.health_interval),
-            ("Timeout", &self.health_timeout),
-            ("StartPeriod", &self.health_start_period),
-            ("StartInterval", &self.health_start_interval),
-        ] {
-            if let Some(time) = time {
-                fields.push((name, json!(parse::duration(time)?)));
-            }
+    /// Writes the given flags to a health check, and leaves its other fields as they are. Without flags, none is created.
+    pub(crate) fn apply(&self, check: &mut Option<HealthConfig>) -> Result<(), parse::Error> {
+        let old = check.clone().unwrap_or_default();
+        let time = |text: &Option<String>| text.as_deref().map(parse::nanoseconds).transpose();
+        let command = self.health_cmd.clone().map(|command| vec!["CMD-SHELL".to_owned(), command]);
+        let new = HealthConfig {
+            test: if self.no_healthcheck { Some(vec!["NONE".to_owned()]) } else { command.or(old.test) },
+            interval: time(&self.health_interval)?.or(old.interval),
+            timeout: time(&self.health_timeout)?.or(old.timeout),
+            start_period: time(&self.health_start_period)?.or(old.start_period),
+            start_interval: time(&self.health_start_interval)?.or(old.start_interval),
+            retries: self.health_retries.or(old.retries),
+        };
+        if new != HealthConfig::default() {
+            *check = Some(new);
         }
-        fields.extend(self.health_retries.map(|retries| ("Retries", json!(retries))));
-        Ok(fields)
+        Ok(())
     }
 }

@@ -6,6 +6,9 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use anyhow::Context as _;
+use skep_common::env_file::{self, Syntax};
+
 /// Maximum size in bytes of a Compose file, a Dockerfile, or a file with variables, keys or settings.
 const MAX_BYTES: u64 = 8 << 20;
 
@@ -30,6 +33,19 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 /// Like [`read`], for text.
 pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     String::from_utf8(read(path)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text"))
+}
+
+/// Reads the files of `--env-file`: `NAME=value`, or only a name, for each of their variables.
+pub(crate) fn read_env_files(files: &[impl AsRef<Path>]) -> anyhow::Result<Vec<String>> {
+    let mut env = Vec::new();
+    for file in files.iter().map(AsRef::as_ref) {
+        let text = read_text(file).with_context(|| format!("env file {} can't be read", file.display()))?;
+        env.extend(env_file::parse(&text, Syntax::Literal)?.into_iter().map(|variable| match variable.value {
+            Some(value) => format!("{}={value}", variable.name),
+            None => variable.name,
+        }));
+    }
+    Ok(env)
 }
 
 /// Reads a file that the user has not named, such as the `env_file` of a Compose file.

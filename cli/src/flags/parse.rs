@@ -1,290 +1,386 @@
-//! Parses values of flags: durations, times, sizes, CPUs, ports, comma-separated options.
+//! Parses values of flags into the types of the API: durations, times, sizes, CPUs, ports, mounts and other lists of options.
 
-use std::time::SystemTime;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::num::{ParseFloatError, ParseIntError};
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
 use skep_common::{host_ips, units};
-use skep_compose::NewPort;
+use skep_image::reference::Parts;
+use skep_model::docker::{
+    EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
+    Mount, MountType, NetworkAttachmentConfig, ResourcesUlimits, RestartPolicy, TaskSpecContainerSpecFile,
+    TaskSpecPlacementPreferences, TaskSpecPlacementSpread,
+};
 
-/// Parses a duration such as `1h30m`, `500ms` or `2.5s` into nanoseconds.
-pub(crate) fn duration(text: &str) -> Result<i64> {
+/// Why the value of a flag is refused. `text` is the whole value.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("invalid duration {0:?}: write it like 1h30m, 10s or 500ms")]
+    Duration(String),
+    #[error("invalid size {0:?}: write it like 64M or 1g")]
+    Size(String),
+    #[error("{0:?} is neither a time (RFC 3339 or Unix seconds) nor an age (10m)")]
+    Time(String),
+    #[error("invalid number of CPUs {0:?}: write it like 0.5")]
+    Cpus(String, #[source] ParseFloatError),
+    #[error("invalid number of CPUs {0:?}")]
+    CpusOutOfRange(String),
+    #[error("invalid port {0:?}: must be a number from 1 to 65535")]
+    Port(String),
+    #[error("invalid range of ports {0:?}")]
+    PortRange(String),
+    #[error("invalid ports {0:?}: both ranges must have the same length")]
+    UnequalRanges(String),
+    #[error("invalid protocol {protocol:?} in {text:?}: give tcp, udp or sctp")]
+    Protocol { protocol: String, text: String },
+    #[error(transparent)]
+    Address(#[from] host_ips::Error),
+    #[error("in {text:?}: {error}")]
+    In { text: String, error: Box<Error> },
+    #[error("{option} in {text:?} needs a value")]
+    NoValue { option: String, text: String },
+    #[error("invalid {option} {value:?} in {text:?}")]
+    Value { option: String, value: String, text: String },
+    #[error("invalid value for {option}: {value:?}: give true or false")]
+    Boolean { option: String, value: String },
+    #[error("unknown option {option:?} in {text:?}: use {known}")]
+    UnknownOption { option: String, text: String, known: &'static str },
+    #[error("{text:?} has no {part}")]
+    Missing { part: &'static str, text: String },
+    #[error("invalid mode {0:?}")]
+    Mode(String, #[source] ParseIntError),
+    #[error("unknown or unsupported option {option:?} of mount {text:?}")]
+    MountOption { option: String, text: String },
+    #[error("mount {0:?} has no target")]
+    MountTarget(String),
+    #[error("invalid placement preference {0:?}: write it like spread=node.labels.zone")]
+    Preference(String),
+    #[error("invalid ulimit {0:?}: write it like nofile=1024:2048")]
+    Ulimit(String),
+    #[error("invalid restart policy {0:?}: give no, always, unless-stopped or on-failure[:ATTEMPTS]")]
+    RestartPolicy(String),
+}
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// Parses a duration such as `1h30m`, `500ms` or `2.5s`.
+pub(crate) fn duration(text: &str) -> Result<Duration> {
+    nanoseconds(text).map(|ns| Duration::from_nanos(ns.cast_unsigned()))
+}
+
+/// Parses a duration for a field of the API.
+pub(crate) fn nanoseconds(text: &str) -> Result<i64> {
     let ns = units::duration(text).and_then(|duration| i64::try_from(duration.as_nanos()).ok());
-    ns.with_context(|| format!("invalid duration {text:?}: write it like 1h30m, 10s or 500ms"))
+    ns.ok_or_else(|| Error::Duration(text.to_owned()))
 }
 
 /// Parses a size such as `64M`, `1g` or `512` into bytes.
 pub(crate) fn bytes(text: &str) -> Result<i64> {
     let bytes = units::size(text.trim()).and_then(|bytes| i64::try_from(bytes).ok());
-    bytes.with_context(|| format!("invalid size {text:?}: write it like 64M or 1g"))
+    bytes.ok_or_else(|| Error::Size(text.to_owned()))
 }
 
-/// Parses a `--since` or `--until` value for the API. An age such as `10m` becomes Unix seconds, a time stays unchanged.
+/// Parses a `--since` or `--until` value for the API. An age such as `10m` and a time become Unix seconds.
 pub(crate) fn timestamp(text: &str) -> Result<String> {
     if text.is_empty() || text.parse::<f64>().is_ok() {
         return Ok(text.to_owned());
     }
-    if let Ok(time) = text.parse::<Timestamp>() {
-        return Ok(unix_seconds(time.as_nanosecond()));
-    }
-    let Ok(age) = duration(text) else {
-        bail!("{text:?} is neither a time (RFC 3339 or Unix seconds) nor an age (10m)");
+    let ns = match text.parse::<Timestamp>() {
+        Ok(time) => time.as_nanosecond(),
+        Err(_) => {
+            let age = nanoseconds(text).map_err(|_| Error::Time(text.to_owned()))?;
+            Timestamp::now().as_nanosecond() - i128::from(age)
+        }
     };
-    let now = Timestamp::try_from(SystemTime::now())?;
-    Ok(unix_seconds(now.as_nanosecond() - i128::from(age)))
-}
-
-fn unix_seconds(ns: i128) -> String {
-    format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000)
+    Ok(format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000))
 }
 
 /// Parses a number of CPUs, e.g. `0.5`, into billionths.
 pub(crate) fn cpus(text: &str) -> Result<i64> {
-    let number: f64 = text.parse().with_context(|| format!("invalid number of CPUs {text:?}: write it like 0.5"))?;
+    let number: f64 = text.parse().map_err(|error| Error::Cpus(text.to_owned(), error))?;
     if !(0.0..=1e6).contains(&number) {
-        bail!("invalid number of CPUs {text:?}");
+        return Err(Error::CpusOutOfRange(text.to_owned()));
     }
     Ok((number * 1e9).round() as i64)
 }
 
 /// Converts `name=value` flags to a map. Without `=`, the value is empty.
-pub(crate) fn pairs(flags: &[String]) -> Map<String, Value> {
-    flags
-        .iter()
-        .map(|flag| {
-            let (name, value) = flag.split_once('=').unwrap_or((flag, ""));
-            (name.to_owned(), Value::from(value))
-        })
-        .collect()
+pub(crate) fn pairs(flags: &[String]) -> HashMap<String, String> {
+    flags.iter().map(|flag| pair(flag)).collect()
 }
 
-/// Splits options such as `a=1,b,c=2` into lower-case names and values.
-pub(crate) fn options(text: &str) -> Vec<(String, Option<String>)> {
-    text.split(',')
-        .map(str::trim)
-        .filter(|part| !part.is_empty())
-        .map(|part| match part.split_once('=') {
-            Some((name, value)) => (name.trim().to_lowercase(), Some(value.trim().to_owned())),
-            None => (part.to_lowercase(), None),
-        })
-        .collect()
+fn pair(text: &str) -> (String, String) {
+    let (name, value) = text.split_once('=').unwrap_or((text, ""));
+    (name.to_owned(), value.to_owned())
 }
 
-/// Parses a boolean option: `true`, `1`, or only its name.
-fn truth(name: &str, value: Option<&str>) -> Result<bool> {
-    match value {
-        None | Some("true" | "1") => Ok(true),
-        Some("false" | "0") => Ok(false),
-        Some(other) => bail!("invalid value for {name}: {other:?}: give true or false"),
+/// One option of a value such as `a=1,b,c=2`.
+pub(crate) struct Setting<'a> {
+    /// In lower case.
+    pub(crate) name: String,
+    pub(crate) value: Option<&'a str>,
+    /// The whole value, for errors.
+    text: &'a str,
+}
+
+impl<'a> Setting<'a> {
+    fn value(&self) -> Result<&'a str> {
+        self.value.ok_or_else(|| Error::NoValue { option: self.name.clone(), text: self.text.to_owned() })
     }
+
+    fn string(&self) -> Result<Option<String>> {
+        self.value().map(|value| Some(value.to_owned()))
+    }
+
+    /// `true`, `1` and the name alone are true.
+    fn boolean(&self) -> Result<Option<bool>> {
+        match self.value {
+            None | Some("true" | "1") => Ok(Some(true)),
+            Some("false" | "0") => Ok(Some(false)),
+            Some(other) => Err(Error::Boolean { option: self.name.clone(), value: other.to_owned() }),
+        }
+    }
+
+    /// A variant of one of the API's enums.
+    fn choice<T: FromStr>(&self) -> Result<Option<T>> {
+        let value = self.value()?;
+        let invalid =
+            || Error::Value { option: self.name.clone(), value: value.to_owned(), text: self.text.to_owned() };
+        variant(&value.to_lowercase()).map(Some).ok_or_else(invalid)
+    }
+
+    fn file_mode(&self) -> Result<u32> {
+        let value = self.value()?;
+        u32::from_str_radix(value, 8).map_err(|error| Error::Mode(value.to_owned(), error))
+    }
+
+    fn unknown(&self, known: &'static str) -> Error {
+        Error::UnknownOption { option: self.name.clone(), text: self.text.to_owned(), known }
+    }
+}
+
+/// The API's enums have a variant for the empty text, which a user can't choose.
+fn variant<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| !text.is_empty())
+}
+
+/// Splits a value such as `a=1,b,c=2`.
+pub(crate) fn options(text: &str) -> impl Iterator<Item = Setting<'_>> {
+    text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(move |part| match part.split_once('=') {
+        Some((name, value)) => Setting { name: name.trim().to_lowercase(), value: Some(value.trim()), text },
+        None => Setting { name: part.to_lowercase(), value: None, text },
+    })
 }
 
 fn port(text: &str) -> Result<u16> {
-    match text.parse() {
-        Ok(port) if port > 0 => Ok(port),
-        _ => bail!("invalid port {text:?}: must be a number from 1 to 65535"),
-    }
+    text.parse().ok().filter(|port| *port > 0).ok_or_else(|| Error::Port(text.to_owned()))
 }
 
-/// Parses the published port; 0 means that the cluster selects one.
-fn published(text: &str) -> Result<u16> {
-    if text == "0" { Ok(0) } else { port(text) }
+/// Parses `80` or `80-82`.
+pub(crate) fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
+    let (low, high) = text.split_once('-').unwrap_or((text, text));
+    let range = port(low)?..=port(high)?;
+    if range.is_empty() { Err(Error::PortRange(text.to_owned())) } else { Ok(range) }
 }
 
-fn range(text: &str) -> Result<(u16, u16)> {
-    let (low, high) = match text.split_once('-') {
-        Some((low, high)) => (port(low)?, port(high)?),
-        None => (port(text)?, port(text)?),
-    };
-    if high < low {
-        bail!("invalid range of ports {text:?}");
-    }
-    Ok((low, high))
+/// A port that a service is to publish.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ServicePort {
+    /// Its entry in the service's specification. If the published port is 0 or missing, the cluster selects one.
+    pub(crate) config: EndpointPortConfig,
+    /// The address of the nodes; `None`: the labels of the service decide.
+    pub(crate) address: Option<IpAddr>,
 }
 
 /// Parses `8080:80/udp`, `80`, `127.0.0.1:8000-8002:80-82`, or `published=8080,target=80,protocol=tcp,mode=host,host_ip=::1`.
-pub(crate) fn publish(text: &str) -> Result<Vec<NewPort>> {
+pub(crate) fn publish(text: &str) -> Result<Vec<ServicePort>> {
     if text.contains('=') {
         return Ok(vec![publish_long(text)?]);
     }
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    if !matches!(protocol, "tcp" | "udp" | "sctp") {
-        bail!("invalid protocol {protocol:?} in {text:?}: give tcp, udp or sctp");
-    }
-    let whole = || format!("in {text:?}");
+    let protocol: Protocol =
+        variant(protocol).ok_or_else(|| Error::Protocol { protocol: protocol.to_owned(), text: text.to_owned() })?;
+    let within = |error: Error| Error::In { text: text.to_owned(), error: Box::new(error) };
     let mut parts = ports.rsplitn(3, ':');
     let (target, published) = (parts.next().unwrap_or_default(), parts.next());
-    let address = parts.next().map(host_ips::address).transpose().with_context(whole)?;
-    let entry = |published: u16, target: u16| {
-        let entry = json!({
-            "Protocol": protocol, "TargetPort": target, "PublishedPort": published, "PublishMode": "ingress",
-        });
-        NewPort { entry, address }
+    let address = parts.next().map(host_ips::address).transpose().map_err(|error| within(error.into()))?;
+    let entry = |(published, target): (u16, u16)| {
+        let config = EndpointPortConfig {
+            name: None,
+            protocol: Some(protocol),
+            target_port: Some(target.into()),
+            published_port: Some(published.into()),
+            publish_mode: Some(PublishMode::INGRESS),
+        };
+        ServicePort { config, address }
     };
-    let Some(published) = published.filter(|published| address.is_none() || !published.is_empty()) else {
-        let (low, high) = range(target).with_context(whole)?;
-        return Ok((low..=high).map(|target| entry(0, target)).collect());
+    let targets = port_range(target).map_err(within)?;
+    let published = match published.filter(|published| address.is_none() || !published.is_empty()) {
+        None => return Ok(targets.map(|target| entry((0, target))).collect()),
+        Some("0") if targets.len() == 1 => 0..=0,
+        Some(published) => port_range(published).map_err(within)?,
     };
-    let (published, target) = match (published, range(target).with_context(whole)?) {
-        ("0", (target, end)) if target == end => ((0, 0), (target, target)),
-        (published, target) => (range(published).with_context(whole)?, target),
-    };
-    if published.1 - published.0 != target.1 - target.0 {
-        bail!("invalid ports {text:?}: both ranges must have the same length");
+    if published.len() != targets.len() {
+        return Err(Error::UnequalRanges(text.to_owned()));
     }
-    Ok((published.0..=published.1).zip(target.0..=target.1).map(|(p, t)| entry(p, t)).collect())
+    Ok(published.zip(targets).map(entry).collect())
 }
 
-fn publish_long(text: &str) -> Result<NewPort> {
+fn publish_long(text: &str) -> Result<ServicePort> {
     let mut address = None;
-    let mut entry = json!({ "Protocol": "tcp", "PublishMode": "ingress" });
-    for (name, value) in options(text) {
-        let value = value.with_context(|| format!("{name} in {text:?} needs a value"))?;
-        match name.as_str() {
-            "published" => entry["PublishedPort"] = json!(published(&value)?),
-            "target" => entry["TargetPort"] = json!(port(&value)?),
-            "protocol" if matches!(value.as_str(), "tcp" | "udp" | "sctp") => entry["Protocol"] = json!(value),
-            "mode" if matches!(value.as_str(), "ingress" | "host") => entry["PublishMode"] = json!(value),
-            "host_ip" | "host-ip" => address = Some(host_ips::address(&value)?),
-            "protocol" | "mode" => bail!("invalid {name} {value:?} in {text:?}"),
-            other => bail!("unknown option {other:?} in {text:?}: use published, target, protocol, mode or host_ip"),
+    let mut config = EndpointPortConfig {
+        protocol: Some(Protocol::TCP),
+        publish_mode: Some(PublishMode::INGRESS),
+        ..EndpointPortConfig::default()
+    };
+    for option in options(text) {
+        match (option.name.as_str(), option.value()?) {
+            ("published", "0") => config.published_port = Some(0),
+            ("published", value) => config.published_port = Some(port(value)?.into()),
+            ("target", value) => config.target_port = Some(port(value)?.into()),
+            ("protocol", _) => config.protocol = option.choice()?,
+            ("mode", _) => config.publish_mode = option.choice()?,
+            ("host_ip" | "host-ip", value) => address = Some(host_ips::address(value)?),
+            _ => return Err(option.unknown("published, target, protocol, mode or host_ip")),
         }
     }
-    if entry.get("TargetPort").is_none() {
-        bail!("{text:?} has no target port");
+    if config.target_port.is_none() {
+        return Err(Error::Missing { part: "target port", text: text.to_owned() });
     }
-    Ok(NewPort { entry, address })
+    Ok(ServicePort { config, address })
 }
 
 /// Parses a mount, `type=bind,source=/a,target=/b,readonly`.
-pub(crate) fn mount(text: &str) -> Result<Value> {
-    let mut mount = json!({ "Type": "volume" });
-    for (name, value) in options(text) {
-        let given = || value.clone().with_context(|| format!("{name} in {text:?} needs a value"));
-        match name.as_str() {
-            "type" => mount["Type"] = json!(given()?.to_lowercase()),
-            "source" | "src" => mount["Source"] = json!(given()?),
-            "target" | "dst" | "destination" => mount["Target"] = json!(given()?),
-            "readonly" | "ro" => mount["ReadOnly"] = json!(truth(&name, value.as_deref())?),
-            "bind-propagation" => mount["BindOptions"]["Propagation"] = json!(given()?),
-            "tmpfs-size" => mount["TmpfsOptions"]["SizeBytes"] = json!(bytes(&given()?)?),
-            "tmpfs-mode" => {
-                let mode = given()?;
-                let mode = u32::from_str_radix(&mode, 8).with_context(|| format!("invalid mode {mode:?}"))?;
-                mount["TmpfsOptions"]["Mode"] = json!(mode);
+pub(crate) fn mount(text: &str) -> Result<Mount> {
+    let mut mount = Mount { typ: Some(MountType::VOLUME), ..Mount::default() };
+    for option in options(text) {
+        let Mount { bind_options: bind, tmpfs_options: tmpfs, volume_options: volume, .. } = &mut mount;
+        match option.name.as_str() {
+            "type" => mount.typ = option.choice()?,
+            "source" | "src" => mount.source = option.string()?,
+            "target" | "dst" | "destination" => mount.target = option.string()?,
+            "readonly" | "ro" => mount.read_only = option.boolean()?,
+            "bind-propagation" => bind.get_or_insert_default().propagation = option.choice()?,
+            "bind-create-src" => bind.get_or_insert_default().create_mountpoint = option.boolean()?,
+            "tmpfs-size" => tmpfs.get_or_insert_default().size_bytes = Some(bytes(option.value()?)?),
+            "tmpfs-mode" => tmpfs.get_or_insert_default().mode = Some(option.file_mode()?.into()),
+            "volume-nocopy" => volume.get_or_insert_default().no_copy = option.boolean()?,
+            "volume-subpath" => volume.get_or_insert_default().subpath = option.string()?,
+            "volume-label" => {
+                volume.get_or_insert_default().labels.get_or_insert_default().extend([pair(option.value()?)]);
             }
-            "bind-create-src" => mount["BindOptions"]["CreateMountpoint"] = json!(truth(&name, value.as_deref())?),
-            "volume-nocopy" => mount["VolumeOptions"]["NoCopy"] = json!(truth(&name, value.as_deref())?),
-            "volume-subpath" => mount["VolumeOptions"]["Subpath"] = json!(given()?),
-            "volume-driver" => mount["VolumeOptions"]["DriverConfig"]["Name"] = json!(given()?),
-            "volume-opt" | "volume-label" => {
-                let pair = given()?;
-                let (key, value) = pair.split_once('=').unwrap_or((&pair, ""));
-                let place = if name == "volume-opt" { "DriverConfig" } else { "Labels" };
-                let options = &mut mount["VolumeOptions"][place];
-                let options = if name == "volume-opt" { &mut options["Options"] } else { options };
-                options[key] = json!(value);
+            "volume-driver" => {
+                volume.get_or_insert_default().driver_config.get_or_insert_default().name = option.string()?;
+            }
+            "volume-opt" => {
+                let driver = volume.get_or_insert_default().driver_config.get_or_insert_default();
+                driver.options.get_or_insert_default().extend([pair(option.value()?)]);
             }
             "consistency" => {}
-            other => bail!("unknown or unsupported option {other:?} of mount {text:?}"),
+            _ => return Err(Error::MountOption { option: option.name, text: text.to_owned() }),
         }
     }
-    if mount.get("Target").is_none() {
-        bail!("mount {text:?} has no target");
-    }
-    Ok(mount)
+    if mount.target.is_none() { Err(Error::MountTarget(text.to_owned())) } else { Ok(mount) }
 }
 
-/// A secret or config of a service: `name`, or `source=name,target=file,uid=0,gid=0,mode=0444`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A secret or config of a service.
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct FileReference {
     /// Name of the secret or config.
     pub(crate) source: String,
-    /// The `File` object of the API.
-    pub(crate) file: Value,
+    /// The file in the container.
+    pub(crate) file: TaskSpecContainerSpecFile,
 }
 
-/// Parses a [`FileReference`].
+/// Parses `name`, or `source=name,target=file,uid=0,gid=0,mode=0444`.
 pub(crate) fn file_reference(text: &str) -> Result<FileReference> {
-    if !text.contains('=') && !text.contains(',') {
-        let file = json!({ "Name": text, "UID": "0", "GID": "0", "Mode": 0o444 });
-        return Ok(FileReference { source: text.to_owned(), file });
-    }
-    let (mut source, mut file) = (String::new(), json!({ "UID": "0", "GID": "0", "Mode": 0o444 }));
-    for (name, value) in options(text) {
-        let value = value.with_context(|| format!("{name} in {text:?} needs a value"))?;
-        match name.as_str() {
-            "source" | "src" => source = value,
-            "target" => file["Name"] = json!(value),
-            "uid" => file["UID"] = json!(value),
-            "gid" => file["GID"] = json!(value),
-            "mode" => {
-                let mode = u32::from_str_radix(&value, 8).with_context(|| format!("invalid mode {value:?}"))?;
-                file["Mode"] = json!(mode);
+    let root = || Some("0".to_owned());
+    let mut file = TaskSpecContainerSpecFile { name: None, uid: root(), gid: root(), mode: Some(0o444) };
+    let mut source = text;
+    if text.contains(['=', ',']) {
+        source = "";
+        for option in options(text) {
+            match (option.name.as_str(), option.value()?) {
+                ("source" | "src", value) => source = value,
+                ("target", _) => file.name = option.string()?,
+                ("uid", _) => file.uid = option.string()?,
+                ("gid", _) => file.gid = option.string()?,
+                ("mode", _) => file.mode = Some(option.file_mode()?),
+                _ => return Err(option.unknown("source, target, uid, gid or mode")),
             }
-            other => bail!("unknown option {other:?} in {text:?}: use source, target, uid, gid or mode"),
+        }
+        if source.is_empty() {
+            return Err(Error::Missing { part: "source", text: text.to_owned() });
         }
     }
-    if source.is_empty() {
-        bail!("{text:?} has no source");
-    }
-    if file.get("Name").is_none() {
-        file["Name"] = json!(source);
-    }
-    Ok(FileReference { source, file })
+    file.name.get_or_insert_with(|| source.to_owned());
+    Ok(FileReference { source: source.to_owned(), file })
 }
 
 /// Parses a network of a service: `name`, or `name=x,alias=y,driver-opt=k=v`.
-pub(crate) fn network(text: &str) -> Result<Value> {
+pub(crate) fn network(text: &str) -> Result<NetworkAttachmentConfig> {
     if !text.contains('=') {
-        return Ok(json!({ "Target": text }));
+        return Ok(NetworkAttachmentConfig { target: Some(text.to_owned()), ..NetworkAttachmentConfig::default() });
     }
-    let (mut target, mut aliases, mut driver_options) = (String::new(), Vec::new(), Vec::new());
-    for (name, value) in options(text) {
-        let value = value.with_context(|| format!("{name} in {text:?} needs a value"))?;
-        match name.as_str() {
-            "name" => target = value,
-            "alias" => aliases.push(value),
-            "driver-opt" => driver_options.push(value),
-            other => bail!("unknown option {other:?} in {text:?}: use name, alias or driver-opt"),
+    let (mut target, mut aliases, mut driver_options) = ("", Vec::new(), HashMap::new());
+    for option in options(text) {
+        match (option.name.as_str(), option.value()?) {
+            ("name", value) => target = value,
+            ("alias", value) => aliases.push(value.to_owned()),
+            ("driver-opt", value) => driver_options.extend([pair(value)]),
+            _ => return Err(option.unknown("name, alias or driver-opt")),
         }
     }
     if target.is_empty() {
-        bail!("{text:?} has no network");
+        return Err(Error::Missing { part: "network", text: text.to_owned() });
     }
-    Ok(json!({ "Target": target, "Aliases": aliases, "DriverOpts": pairs(&driver_options) }))
+    Ok(NetworkAttachmentConfig {
+        target: Some(target.to_owned()),
+        aliases: Some(aliases),
+        driver_opts: Some(driver_options),
+    })
 }
 
 /// Adds the tag `latest` to a reference without a tag. Digests and ids stay unchanged.
 pub(crate) fn image(reference: &str) -> String {
-    let tagged = reference.rsplit_once(':').is_some_and(|(_, tag)| !tag.contains('/'));
-    let id = reference.len() == 64 && reference.bytes().all(|b| b.is_ascii_hexdigit());
-    if tagged || id || reference.is_empty() { reference.to_owned() } else { format!("{reference}:latest") }
+    if Parts::of(reference).needs_tag() { format!("{reference}:latest") } else { reference.to_owned() }
 }
 
 /// Parses a placement preference, `spread=node.labels.zone`.
-pub(crate) fn preference(text: &str) -> Result<Value> {
-    match text.split_once('=') {
-        Some(("spread", descriptor)) if !descriptor.is_empty() => {
-            Ok(json!({ "Spread": { "SpreadDescriptor": descriptor } }))
-        }
-        _ => bail!("invalid placement preference {text:?}: write it like spread=node.labels.zone"),
-    }
+pub(crate) fn preference(text: &str) -> Result<TaskSpecPlacementPreferences> {
+    let descriptor = text.strip_prefix("spread=").filter(|descriptor| !descriptor.is_empty());
+    let descriptor = descriptor.ok_or_else(|| Error::Preference(text.to_owned()))?;
+    let spread = TaskSpecPlacementSpread { spread_descriptor: Some(descriptor.to_owned()) };
+    Ok(TaskSpecPlacementPreferences { spread: Some(spread) })
 }
 
 /// Parses a ulimit, `nofile=1024:2048`.
-pub(crate) fn ulimit(text: &str) -> Result<Value> {
-    let hint = || format!("invalid ulimit {text:?}: write it like nofile=1024:2048");
-    let (name, limits) = text.split_once('=').with_context(hint)?;
+pub(crate) fn ulimit(text: &str) -> Result<ResourcesUlimits> {
+    let invalid = || Error::Ulimit(text.to_owned());
+    let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let number = |text: &str| text.parse::<i64>().with_context(hint);
-    Ok(json!({ "Name": name, "Soft": number(soft)?, "Hard": number(hard)? }))
+    let number = |text: &str| text.parse().map(Some).map_err(|_| invalid());
+    Ok(ResourcesUlimits { name: Some(name.to_owned()), soft: number(soft)?, hard: number(hard)? })
+}
+
+/// Parses the restart policy of a container, `on-failure:3`.
+pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy> {
+    let (name, attempts) = text.split_once(':').unwrap_or((text, "0"));
+    match (name.parse(), attempts.parse::<u32>()) {
+        (Ok(name), Ok(attempts)) => Ok(RestartPolicy { name: Some(name), maximum_retry_count: Some(attempts.into()) }),
+        _ => Err(Error::RestartPolicy(text.to_owned())),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -296,7 +392,7 @@ mod tests {
             ("0", 0),
             ("1.5s", 1_500_000_000),
         ] {
-            assert_eq!(duration(text).unwrap(), ns, "{text}");
+            assert_eq!(nanoseconds(text).unwrap(), ns, "{text}");
         }
         for text in ["", "10", "s", "5x", "-1s", "1s2"] {
             assert!(duration(text).is_err(), "{text}");
@@ -338,7 +434,7 @@ mod tests {
                 })
                 .collect();
             assert_eq!(
-                publish(text).unwrap().into_iter().map(|port| port.entry).collect::<Vec<_>>(),
+                publish(text).unwrap().into_iter().map(|port| json!(port.config)).collect::<Vec<_>>(),
                 expected,
                 "{text}"
             );
@@ -349,7 +445,7 @@ mod tests {
             ("published=81,target=80,host_ip=::1", "::1", 81),
         ] {
             let port = &publish(text).unwrap()[0];
-            assert_eq!((port.address, &port.entry["PublishedPort"]), (address.parse().ok(), &json!(published)));
+            assert_eq!((port.address, port.config.published_port), (address.parse().ok(), Some(published)));
         }
         for text in [
             "",
@@ -375,19 +471,20 @@ mod tests {
     #[test]
     fn mounts_files_networks_and_ulimits() {
         assert_eq!(
-            mount("type=bind,src=/a,dst=/b,ro").unwrap(),
+            json!(mount("type=bind,src=/a,dst=/b,ro").unwrap()),
             json!({ "Type": "bind", "Source": "/a", "Target": "/b", "ReadOnly": true })
         );
         assert_eq!(
-            mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap()["TmpfsOptions"],
+            json!(mount("type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=1777").unwrap().tmpfs_options),
             json!({ "SizeBytes": 1 << 20, "Mode": 0o1777 })
         );
         assert!(mount("type=bind").is_err() && mount("target=/a,volume-fast").is_err());
+        assert_eq!(mount("type=disk").unwrap_err().to_string(), r#"invalid type "disk" in "type=disk""#);
         let file = file_reference("source=s,target=t,mode=0400").unwrap();
-        assert_eq!((file.source.as_str(), &file.file["Mode"]), ("s", &json!(0o400)));
-        assert_eq!(file_reference("s").unwrap().file["Name"], json!("s"));
-        assert_eq!(network("name=n,alias=a").unwrap()["Aliases"], json!(["a"]));
-        assert_eq!(ulimit("nofile=1:2").unwrap(), json!({ "Name": "nofile", "Soft": 1, "Hard": 2 }));
+        assert_eq!((file.source.as_str(), file.file.mode), ("s", Some(0o400)));
+        assert_eq!(file_reference("s").unwrap().file.name.unwrap(), "s");
+        assert_eq!(network("name=n,alias=a").unwrap().aliases.unwrap(), ["a"]);
+        assert_eq!(json!(ulimit("nofile=1:2").unwrap()), json!({ "Name": "nofile", "Soft": 1, "Hard": 2 }));
         assert!(ulimit("nofile").is_err() && preference("zone").is_err());
     }
 

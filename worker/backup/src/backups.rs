@@ -545,7 +545,7 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
 
 fn read_env(path: &str) -> Result<BTreeMap<String, String>, String> {
     let content = read_file(Path::new(path), MAX_ENV_FILE).map_err(|error| error.to_string())?;
-    parse_env(std::str::from_utf8(&content).map_err(|error| error.to_string())?)
+    parse_env(std::str::from_utf8(&content).map_err(|error| error.to_string())?).map_err(|error| error.to_string())
 }
 
 fn now_ns() -> i64 {

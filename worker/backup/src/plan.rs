@@ -6,6 +6,7 @@ use std::str::FromStr as _;
 use croner::Cron;
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
+use skep_common::env_file;
 
 /// When backups start, as a cron expression: `0 3 * * *`.
 pub(crate) const SCHEDULE: &str = "skep.backup.schedule";
@@ -144,16 +145,9 @@ impl BackupPlan {
 }
 
 /// Reads the lines `NAME=VALUE` of a file, also with quotes and `export` as in shell scripts.
-pub(crate) fn parse_env(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    lines
-        .map(|(number, line)| {
-            let line = line.strip_prefix("export ").unwrap_or(line);
-            let (name, value) = line.split_once('=').ok_or(format!("line {} is not NAME=VALUE", number + 1))?;
-            let unquoted = ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-            Ok((name.trim().to_owned(), unquoted.unwrap_or(value).to_owned()))
-        })
-        .collect()
+pub(crate) fn parse_env(text: &str) -> Result<BTreeMap<String, String>, env_file::Error> {
+    let variables = env_file::parse(text, env_file::Syntax::Quoted)?;
+    Ok(variables.into_iter().map(|variable| (variable.name, variable.value.unwrap_or_default())).collect())
 }
 
 #[cfg(test)]
@@ -218,6 +212,6 @@ mod tests {
         let text = "# comment\n\nexport RESTIC_PASSWORD=\"a b\"\nAWS_REGION=eu-1\nEMPTY=\nQ='x=\"y\"'\n";
         let expected = labels(&[("RESTIC_PASSWORD", "a b"), ("AWS_REGION", "eu-1"), ("EMPTY", ""), ("Q", "x=\"y\"")]);
         assert_eq!(parse_env(text), Ok(expected));
-        assert_eq!(parse_env("\nabc"), Err("line 2 is not NAME=VALUE".to_owned()));
+        assert_eq!(parse_env("\nabc"), Err(env_file::Error::NoValue(2)));
     }
 }

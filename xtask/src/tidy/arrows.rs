@@ -94,6 +94,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-client",
             "skep-model",
             "skep-compose",
+            "skep-image",
             "skep-lab",
             "skep-migrate",
             "skep-build",

@@ -89,8 +89,8 @@ impl SessionServices {
 /// Parses `id=NAME[,src=FILE|env=VARIABLE]`. By default, the variable with that name is used, or else the file.
 fn secret(text: &str) -> Result<(String, Vec<u8>)> {
     let (mut id, mut file, mut variable, mut kind) = (None, None, None, None);
-    for (name, value) in parse::options(text) {
-        let value = value.filter(|value| !value.is_empty());
+    for parse::Setting { name, value, .. } in parse::options(text) {
+        let value = value.filter(|value| !value.is_empty()).map(str::to_owned);
         let value = value.with_context(|| format!("{name} in --secret {text:?} needs a value"))?;
         match name.as_str() {
             "id" => id = Some(value),

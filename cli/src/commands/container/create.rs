@@ -2,11 +2,14 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
-use serde_json::{Map, Value, json};
+use anyhow::{Context, Result, ensure};
+use skep_model::docker::{
+    ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HostConfig,
+    HostConfigLogConfig, Mount, MountType, NetworkingConfig, PortBinding, PortMap, ThrottleDevice,
+};
 
 use crate::flags::health::HealthFlags;
-use crate::flags::parse;
+use crate::flags::{input, parse};
 
 /// The flags of `run` and `create`.
 #[derive(Debug, clap::Args)]
@@ -297,208 +300,225 @@ impl Flags {
     }
 
     /// The body of the create request. `attached`: this program reads the container's output.
-    pub(crate) fn body(&self, attached: bool) -> Result<Value> {
+    pub(crate) fn body(&self, attached: bool) -> Result<ContainerCreateBody> {
         // Arguments after the image belong to the container, but a "-" in front of the image is a mistyped flag.
         ensure!(!self.image().starts_with('-'), "unknown flag: {}; see skep run --help", self.image());
-        let command: Vec<&String> = self.image_and_args.iter().skip(1).collect();
-        let process = &self.process;
-        let mut ports = Ports::default();
-        self.network.publish.iter().try_for_each(|port| ports.publish(port))?;
-        self.network.expose.iter().try_for_each(|port| ports.expose(port))?;
-        let volumes = self.storage.volume.iter().filter(|volume| !volume.contains(':'));
-        let volumes: Map<String, Value> = volumes.map(|volume| (volume.clone(), json!({}))).collect();
-        let mut body = json!({
-            "Image": self.image(), "Cmd": command, "Env": self.env()?, "User": process.user, "Tty": process.tty,
-            "OpenStdin": process.interactive, "StdinOnce": process.interactive && attached,
-            "AttachStdin": process.interactive && attached, "AttachStdout": attached, "AttachStderr": attached,
-            "WorkingDir": process.workdir, "Hostname": self.network.names.hostname, "Domainname": self.network.names.domainname,
-            "Labels": parse::pairs(&self.identity.labels), "StopSignal": process.stop_signal, "Volumes": volumes,
-            "ExposedPorts": ports.exposed, "HostConfig": self.host(ports.bindings)?,
-        });
-        if let Some(entrypoint) = &process.entrypoint {
-            body["Entrypoint"] = json!([entrypoint]);
+        let (process, network) = (&self.process, &self.network);
+        let mut bindings = PortMap::new();
+        network.publish.iter().try_for_each(|port| publish(port, &mut bindings))?;
+        let mut exposed: Vec<String> = bindings.keys().cloned().collect();
+        for text in &network.expose {
+            let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            exposed.extend(parse::port_range(ports)?.map(|port| format!("{port}/{protocol}")));
         }
-        if let Some(seconds) = process.stop_timeout {
-            body["StopTimeout"] = json!(seconds);
-        }
-        for (name, value) in self.health.fields()? {
-            body["Healthcheck"][name] = value;
-        }
-        let network = &self.network;
-        let addresses = [&network.ip, &network.ip6, &network.mac_address];
-        if !(network.network_alias.is_empty() && addresses.iter().all(|address| address.is_empty())) {
-            let endpoint = json!({
-                "Aliases": network.network_alias, "MacAddress": network.mac_address,
-                "IPAMConfig": { "IPv4Address": network.ip, "IPv6Address": network.ip6 },
-            });
-            body["NetworkingConfig"] = json!({ "EndpointsConfig": { &self.network.network: endpoint } });
-        }
-        Ok(body)
+        exposed.sort();
+        exposed.dedup();
+        let mut healthcheck = None;
+        self.health.apply(&mut healthcheck)?;
+        Ok(ContainerCreateBody {
+            image: Some(self.image().to_owned()),
+            cmd: Some(self.image_and_args.iter().skip(1).cloned().collect()),
+            entrypoint: process.entrypoint.clone().map(|entrypoint| vec![entrypoint]),
+            env: Some(process.env()?),
+            user: Some(process.user.clone()),
+            working_dir: Some(process.workdir.clone()),
+            tty: Some(process.tty),
+            open_stdin: Some(process.interactive),
+            stdin_once: Some(process.interactive && attached),
+            attach_stdin: Some(process.interactive && attached),
+            attach_stdout: Some(attached),
+            attach_stderr: Some(attached),
+            stop_signal: Some(process.stop_signal.clone()),
+            stop_timeout: process.stop_timeout,
+            healthcheck,
+            hostname: Some(network.names.hostname.clone()),
+            domainname: Some(network.names.domainname.clone()),
+            labels: Some(parse::pairs(&self.identity.labels)),
+            volumes: Some(self.storage.volume.iter().filter(|volume| !volume.contains(':')).cloned().collect()),
+            exposed_ports: Some(exposed),
+            host_config: Some(self.host(bindings)?),
+            networking_config: network.endpoint(),
+            ..ContainerCreateBody::default()
+        })
     }
 
+    fn host(&self, bindings: PortMap) -> Result<HostConfig> {
+        let (storage, rights, network) = (&self.storage, &self.rights, &self.network);
+        let binds = storage.volume.iter().filter_map(|volume| volume.split_once(':'));
+        let binds = binds.map(|(source, rest)| Ok(format!("{}:{rest}", absolute_source(source)?)));
+        let tmpfs = storage.tmpfs.iter().map(|mount| {
+            let (path, options) = mount.split_once(':').unwrap_or((mount, ""));
+            (path.to_owned(), options.to_owned())
+        });
+        let devices = rights.device.iter().filter(|text| text.starts_with('/'));
+        Ok(HostConfig {
+            binds: Some(binds.collect::<Result<_>>()?),
+            mounts: each(&storage.mount, mount)?,
+            tmpfs: Some(tmpfs.collect()),
+            volumes_from: Some(storage.volumes_from.clone()),
+            readonly_rootfs: Some(storage.read_only),
+            shm_size: storage.shm_size.as_deref().map(parse::bytes).transpose()?,
+            port_bindings: Some(bindings),
+            publish_all_ports: Some(network.publish_all),
+            network_mode: Some(network.network.clone()),
+            extra_hosts: Some(network.names.add_host.clone()),
+            links: Some(network.link.clone()),
+            dns: Some(network.dns.dns.clone()),
+            dns_options: Some(network.dns.dns_option.clone()),
+            dns_search: Some(network.dns.dns_search.clone()),
+            auto_remove: Some(self.rm),
+            restart_policy: Some(parse::restart_policy(&self.restart)?),
+            log_config: Some(HostConfigLogConfig {
+                typ: Some(self.log.log_driver.clone()),
+                config: Some(parse::pairs(&self.log.log_options)),
+            }),
+            group_add: Some(self.process.group_add.clone()),
+            init: self.process.init.then_some(true),
+            privileged: Some(rights.privileged),
+            cap_add: Some(rights.cap_add.clone()),
+            cap_drop: Some(rights.cap_drop.clone()),
+            cgroup_parent: Some(rights.cgroup_parent.clone()),
+            pid_mode: Some(rights.pid.clone()),
+            ipc_mode: Some(rights.ipc.clone()),
+            uts_mode: Some(rights.uts.clone()),
+            devices: Some(devices.map(|text| device(text)).collect()),
+            device_requests: Some(rights.device_requests()?),
+            device_cgroup_rules: Some(rights.device_cgroup_rule.clone()),
+            sysctls: Some(parse::pairs(&rights.sysctl)),
+            security_opt: each(&rights.security_opt, security)?,
+            ..self.limits.host()?
+        })
+    }
+}
+
+impl ProcessFlags {
     /// Environment variables; those of files come first. A name without a value takes it from this program's environment.
     fn env(&self) -> Result<Vec<String>> {
-        let mut all = Vec::new();
-        for file in &self.process.env_file {
-            let text = crate::flags::input::read_text(file).with_context(|| format!("{}", file.display()))?;
-            all.extend(
-                text.lines().map(str::trim_start).filter(|l| !l.is_empty() && !l.starts_with('#')).map(str::to_owned),
-            );
-        }
-        all.extend(self.process.env.iter().cloned());
         let whole = |pair: String| match std::env::var(&pair) {
             Ok(value) if !pair.contains('=') => format!("{pair}={value}"),
             _ => pair,
         };
-        Ok(all.into_iter().map(whole).collect())
+        Ok(input::read_env_files(&self.env_file)?.into_iter().chain(self.env.iter().cloned()).map(whole).collect())
     }
+}
 
-    fn host(&self, bindings: Map<String, Value>) -> Result<Value> {
-        let (storage, limits, rights, network) = (&self.storage, &self.limits, &self.rights, &self.network);
-        let (policy, attempts) = self.restart.split_once(':').unwrap_or((&self.restart, "0"));
-        let attempts: u64 = attempts.parse().with_context(|| format!("invalid restart policy {:?}", self.restart))?;
-        let bytes = |text: &Option<String>| text.as_deref().map_or(Ok(0), parse::bytes);
-        let swap = match limits.memory_swap.as_deref() {
-            Some("-1") => -1,
-            _ => bytes(&limits.memory_swap)?,
+impl NetworkFlags {
+    /// The container's aliases and addresses in its network, if any are given.
+    fn endpoint(&self) -> Option<NetworkingConfig> {
+        if self.network_alias.is_empty() && [&self.ip, &self.ip6, &self.mac_address].iter().all(|text| text.is_empty())
+        {
+            return None;
+        }
+        let endpoint = EndpointSettings {
+            aliases: Some(self.network_alias.clone()),
+            mac_address: Some(self.mac_address.clone()),
+            ipam_config: Some(EndpointIpamConfig {
+                ipv4_address: Some(self.ip.clone()),
+                ipv6_address: Some(self.ip6.clone()),
+                link_local_ips: None,
+            }),
+            ..EndpointSettings::default()
         };
-        let mounts: Vec<Value> = storage.mount.iter().map(|text| mount(text)).collect::<Result<_>>()?;
-        let mut binds = Vec::new();
-        for (source, rest) in storage.volume.iter().filter_map(|volume| volume.split_once(':')) {
-            binds.push(format!("{}:{rest}", absolute_source(source)?));
-        }
-        let tmpfs = storage.tmpfs.iter().map(|mount| {
-            let (path, options) = mount.split_once(':').unwrap_or((mount, ""));
-            (path.to_owned(), json!(options))
-        });
-        let rates =
-            |list: &[String], bytes: bool| list.iter().map(|rate| device_rate(rate, bytes)).collect::<Result<Vec<_>>>();
-        let mut host = json!({
-            "Binds": binds,
-            "Mounts": mounts, "Tmpfs": tmpfs.collect::<Map<_, _>>(), "VolumesFrom": storage.volumes_from,
-            "ReadonlyRootfs": storage.read_only, "ShmSize": bytes(&storage.shm_size)?,
-            "PortBindings": bindings, "PublishAllPorts": network.publish_all, "NetworkMode": network.network,
-            "ExtraHosts": network.names.add_host, "Links": network.link, "Dns": network.dns.dns, "DnsOptions": network.dns.dns_option,
-            "DnsSearch": network.dns.dns_search, "AutoRemove": self.rm,
-            "RestartPolicy": { "Name": policy, "MaximumRetryCount": attempts },
-            "LogConfig": { "Type": self.log.log_driver, "Config": parse::pairs(&self.log.log_options) },
-            "GroupAdd": self.process.group_add, "Init": self.process.init.then_some(true),
-            "Privileged": rights.privileged, "CapAdd": rights.cap_add, "CapDrop": rights.cap_drop,
-            "CgroupParent": rights.cgroup_parent, "PidMode": rights.pid, "IpcMode": rights.ipc, "UTSMode": rights.uts,
-        });
-        let more = json!({
-            "Memory": bytes(&limits.memory)?, "MemorySwap": swap, "MemoryReservation": bytes(&limits.memory_reservation)?,
-            "NanoCpus": limits.cpus.as_deref().map_or(Ok(0), parse::cpus)?, "CpuShares": limits.cpu_shares,
-            "CpusetCpus": limits.cpuset_cpus, "CpusetMems": limits.cpuset_mems, "PidsLimit": limits.pids_limit,
-            "BlkioWeight": limits.block_io.blkio_weight, "OomScoreAdj": limits.oom_score_adj,
-            "BlkioDeviceReadBps": rates(&limits.block_io.device_read_bps, true)?,
-            "BlkioDeviceWriteBps": rates(&limits.block_io.device_write_bps, true)?,
-            "BlkioDeviceReadIOps": rates(&limits.block_io.device_read_iops, false)?,
-            "BlkioDeviceWriteIOps": rates(&limits.block_io.device_write_iops, false)?,
-            "Ulimits": limits.ulimit.iter().map(|limit| parse::ulimit(limit)).collect::<Result<Vec<_>>>()?,
-            "Devices": rights.device.iter().filter(|text| text.starts_with('/')).map(|text| device(text)).collect::<Vec<_>>(),
-            "DeviceRequests": device_requests(rights)?,
-            "DeviceCgroupRules": rights.device_cgroup_rule, "Sysctls": parse::pairs(&rights.sysctl),
-            "SecurityOpt": rights.security_opt.iter().map(|option| security(option)).collect::<Result<Vec<_>>>()?,
-        });
-        if let (Some(host), Value::Object(more)) = (host.as_object_mut(), more) {
-            host.extend(more);
-        }
-        Ok(host)
+        Some(NetworkingConfig { endpoints_config: Some([(self.network.clone(), endpoint)].into()) })
     }
 }
 
-/// Exposed ports, and the host ports that are bound to them.
-#[derive(Debug, Default, PartialEq)]
-struct Ports {
-    exposed: Map<String, Value>,
-    bindings: Map<String, Value>,
-}
-
-impl Ports {
-    /// Parses `80`, `8080:80/udp`, `127.0.0.1:8080:80` or `8000-8002:80-82`.
-    fn publish(&mut self, text: &str) -> Result<()> {
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let parts: Vec<&str> = ports.rsplitn(3, ':').collect();
-        let (target, published, address) = match parts[..] {
-            [target] => (target, "", ""),
-            [target, published] => (target, published, ""),
-            [target, published, address] => (target, published, address),
-            _ => bail!("invalid port {text:?}: write [ADDRESS:][PORT:]PORT[/PROTOCOL]"),
-        };
-        let inner = range(target)?;
-        let outer = if published.is_empty() { Vec::new() } else { range(published)? };
-        if !outer.is_empty() && outer.len() != inner.len() {
-            bail!("invalid port {text:?}: both ranges must have the same length");
-        }
-        for (at, port) in inner.iter().enumerate() {
-            let key = format!("{port}/{protocol}");
-            let published = outer.get(at).map(u16::to_string).unwrap_or_default();
-            self.exposed.insert(key.clone(), json!({}));
-            let list = self.bindings.entry(key).or_insert_with(|| json!([]));
-            if let Some(list) = list.as_array_mut() {
-                list.push(json!({ "HostIp": address.trim_matches(['[', ']']), "HostPort": published }));
-            }
-        }
-        Ok(())
-    }
-
-    fn expose(&mut self, text: &str) -> Result<()> {
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        for port in range(ports)? {
-            self.exposed.insert(format!("{port}/{protocol}"), json!({}));
-        }
-        Ok(())
+impl LimitFlags {
+    /// A configuration that has only the limits.
+    fn host(&self) -> Result<HostConfig> {
+        let bytes = |text: &Option<String>| text.as_deref().map(parse::bytes).transpose();
+        let size_rate = |text: &str| device_rate(text, |rate| Ok(parse::bytes(rate)?));
+        let count_rate =
+            |text: &str| device_rate(text, |rate| rate.parse().with_context(|| format!("invalid rate {rate:?}")));
+        Ok(HostConfig {
+            memory: bytes(&self.memory)?,
+            memory_swap: if self.memory_swap.as_deref() == Some("-1") { Some(-1) } else { bytes(&self.memory_swap)? },
+            memory_reservation: bytes(&self.memory_reservation)?,
+            nano_cpus: self.cpus.as_deref().map(parse::cpus).transpose()?,
+            cpu_shares: self.cpu_shares,
+            cpuset_cpus: Some(self.cpuset_cpus.clone()),
+            cpuset_mems: Some(self.cpuset_mems.clone()),
+            pids_limit: self.pids_limit,
+            oom_score_adj: Some(self.oom_score_adj),
+            ulimits: each(&self.ulimit, parse::ulimit)?,
+            blkio_weight: self.block_io.blkio_weight,
+            blkio_device_read_bps: each(&self.block_io.device_read_bps, size_rate)?,
+            blkio_device_write_bps: each(&self.block_io.device_write_bps, size_rate)?,
+            blkio_device_read_iops: each(&self.block_io.device_read_iops, count_rate)?,
+            blkio_device_write_iops: each(&self.block_io.device_write_iops, count_rate)?,
+            ..HostConfig::default()
+        })
     }
 }
 
-fn range(text: &str) -> Result<Vec<u16>> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let port = |text: &str| {
-        text.parse::<u16>().with_context(|| format!("invalid port {text:?}: must be a number from 1 to 65535"))
-    };
-    let range: Vec<u16> = (port(first)?..=port(last)?).collect();
-    if range.is_empty() { bail!("invalid range of ports {text:?}") } else { Ok(range) }
+impl Rights {
+    /// Device requests for devices with CDI names, and for `--gpus`.
+    fn device_requests(&self) -> Result<Vec<DeviceRequest>> {
+        let mut requests = Vec::new();
+        let names: Vec<String> = self.device.iter().filter(|text| !text.starts_with('/')).cloned().collect();
+        if !names.is_empty() {
+            let driver = Some("cdi".to_owned());
+            requests.push(DeviceRequest { driver, device_ids: Some(names), ..DeviceRequest::default() });
+        }
+        if let Some(text) = self.gpus.as_deref().map(|text| text.trim_matches('"')) {
+            let device_ids = text.strip_prefix("device=").map(|ids| ids.split(',').map(str::to_owned).collect());
+            let count = match text {
+                "all" => -1,
+                _ if device_ids.is_some() => 0,
+                number => number
+                    .parse()
+                    .with_context(|| format!("invalid value {text:?} for --gpus: use all, a number or device=ID"))?,
+            };
+            let capabilities = Some(vec![vec!["gpu".to_owned()]]);
+            requests.push(DeviceRequest { count: Some(count), device_ids, capabilities, ..DeviceRequest::default() });
+        }
+        Ok(requests)
+    }
 }
 
-/// Device requests for `--gpus` and for devices with CDI names.
-fn device_requests(rights: &Rights) -> Result<Vec<Value>> {
-    let names: Vec<&String> = rights.device.iter().filter(|text| !text.starts_with('/')).collect();
-    let named = (!names.is_empty()).then(|| json!({ "Driver": "cdi", "DeviceIDs": names }));
-    let Some(text) = rights.gpus.as_deref().map(|text| text.trim_matches('"')) else {
-        return Ok(named.into_iter().collect());
+/// Parses each value of a flag, for a list of the API.
+fn each<T, E>(values: &[String], parse: impl Fn(&str) -> Result<T, E>) -> Result<Option<Vec<T>>, E> {
+    values.iter().map(|value| parse(value)).collect::<Result<_, _>>().map(Some)
+}
+
+/// Adds the bindings for `80`, `8080:80/udp`, `127.0.0.1:8080:80` or `8000-8002:80-82`.
+fn publish(text: &str, bindings: &mut PortMap) -> Result<()> {
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let mut parts = ports.rsplitn(3, ':');
+    let [targets, published, address] = [(); 3].map(|()| parts.next().unwrap_or_default());
+    let targets = parse::port_range(targets)?;
+    // Without a port, or with 0, the node selects one.
+    let published: Vec<String> = match published {
+        "" | "0" => vec![published.to_owned(); targets.len()],
+        range => parse::port_range(range)?.map(|port| port.to_string()).collect(),
     };
-    let ids = text.strip_prefix("device=").map(|ids| ids.split(',').collect::<Vec<_>>());
-    let count = match text {
-        "all" => -1,
-        _ if ids.is_some() => 0,
-        number => number
-            .parse()
-            .with_context(|| format!("invalid value {text:?} for --gpus: use all, a number or device=ID"))?,
-    };
-    let gpus = json!({ "Count": count, "DeviceIDs": ids, "Capabilities": [["gpu"]] });
-    Ok(named.into_iter().chain([gpus]).collect())
+    ensure!(published.len() == targets.len(), "invalid port {text:?}: both ranges must have the same length");
+    for (target, published) in targets.zip(published) {
+        let host_ip = Some(address.trim_matches(['[', ']']).to_owned());
+        let list = bindings.entry(format!("{target}/{protocol}")).or_default().get_or_insert_default();
+        list.push(PortBinding { host_ip, host_port: Some(published) });
+    }
+    Ok(())
 }
 
 /// Parses `/dev/fuse[:/dev/other][:rwm]`.
-fn device(text: &str) -> Value {
+fn device(text: &str) -> DeviceMapping {
     let parts: Vec<&str> = text.split(':').collect();
     let is_access = |part: &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
-    let (source, target, access) = match parts[..] {
-        [source, second] if is_access(second) => (source, source, second),
-        [source, target] => (source, target, "rwm"),
-        [source, target, access, ..] => (source, target, access),
-        _ => (text, text, "rwm"),
-    };
-    json!({ "PathOnHost": source, "PathInContainer": target, "CgroupPermissions": access })
+    let [path_on_host, path_in_container, cgroup_permissions] = match parts[..] {
+        [source, second] if is_access(second) => [source, source, second],
+        [source, target] => [source, target, "rwm"],
+        [source, target, access, ..] => [source, target, access],
+        _ => [text, text, "rwm"],
+    }
+    .map(|part| Some(part.to_owned()));
+    DeviceMapping { path_on_host, path_in_container, cgroup_permissions }
 }
 
 /// Parses a rate limit of a device, `/dev/sda:1mb`.
-fn device_rate(text: &str, bytes: bool) -> Result<Value> {
+fn device_rate(text: &str, parse: impl Fn(&str) -> Result<i64>) -> Result<ThrottleDevice> {
     let (path, rate) = text.split_once(':').with_context(|| format!("invalid rate {text:?}: write DEVICE:RATE"))?;
-    let rate =
-        if bytes { parse::bytes(rate)? } else { rate.parse().with_context(|| format!("invalid rate {rate:?}"))? };
-    Ok(json!({ "Path": path, "Rate": rate }))
+    Ok(ThrottleDevice { path: Some(path.to_owned()), rate: Some(parse(rate)?) })
 }
 
 /// Replaces the path of a seccomp profile with its content, because the node can't read local files.
@@ -506,18 +526,18 @@ fn security(option: &str) -> Result<String> {
     let Some(file) = option.strip_prefix("seccomp=").filter(|file| !["unconfined", "builtin"].contains(file)) else {
         return Ok(option.to_owned());
     };
-    let profile =
-        crate::flags::input::read_text(file).with_context(|| format!("opening seccomp profile ({file}) failed"))?;
-    let profile: Value =
+    let profile = input::read_text(file).with_context(|| format!("opening seccomp profile ({file}) failed"))?;
+    // The profile is the user's own JSON. It is parsed only to check it and to put it on one line.
+    let profile: serde_json::Value =
         serde_json::from_str(&profile).with_context(|| format!("seccomp profile {file} is not JSON"))?;
     Ok(format!("seccomp={profile}"))
 }
 
 /// Parses the value of `--mount`.
-fn mount(text: &str) -> Result<Value> {
+fn mount(text: &str) -> Result<Mount> {
     let mut mount = parse::mount(text)?;
-    if let (Some("bind"), Some(source)) = (mount["Type"].as_str(), mount["Source"].as_str()) {
-        mount["Source"] = absolute_source(source)?.into();
+    if let (Some(MountType::BIND), Some(source)) = (mount.typ, &mut mount.source) {
+        *source = absolute_source(source)?;
     }
     Ok(mount)
 }
@@ -542,6 +562,7 @@ fn absolute_source(source: &str) -> Result<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use clap::Parser;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -553,7 +574,7 @@ mod tests {
     }
 
     fn body(line: &str) -> Value {
-        Line::try_parse_from(format!("run {line}").split(' ')).unwrap().flags.body(true).unwrap()
+        json!(Line::try_parse_from(format!("run {line}").split(' ')).unwrap().flags.body(true).unwrap())
     }
 
     #[test]
@@ -602,7 +623,7 @@ mod tests {
     #[test]
     fn invalid_ports_are_refused() {
         for text in ["x", "0x50", "80-81:80", "70000:80", "1:2:3:4:5x"] {
-            assert!(Ports::default().publish(text).is_err(), "{text}");
+            assert!(publish(text, &mut PortMap::new()).is_err(), "{text}");
         }
     }
 }

@@ -347,7 +347,7 @@ async fn export(client: &Client, output: Option<PathBuf>, container: &str) -> Re
 
 /// Creates a container and returns its id. Pulls the image if it is missing.
 async fn create(client: &Client, flags: &Flags, attached: bool) -> Result<String> {
-    let body = flags.body(attached)?;
+    let body = json!(flags.body(attached)?);
     if let Some(file) = &flags.identity.cidfile
         && file.exists()
     {
@@ -489,9 +489,7 @@ async fn update(client: &Client, args: &UpdateArgs) -> Result<()> {
         "PidsLimit": args.pids_limit,
     });
     if let Some(restart) = &args.restart {
-        let (name, attempts) = restart.split_once(':').unwrap_or((restart, "0"));
-        let attempts: u64 = attempts.parse().with_context(|| format!("invalid restart policy {restart:?}"))?;
-        body["RestartPolicy"] = json!({ "Name": name, "MaximumRetryCount": attempts });
+        body["RestartPolicy"] = json!(parse::restart_policy(restart)?);
     }
     for container in &args.containers {
         client.post(&container_path(container, "update"), &[], Some(&body)).await?;

@@ -391,7 +391,7 @@ fn apply(args: &Update, spec: &mut Value) -> Result<()> {
     }
     spec.with_map("Labels", |labels| {
         labels.retain(|name, _| !args.label_rm.contains(name));
-        labels.extend(parse::pairs(&args.label_add));
+        labels.extend(parse::pairs(&args.label_add).into_iter().map(|(name, value)| (name, value.into())));
     });
     Ok(())
 }

@@ -157,7 +157,9 @@ pub(super) fn remove_matching(spec: &mut Value, path: &str, found: impl Fn(&Valu
 
 fn extend(spec: &mut Value, path: &str, flags: &[String]) {
     if !flags.is_empty() {
-        spec.with_map(path, |map| map.extend(parse::pairs(flags)));
+        spec.with_map(path, |map| {
+            map.extend(parse::pairs(flags).into_iter().map(|(name, value)| (name, value.into())))
+        });
     }
 }
 
@@ -181,18 +183,23 @@ impl Lists {
         append(spec, &in_container("CapabilityDrop"), self.process.cap_drop.iter().map(|c| json!(capability(c))));
         append(spec, &in_container("Hosts"), self.names.hosts.iter().map(|h| host(h)).collect::<Result<Vec<_>>>()?);
         for ulimit in &self.process.ulimits {
-            let ulimit = parse::ulimit(ulimit)?;
+            let ulimit = json!(parse::ulimit(ulimit)?);
             remove_matching(spec, &in_container("Ulimits"), |old| old["Name"] == ulimit["Name"]);
             append(spec, &in_container("Ulimits"), [ulimit]);
         }
         for mount in &self.files.mounts {
-            let mount = parse::mount(mount)?;
+            let mount = json!(parse::mount(mount)?);
             remove_matching(spec, &in_container("Mounts"), |old| old["Target"] == mount["Target"]);
             append(spec, &in_container("Mounts"), [mount]);
         }
-        let preferences = self.reach.preferences.iter().map(|p| parse::preference(p)).collect::<Result<Vec<_>>>()?;
+        let preferences =
+            self.reach.preferences.iter().map(|p| Ok(json!(parse::preference(p)?))).collect::<Result<Vec<_>>>()?;
         append(spec, "TaskTemplate.Placement.Preferences", preferences);
-        let ports = self.reach.ports.iter().map(|p| parse::publish(p)).collect::<Result<Vec<_>>>()?.concat();
+        let ports = self.reach.ports.iter().map(|p| parse::publish(p)).collect::<Result<Vec<_>, _>>()?.concat();
+        let ports: Vec<_> = ports
+            .into_iter()
+            .map(|port| skep_compose::NewPort { entry: json!(port.config), address: port.address })
+            .collect();
         let is_replaced = |old: &Value| {
             ports
                 .iter()
@@ -219,7 +226,7 @@ impl Lists {
 
     async fn add_resolved(&self, client: &Client, spec: &mut Value) -> Result<()> {
         for network in &self.reach.networks {
-            let mut attachment = parse::network(network)?;
+            let mut attachment = json!(parse::network(network)?);
             let name = attachment.text("Target");
             let create = || format!("skep network create --driver overlay {name}");
             let id = network_id(client, name).await.map_err(|error| or_create(error, &create()))?;
@@ -245,16 +252,6 @@ impl Lists {
         }
         Ok(())
     }
-}
-
-/// Reads environment variables from files, one per line.
-pub(super) fn read_env_files(files: &[String]) -> Result<Vec<String>> {
-    let mut env = Vec::new();
-    for file in files {
-        let text = crate::flags::input::read_text(file).with_context(|| format!("env file {file} can't be read"))?;
-        env.extend(text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).map(str::to_owned));
-    }
-    Ok(env)
 }
 
 /// Suggests the command that creates an object which does not exist.

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::change::{Lists, read_env_files};
+use super::change::Lists;
 use super::flags::{CONTAINER, CommonFlags};
 use super::{Changed, WaitFlags, wait, warn};
 use crate::client::{Client, Untyped};
@@ -40,7 +40,7 @@ pub(crate) struct Args {
 
 /// Creates a service and waits until it has converged.
 pub(super) async fn run(client: &Client, mut args: Args) -> Result<()> {
-    args.lists.process.env.splice(..0, read_env_files(&args.env_files)?);
+    args.lists.process.env.splice(..0, crate::flags::input::read_env_files(&args.env_files)?);
     let mut spec = base(&args)?;
     args.shared.apply(&mut spec)?;
     if let Some(job) = spec.pointer("/Mode/ReplicatedJob") {

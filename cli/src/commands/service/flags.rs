@@ -211,8 +211,11 @@ impl CommonFlags {
     /// Writes the given values to a spec.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
         self.container(spec)?;
-        for (name, value) in self.health.fields()? {
-            spec.set(&format!("{CONTAINER}.Healthcheck.{name}"), value);
+        let path = format!("{CONTAINER}.Healthcheck");
+        let mut check = serde_json::from_value(spec.at(&path).clone())?;
+        self.health.apply(&mut check)?;
+        if let Some(check) = check {
+            spec.set(&path, json!(check));
         }
         self.resources(spec)?;
         self.restart(spec)?;
@@ -231,7 +234,9 @@ impl CommonFlags {
             spec.set("TaskTemplate.LogDriver.Name", json!(driver));
         }
         if !self.log_options.is_empty() {
-            spec.with_map("TaskTemplate.LogDriver.Options", |o| o.extend(parse::pairs(&self.log_options)));
+            spec.with_map("TaskTemplate.LogDriver.Options", |o| {
+                o.extend(parse::pairs(&self.log_options).into_iter().map(|(name, value)| (name, value.into())))
+            });
         }
         Ok(())
     }
@@ -366,5 +371,5 @@ pub(super) fn set_replicas(spec: &mut Value, replicas: u64) -> Result<()> {
 }
 
 fn duration(text: &Option<String>) -> Result<Option<Value>> {
-    text.as_deref().map(|t| parse::duration(t).map(|ns| json!(ns))).transpose()
+    Ok(text.as_deref().map(parse::nanoseconds).transpose()?.map(Value::from))
 }

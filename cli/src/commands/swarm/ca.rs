@@ -56,7 +56,7 @@ pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
     }
     let mut spec = swarm["Spec"].clone();
     if let Some(expiry) = &args.cert_expiry {
-        spec.set("CAConfig.NodeCertExpiry", json!(parse::duration(expiry)?));
+        spec.set("CAConfig.NodeCertExpiry", json!(parse::nanoseconds(expiry)?));
     }
     match &args.ca_cert {
         Some(certificate) => {

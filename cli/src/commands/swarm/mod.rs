@@ -252,10 +252,10 @@ fn apply(settings: &SettingFlags, spec: &mut Value) -> Result<()> {
         spec.set("EncryptionConfig.AutoLockManagers", json!(lock));
     }
     if let Some(expiry) = &settings.cert_expiry {
-        spec.set("CAConfig.NodeCertExpiry", json!(parse::duration(expiry)?));
+        spec.set("CAConfig.NodeCertExpiry", json!(parse::nanoseconds(expiry)?));
     }
     if let Some(period) = &settings.dispatcher_heartbeat {
-        spec.set("Dispatcher.HeartbeatPeriod", json!(parse::duration(period)?));
+        spec.set("Dispatcher.HeartbeatPeriod", json!(parse::nanoseconds(period)?));
     }
     if let Some(time) = &settings.disconnected_timeout {
         parse::duration(time)?;

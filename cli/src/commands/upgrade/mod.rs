@@ -57,7 +57,7 @@ pub(crate) struct Args {
 
 /// Upgrades the nodes of the swarm, or this node if it is in none.
 pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
-    let timeout = Duration::from_nanos(u64::try_from(parse::duration(&args.timeout)?).unwrap_or(0));
+    let timeout = parse::duration(&args.timeout)?;
     let programs = file::read(&args.to)?;
     let targets: Targets =
         programs.iter().map(|program| (program.architecture.to_owned(), program.digest.clone())).collect();

@@ -116,8 +116,7 @@ fn matches_filters(image: &Image, filters: &Filters) -> bool {
 
 /// A reference without its tag and digest.
 pub(super) fn repository(reference: &str) -> &str {
-    let named = reference.split('@').next().unwrap_or_default();
-    named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(named, |(name, _)| name)
+    skep_image::reference::Parts::of(reference).repository
 }
 
 /// Whether a reference matches a pattern. `*` does not match a slash. A pattern without a tag matches all tags.

@@ -24,6 +24,19 @@ pub struct Reference {
     digest: Option<Digest>,
 }
 
+/// The parts of a name as it is written, neither checked nor normalised: for what is shown, or passed on to a node that checks it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Parts<'a> {
+    /// Everything before the digest: `registry:5000/web:1`.
+    pub name: &'a str,
+    /// Everything before the tag: `registry:5000/web`.
+    pub repository: &'a str,
+    /// The tag, without its colon.
+    pub tag: Option<&'a str>,
+    /// The digest, without its `@`.
+    pub digest: Option<&'a str>,
+}
+
 /// Why a text is not a valid image name.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ParseError {
@@ -64,18 +77,9 @@ impl Reference {
             return Err(ParseError::Empty);
         }
         let shown = || text.chars().take(NAME_MAX).collect::<String>();
-        let (rest, digest) = match text.split_once('@') {
-            None => (text, None),
-            Some((rest, digest)) => {
-                let digest = Digest::parse(digest).map_err(|_| ParseError::Digest(shown()))?;
-                (rest, Some(digest))
-            }
-        };
-        let (domain, remainder) = split_domain(rest);
-        let (path, tag) = match remainder.split_once(':') {
-            None => (remainder, None),
-            Some((path, tag)) => (path, Some(tag)),
-        };
+        let Parts { repository, tag, digest, .. } = Parts::of(text);
+        let digest = digest.map(Digest::parse).transpose().map_err(|_| ParseError::Digest(shown()))?;
+        let (domain, path) = split_domain(repository);
         let short = path.strip_prefix(OFFICIAL).unwrap_or(path);
         if domain == DEFAULT_DOMAIN && looks_like_id(short) {
             return Err(ParseError::LooksLikeId(shown()));
@@ -202,10 +206,34 @@ impl std::str::FromStr for Reference {
     }
 }
 
+impl<'a> Parts<'a> {
+    /// Splits a name.
+    #[must_use]
+    pub fn of(text: &'a str) -> Self {
+        let (name, digest) = text.split_once('@').map_or((text, None), |(name, digest)| (name, Some(digest)));
+        // A colon in the registry is that of its port.
+        let tag = split_domain(name).1.split_once(':').map(|(_, tag)| tag);
+        let repository = tag.map_or(name, |tag| &name[..name.len() - tag.len() - 1]);
+        Self { name, repository, tag, digest }
+    }
+
+    /// The registry; `docker.io` if the name has none.
+    #[must_use]
+    pub fn domain(&self) -> &'a str {
+        split_domain(self.repository).0
+    }
+
+    /// Whether the name means the tag `latest`: it has neither tag nor digest, and is not an id.
+    #[must_use]
+    pub fn needs_tag(&self) -> bool {
+        self.tag.is_none() && self.digest.is_none() && !self.name.is_empty() && !looks_like_id(self.name)
+    }
+}
+
 /// The digest of a name, or the name if it has none. Services use an image with this digest whatever its name on a node is.
 #[must_use]
 pub fn by_content(name: &str) -> &str {
-    name.split_once('@').map_or(name, |(_, digest)| digest)
+    Parts::of(name).digest.unwrap_or(name)
 }
 
 /// Splits text into registry and repository. The first component is a registry if it can't be part of a repository
