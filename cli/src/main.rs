@@ -7,6 +7,7 @@ mod client;
 mod command_line;
 mod commands;
 mod completion;
+mod credentials;
 mod flags;
 #[cfg(test)]
 mod reference;

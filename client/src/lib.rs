@@ -15,9 +15,14 @@ pub mod networks;
 pub mod nodes;
 pub mod program;
 pub mod secrets;
-pub mod services;
 pub mod swarm;
 pub mod volumes;
+pub mod build;
+pub mod containers;
+pub mod exec;
+pub mod images;
+pub mod services;
+pub mod system;
 
 use http::Method;
 

@@ -22,6 +22,8 @@ pub(crate) enum Layout {
     Count,
     /// Work of unknown length: a spinner and the elapsed time.
     Spinner,
+    /// One of several steps: a spinner and the elapsed time before the prefix. The message is not cut, and may add lines below.
+    Step,
     /// Only prefix and message, for what waits or has finished.
     Text,
 }
@@ -42,6 +44,7 @@ impl Layout {
             Self::Stream => "{prefix} {spinner:.cyan} {decimal_bytes:>9} {decimal_bytes_per_sec:>11} {wide_msg}",
             Self::Count => "{prefix} {bar:12.cyan/dim} {pos}/{len} {wide_msg}",
             Self::Spinner => "{prefix} {spinner:.cyan} {elapsed:>3.dim} {wide_msg}",
+            Self::Step => "{spinner:.cyan} {elapsed:>6.dim} {prefix}{msg}",
             Self::Text => "{prefix} {wide_msg}",
         };
         let style = ProgressStyle::with_template(template);

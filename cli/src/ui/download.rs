@@ -6,24 +6,28 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use bytes::Bytes;
-use futures::{Stream, StreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _};
+use skep_client::ByteStream;
 
+use crate::ui::bars::Bars;
 use crate::ui::output;
 
 /// Writes a stream to `path`, or to standard output. A file is replaced only by a complete archive, which is on disk when this
 /// returns.
-pub(crate) async fn write(mut stream: impl Stream<Item = Result<Bytes>> + Unpin, path: Option<&Path>) -> Result<()> {
+pub(crate) async fn write(mut stream: ByteStream, path: Option<&Path>) -> Result<()> {
     let Some(path) = path else {
         while let Some(piece) = stream.next().await {
             output::raw(&piece?)?;
         }
         return Ok(());
     };
+    // Only a file gets a bar: the next command of a pipe may write to the same terminal.
+    let bar = Bars::stderr().bytes("Saving", None);
+    let stream = stream.inspect_ok(move |piece| bar.inc(piece.len() as u64)).boxed();
     write_file(stream, path).await.with_context(|| format!("{} can't be written", path.display()))
 }
 
-async fn write_file(stream: impl Stream<Item = Result<Bytes>> + Unpin, path: &Path) -> Result<()> {
+async fn write_file(stream: ByteStream, path: &Path) -> Result<()> {
     let existing = fs::metadata(path).ok();
     if existing.as_ref().is_some_and(|existing| !existing.is_file()) {
         // A pipe or a device, such as /dev/null, must not be replaced by a file.
@@ -39,7 +43,7 @@ async fn write_file(stream: impl Stream<Item = Result<Bytes>> + Unpin, path: &Pa
     Ok(File::open(directory)?.sync_all()?)
 }
 
-async fn copy(mut stream: impl Stream<Item = Result<Bytes>> + Unpin, mut file: &File) -> Result<()> {
+async fn copy(mut stream: ByteStream, mut file: &File) -> Result<()> {
     while let Some(piece) = stream.next().await {
         file.write_all(&piece?)?;
     }

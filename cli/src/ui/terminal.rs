@@ -1,18 +1,19 @@
 //! Connects this program's standard streams, or its terminal, to a process in a container.
 
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Read};
 
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
-use futures::StreamExt;
+use futures::TryStreamExt;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use skep_client::containers::TerminalSize;
+use skep_client::{Connection, Error, Frames, frames};
 use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Client, Connection, Untyped};
-use crate::streams::{Sink, read};
+use crate::ui::output;
 
 /// Key sequence that detaches the client, Ctrl-P Ctrl-Q. The container continues to run.
 const DETACH: [u8; 2] = [0x10, 0x11];
@@ -46,13 +47,20 @@ impl Drop for RawMode {
     }
 }
 
-/// Copies in both directions until the process closes its output. `resize`: API path for changing the terminal's size.
+/// Prints the output of a container until it ends.
+pub(crate) async fn print(mut frames: Frames) -> Result<()> {
+    while let Some(frame) = frames.try_next().await? {
+        output::frame(&frame)?;
+    }
+    Ok(())
+}
+
+/// Copies in both directions until the process closes its output. `resize` tells the node the size of the terminal.
 pub(crate) async fn attach_streams(
-    client: &Client,
     connection: Connection,
     input: bool,
     tty: bool,
-    resize: &str,
+    resize: impl AsyncFn(TerminalSize) -> skep_client::Result<()>,
 ) -> Result<SessionEnd> {
     let is_terminal = tty && std::io::stdin().is_terminal();
     let _raw = if is_terminal && input {
@@ -61,11 +69,7 @@ pub(crate) async fn attach_streams(
         None
     };
     let (output, mut program) = tokio::io::split(connection);
-    let output = ReaderStream::new(output).map(|piece| piece.context("the connection to the container failed")).boxed();
-    let printed = read(output, tty, async |sink: Sink, bytes: &[u8]| {
-        sink.write(bytes)?;
-        std::io::stdout().flush().context("standard output")
-    });
+    let printed = print(frames(ReaderStream::new(output).map_err(Error::Closed), tty));
     let typed = async {
         if !input {
             return std::future::pending().await;
@@ -91,9 +95,8 @@ pub(crate) async fn attach_streams(
         let mut changes = signal(SignalKind::window_change())?;
         loop {
             if let Ok(size) = tcgetwinsize(std::io::stdout()) {
-                let (rows, columns) = (size.ws_row.to_string(), size.ws_col.to_string());
                 // Ignored: the process may have ended.
-                let _ = client.post(resize, &[("h", &rows), ("w", &columns)], None).await;
+                let _ = resize(TerminalSize { rows: size.ws_row, columns: size.ws_col }).await;
             }
             changes.recv().await;
         }

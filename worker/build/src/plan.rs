@@ -52,6 +52,16 @@ pub struct PlannedStep {
     pub source: String,
 }
 
+impl PlannedStep {
+    /// Its place and the first line of its instruction: `[base 2/3] RUN make`.
+    #[must_use]
+    pub fn title(&self) -> String {
+        let stage = if self.stage.is_empty() { String::new() } else { format!("{} ", self.stage) };
+        let place = self.number.map(|number| format!("[{stage}{number}/{}] ", self.of)).unwrap_or_default();
+        format!("{place}{}", self.source.lines().next().unwrap_or_default())
+    }
+}
+
 impl Plan {
     /// Plans a build.
     ///

@@ -21,14 +21,15 @@ use bollard_buildkit_proto::moby::sshforward::v1::{BytesMessage, CheckAgentReque
 use futures::StreamExt;
 use hyper_util::rt::TokioExecutor;
 use hyper_util::service::TowerToHyperService;
+use skep_client::Client;
+use skep_common::Hinted;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::client::{Client, Untyped};
-use crate::commands::image::registry;
+use crate::credentials::{CredentialStore, Login, server_of};
 use crate::flags::parse;
 
 /// Maximum size of one secret in bytes.
@@ -72,7 +73,7 @@ impl SessionServices {
         let mut random = [0; 16];
         rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
         let id = BASE64_URL_SAFE_NO_PAD.encode(random);
-        let connection = client.session(&id).await?.into_inner();
+        let connection = client.builds().session(&id).await?.into_inner();
         let routes = tonic::service::Routes::new(SecretsServer::new(self.clone()))
             .add_service(SshServer::new(self))
             .add_service(AuthServer::new(StoredCredentials))
@@ -126,9 +127,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 fn agent(text: &str) -> Result<(String, PathBuf)> {
     let (id, socket) = text.split_once('=').unwrap_or((text, ""));
     let socket = if socket.is_empty() {
-        std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).with_context(|| {
-            format!("--ssh {text}: SSH_AUTH_SOCK is not set\nHint: start an agent with \"ssh-agent\"")
-        })?
+        std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| Hinted::new(format!("--ssh {text}: SSH_AUTH_SOCK is not set"), "start an agent with \"ssh-agent\""))?
     } else {
         PathBuf::from(socket)
     };
@@ -198,10 +197,10 @@ fn tokens_not_supported() -> Status {
 impl Auth for StoredCredentials {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
         let host = request.into_inner().host;
-        let account = tokio::task::spawn_blocking(move || registry::account(&host)).await;
+        let account = tokio::task::spawn_blocking(move || CredentialStore::read()?.get(server_of(&host))).await;
         let account = account.map_err(|error| Status::internal(error.to_string()))?;
         let account = account.map_err(|error| Status::unknown(format!("{error:#}")))?;
-        let (username, secret) = account.unwrap_or_default();
+        let Login { username, secret, .. } = account.unwrap_or_default();
         Ok(Response::new(CredentialsResponse { username, secret }))
     }
 

@@ -3,18 +3,19 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes};
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use skep_client::containers::UploadOptions;
+use skep_client::{ByteStream, Client};
 use tar::EntryType;
 use tokio::runtime::Handle;
 
-use crate::client::{Client, Untyped, container_path};
-use crate::commands::image::layout::{CHUNK_BYTES, stream};
-use crate::ui::output;
+use crate::ui::upload::{CHUNK_BYTES, stream};
+use crate::ui::{download, output};
 
 /// Maximum size of the headers of one entry, with its long names. `tar` reads them into memory.
 const MAX_HEADERS: u64 = 1 << 20;
@@ -33,16 +34,13 @@ fn parse_container_path(text: &str) -> Option<(&str, &str)> {
 pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: bool) -> Result<()> {
     match (parse_container_path(source), parse_container_path(target)) {
         (Some((container, inside)), None) => {
-            let mut pieces = client.stream(&container_path(container, "archive"), &[("path", inside)]).await?;
-            if target != "-" {
-                let download = Download { pieces, current: Bytes::new(), runtime: Handle::current() };
-                let (inside, target) = (inside.to_owned(), PathBuf::from(target));
-                return tokio::task::spawn_blocking(move || unpack(download, &inside, &target)).await?;
+            let pieces = client.containers().download(container, inside).await?;
+            if target == "-" {
+                return download::write(pieces, None).await;
             }
-            while let Some(piece) = pieces.next().await {
-                output::raw(&piece?)?;
-            }
-            Ok(())
+            let download = Download { pieces, current: Bytes::new(), runtime: Handle::current() };
+            let (inside, target) = (inside.to_owned(), PathBuf::from(target));
+            tokio::task::spawn_blocking(move || unpack(download, &inside, &target)).await?
         }
         (None, Some((container, inside))) => {
             let (directory, tar) = if source == "-" {
@@ -53,12 +51,8 @@ pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: b
                 let (directory, name) = destination(&source, inside, into)?;
                 (directory, stream(move |out| pack(&source, &name, out)).right_stream())
             };
-            let query = [
-                ("path", directory.as_str()),
-                ("copyUIDGID", if archive { "1" } else { "" }),
-                ("noOverwriteDirNonDir", "1"),
-            ];
-            client.put(&container_path(container, "archive"), &query, tar).await
+            let options = UploadOptions { path: &directory, as_user: archive, keep_directories: true };
+            Ok(client.containers().upload(container, &options, tar).await?)
         }
         (Some(_), Some(_)) => bail!("copying between containers is not supported"),
         (None, None) => bail!("must specify at least one container source: write CONTAINER:PATH"),
@@ -67,10 +61,7 @@ pub(crate) async fn copy(client: &Client, source: &str, target: &str, archive: b
 
 /// Whether a path in a container is a directory. Fails if the path ends with a slash, but is not a directory.
 async fn is_directory(client: &Client, container: &str, inside: &str) -> Result<bool> {
-    match client
-        .stream(&container_path(container, "archive"), &[("path", &format!("{}/", inside.trim_end_matches('/')))])
-        .await
-    {
+    match client.containers().download(container, &format!("{}/", inside.trim_end_matches('/'))).await {
         Ok(_) => Ok(true),
         Err(_) if inside.ends_with('/') => bail!("no such directory: {inside}"),
         Err(_) => Ok(false),
@@ -78,13 +69,13 @@ async fn is_directory(client: &Client, container: &str, inside: &str) -> Result<
 }
 
 /// A blocking reader of a response.
-struct Download<S> {
-    pieces: S,
+struct Download {
+    pieces: ByteStream,
     current: Bytes,
     runtime: Handle,
 }
 
-impl<S: Stream<Item = Result<Bytes>> + Unpin> Read for Download<S> {
+impl Read for Download {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.current.is_empty() {
             let Some(piece) = self.runtime.block_on(self.pieces.next()) else { return Ok(0) };
@@ -111,7 +102,8 @@ fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathB
     Ok((directory.to_string_lossy().into_owned(), name))
 }
 
-/// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links.
+/// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links, and FIFOs
+/// stay FIFOs. Devices and sockets are left out with a warning.
 fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
     let mut tar = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     tar.follow_symlinks(false);
@@ -128,15 +120,24 @@ fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
                 }
                 return if name.as_os_str().is_empty() { Ok(()) } else { tar.append_dir(&name, &path) };
             }
+            let empty = |kind: EntryType| {
+                let mut header = tar::Header::new_gnu();
+                header.set_metadata(&metadata);
+                header.set_entry_type(kind);
+                header.set_size(0);
+                header
+            };
+            // `append_path_with_name` ignores the name for special files, so they would end up elsewhere.
+            if metadata.file_type().is_fifo() {
+                return tar.append_data(&mut empty(EntryType::Fifo), &name, io::empty());
+            }
+            if !metadata.is_file() && !metadata.is_symlink() {
+                output::note(format!("WARNING: {} is a device or socket, and is left out", path.display()));
+                return Ok(());
+            }
             let inode = (metadata.is_file() && metadata.nlink() > 1).then(|| (metadata.dev(), metadata.ino()));
             match inode.map(|inode| first_names.entry(inode).or_insert_with(|| name.clone())) {
-                Some(first) if *first != name => {
-                    let mut header = tar::Header::new_gnu();
-                    header.set_metadata(&metadata);
-                    header.set_entry_type(tar::EntryType::Link);
-                    header.set_size(0);
-                    tar.append_link(&mut header, &name, first)
-                }
+                Some(first) if *first != name => tar.append_link(&mut empty(EntryType::Link), &name, first),
                 _ => tar.append_path_with_name(&path, &name),
             }
         };
@@ -335,6 +336,22 @@ mod tests {
         tar.append_data(&mut device, "disk", io::empty())?;
         extract(tar.into_inner()?.as_slice(), &at("content"))?;
         assert!(!at("content/disk").exists());
+        Ok(())
+    }
+
+    #[test]
+    fn a_fifo_is_sent_under_its_new_name_and_a_socket_is_left_out() -> Result<()> {
+        use rustix::fs::{CWD, FileType, Mode, mknodat};
+        let own = tempfile::tempdir()?;
+        mknodat(CWD, own.path().join("pipe"), FileType::Fifo, Mode::RUSR, 0)?;
+        drop(std::os::unix::net::UnixListener::bind(own.path().join("socket"))?);
+        let (mut archive, mut sent) = (Vec::new(), Vec::new());
+        pack(own.path(), Path::new("new"), &mut archive)?;
+        for entry in tar::Archive::new(archive.as_slice()).entries()? {
+            let entry = entry?;
+            sent.push((entry.path()?.into_owned(), entry.header().entry_type()));
+        }
+        assert_eq!(sent, [("new".into(), EntryType::Directory), ("new/pipe".into(), EntryType::Fifo)]);
         Ok(())
     }
 

@@ -1,15 +1,21 @@
-//! `skep run` and `skep create`: converts flags to the body of a create request.
+//! `skep run` and `skep create`: creates a container from flags.
 
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use skep_client::Client;
+use skep_client::images::PullOptions;
+use skep_image::reference::Parts;
 use skep_model::docker::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HostConfig,
     HostConfigLogConfig, Mount, MountType, NetworkingConfig, PortBinding, PortMap, ThrottleDevice,
 };
 
+use crate::credentials;
 use crate::flags::health::HealthFlags;
 use crate::flags::{input, parse};
+use crate::ui::layers::{self, Report};
+use crate::ui::output;
 
 /// The flags of `run` and `create`.
 #[derive(Debug, clap::Args)]
@@ -29,10 +35,10 @@ pub(crate) struct Flags {
     #[command(flatten)]
     log: Log,
     #[command(flatten)]
-    pub(crate) identity: NameFlags,
+    identity: NameFlags,
     /// Pull image before running: always, missing, never
     #[arg(long, default_value = "missing")]
-    pub(crate) pull: String,
+    pull: String,
     /// Automatically remove the container when it exits
     #[arg(long)]
     pub(crate) rm: bool,
@@ -56,13 +62,13 @@ struct Log {
 
 /// Name, id file and labels.
 #[derive(Debug, clap::Args)]
-pub(crate) struct NameFlags {
+struct NameFlags {
     /// Assign a name to the container
     #[arg(long, default_value = "")]
-    pub(crate) name: String,
+    name: String,
     /// Write the container ID to the file
     #[arg(long)]
-    pub(crate) cidfile: Option<PathBuf>,
+    cidfile: Option<PathBuf>,
     /// Set meta data on a container
     #[arg(short, long = "label")]
     labels: Vec<String>,
@@ -290,7 +296,7 @@ struct Rights {
 
 impl Flags {
     /// The image reference.
-    pub(crate) fn image(&self) -> &str {
+    fn image(&self) -> &str {
         self.image_and_args.first().map_or("", String::as_str)
     }
 
@@ -300,7 +306,7 @@ impl Flags {
     }
 
     /// The body of the create request. `attached`: this program reads the container's output.
-    pub(crate) fn body(&self, attached: bool) -> Result<ContainerCreateBody> {
+    fn body(&self, attached: bool) -> Result<ContainerCreateBody> {
         // Arguments after the image belong to the container, but a "-" in front of the image is a mistyped flag.
         ensure!(!self.image().starts_with('-'), "unknown flag: {}; see skep run --help", self.image());
         let (process, network) = (&self.process, &self.network);
@@ -474,6 +480,38 @@ impl Rights {
         }
         Ok(requests)
     }
+}
+
+/// Creates a container and returns its id. Pulls the image if it is missing. `attached`: this program reads the container's output.
+pub(super) async fn container(client: &Client, flags: &Flags, attached: bool) -> Result<String> {
+    let (body, NameFlags { name, cidfile, .. }) = (flags.body(attached)?, &flags.identity);
+    if let Some(file) = cidfile.as_ref().filter(|file| file.exists()) {
+        bail!("container ID file found, make sure the other container isn't running or delete {}", file.display());
+    }
+    if flags.pull == "always" {
+        pull(client, flags.image()).await?;
+    }
+    let created = match client.containers().create(name, &body).await {
+        Err(error) if error.is_not_found() && flags.pull == "missing" => {
+            output::note(format!("Unable to find image '{}' locally", parse::image(flags.image())));
+            pull(client, flags.image()).await?;
+            client.containers().create(name, &body).await?
+        }
+        created => created?,
+    };
+    for warning in &created.warnings {
+        output::note(format!("WARNING: {warning}"));
+    }
+    if let Some(file) = cidfile {
+        std::fs::write(file, &created.id).with_context(|| file.display().to_string())?;
+    }
+    Ok(created.id)
+}
+
+async fn pull(client: &Client, image: &str) -> Result<()> {
+    let options = PullOptions { image, tag: Parts::of(image).needs_tag().then_some("latest"), platform: "" };
+    let client = client.with_credentials(credentials::for_image(image)?);
+    layers::follow(client.images().pull(options).await?, Report::Transient).await
 }
 
 /// Parses each value of a flag, for a list of the API.

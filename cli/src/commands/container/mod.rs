@@ -1,23 +1,23 @@
-//! `skep container`: lists, inspects and prunes containers, and shows their logs.
+//! `skep container`: inspects and prunes containers, and shows their logs. The other commands have modules of their own.
 
-pub(crate) mod copy;
-pub(crate) mod create;
+mod attach;
+mod copy;
+mod create;
 pub(crate) mod lifecycle;
+mod list;
+mod stats;
+mod usage;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use skep_client::{Client, Filters, OrNone as _};
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::container::lifecycle::Command as Lifecycle;
-use crate::commands::network::confirmed;
-use crate::streams::{Sink, read};
-use crate::ui::human;
 use crate::ui::logs::LogFlags;
-use crate::ui::output::{self, List, ListArgs, error_text};
-use crate::value::At;
+use crate::ui::output::{self, error_text};
+use crate::ui::{prompt, terminal};
+pub(crate) use list::{LsArgs, ls};
 
 /// Manage the containers of this node
 #[derive(Debug, Subcommand)]
@@ -47,20 +47,7 @@ pub(crate) enum Command {
     },
     /// Commands that also exist without `container`.
     #[command(flatten)]
-    Lifecycle(Lifecycle),
-}
-
-/// Flags of `ls`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct LsArgs {
-    #[command(flatten)]
-    list: ListArgs,
-    /// Show all containers (default shows just running)
-    #[arg(short, long)]
-    all: bool,
-    /// Show n last created containers (includes all states)
-    #[arg(short = 'n', long)]
-    last: Option<u64>,
+    Lifecycle(lifecycle::Command),
 }
 
 /// Flags of `logs`.
@@ -76,19 +63,20 @@ pub(crate) struct LogsArgs {
 pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     match command {
         Command::Lifecycle(command) => return lifecycle::run(client, command).await,
-        Command::Prune { filters: filter_args, force } => {
-            if force || confirmed("WARNING! This will remove all stopped containers.")? {
-                prune(client, &filter_args).await?;
+        Command::Prune { filters, force } => {
+            if force || prompt::confirmed("WARNING! This will remove all stopped containers.")? {
+                let pruned = client.containers().prune(&Filters::parse(&filters)?).await?;
+                pruned.containers_deleted.iter().flatten().try_for_each(output::line)?;
             }
         }
         Command::Ls(args) => ls(client, args).await?,
         Command::Inspect { format, containers } => {
             let (mut found, mut failed) = (Vec::new(), Vec::new());
             for container in containers {
-                match client.get(&format!("/containers/{}/json", escape(&container)), &[]).await {
-                    Ok(value) => found.push(value),
-                    Err(error) if is_not_found(&error) => failed.push(format!("No such container: {container}")),
-                    Err(error) => failed.push(error_text(&error)),
+                match client.containers().inspect(&container).await.or_none() {
+                    Ok(Some(value)) => found.push(value),
+                    Ok(None) => failed.push(format!("No such container: {container}")),
+                    Err(error) => failed.push(error_text(&error.into())),
                 }
             }
             output::inspect(&found, format.as_deref())?;
@@ -99,89 +87,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prune(client: &Client, filter_args: &[String]) -> Result<()> {
-    let pruned = client.post("/containers/prune", &[("filters", &filters(filter_args)?)], None).await?;
-    pruned.list("ContainersDeleted").iter().filter_map(Value::as_str).try_for_each(output::line)
-}
-
-/// Lists containers.
-pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
-    let filter_args = filters(&args.list.filters)?;
-    let limit = args.last.map(|n| n.to_string()).unwrap_or_default();
-    let all = if args.all { "1" } else { "" };
-    let containers =
-        client.get("/containers/json", &[("filters", &filter_args), ("all", all), ("limit", &limit)]).await?;
-    let full = args.list.no_trunc;
-    let list = List {
-        headers: &[
-            ("ID", "CONTAINER ID"),
-            ("Image", "IMAGE"),
-            ("Command", "COMMAND"),
-            ("CreatedAt", "CREATED AT"),
-            ("RunningFor", "CREATED"),
-            ("Status", "STATUS"),
-            ("State", "STATE"),
-            ("Ports", "PORTS"),
-            ("Names", "NAMES"),
-            ("Labels", "LABELS"),
-            ("Networks", "NETWORKS"),
-        ],
-        table: &["ID", "Image", "Command", "RunningFor", "Status", "Ports", "Names"],
-        rows: containers.as_array().into_iter().flatten().map(|c| row(c, full)).collect(),
-    };
-    list.print(&args.list, "ID")
-}
-
-fn row(container: &Value, full: bool) -> Value {
-    let (id, command) = (container.text("Id"), container.text("Command"));
-    let names: Vec<&str> =
-        container.list("Names").iter().filter_map(Value::as_str).map(|n| n.trim_start_matches('/')).collect();
-    let keys = |path: &str| {
-        container.at(path).as_object().map(|m| m.keys().cloned().collect::<Vec<_>>().join(",")).unwrap_or_default()
-    };
-    let labels: Vec<String> = container
-        .at("Labels")
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
-        .collect();
-    let ports: Vec<String> = container.list("Ports").iter().map(port).collect();
-    let image = container.text("Image");
-    let image = match image.split_once('@') {
-        _ if full => image,
-        Some((name, _)) => name,
-        // An image without a name.
-        None if image.starts_with("sha256:") => human::short_id(image),
-        None => image,
-    };
-    json!({
-        "ID": if full { id } else { human::short_id(id) }, "Image": image,
-        "Command": format!("\"{}\"", if full { command.to_owned() } else { human::ellipsis(command, 20) }),
-        "CreatedAt": container.number("Created").to_string(), "RunningFor": human::ago(container.at("Created")),
-        "Status": container.text("Status"), "State": container.text("State"), "Ports": ports.join(", "),
-        "Names": names.join(","), "Labels": labels.join(","), "Networks": keys("NetworkSettings.Networks"),
-    })
-}
-
-fn port(port: &Value) -> String {
-    let inner = format!("{}/{}", port.number("PrivatePort"), port.text("Type"));
-    match port.number("PublicPort") {
-        0 => inner,
-        public => match port.text("IP") {
-            ipv6 if ipv6.contains(':') => format!("[{ipv6}]:{public}->{inner}"),
-            address => format!("{address}:{public}->{inner}"),
-        },
-    }
-}
-
 /// Prints the logs of one container.
 pub(crate) async fn logs(client: &Client, args: LogsArgs) -> Result<()> {
-    let container = client.get(&format!("/containers/{}/json", escape(&args.container)), &[]).await?;
-    let tty = container.at("Config.Tty").as_bool().unwrap_or(false);
-    let query = args.flags.query()?;
-    let query: Vec<(&str, &str)> = query.iter().map(|(n, v)| (*n, v.as_str())).collect();
-    let path = format!("/containers/{}/logs", escape(container.text("Id")));
-    let stream = client.stream(&path, &query).await?;
-    read(stream, tty, async |sink: Sink, line: &[u8]| sink.write(line)).await
+    let container = client.containers().get(&args.container).await?;
+    terminal::print(client.containers().logs(&container, &args.flags.query()?).await?).await
 }

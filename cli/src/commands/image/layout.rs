@@ -9,15 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::Stream;
-use futures::stream::try_unfold;
 use tar::{EntryType, Header};
-use tokio::sync::mpsc;
 
-/// Size of the chunks in which files are read, in bytes.
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-
-/// Number of chunks that are buffered.
-const CHANNEL_CAPACITY: usize = 4;
+use crate::ui::upload::{CHUNK_BYTES, stream};
 
 /// Maximum number of files and directories. Nodes refuse archives with more members.
 const MAX_ENTRIES: usize = 10_000;
@@ -72,21 +66,6 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Runs `write` on a thread and returns its output as a stream. An error of `write` ends the stream.
-pub(crate) fn stream(
-    write: impl FnOnce(ChunkWriter) -> io::Result<()> + Send + 'static,
-) -> impl Stream<Item = io::Result<Bytes>> + Send + Sync + 'static {
-    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-    // Writing fails when the receiver is dropped, which ends the thread.
-    let writer = tokio::task::spawn_blocking(move || write(ChunkWriter(sender)));
-    try_unfold((receiver, writer), |(mut receiver, writer)| async move {
-        match receiver.recv().await {
-            Some(piece) => Ok(Some((piece, (receiver, writer)))),
-            None => writer.await.map_err(io::Error::other)?.map(|()| None),
-        }
-    })
-}
-
 fn write(dir: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
     for name in files {
@@ -124,20 +103,6 @@ impl Read for FixedLengthReader {
         }
         self.left -= read as u64;
         Ok(read)
-    }
-}
-
-/// The writing end of the stream. Writes block while the buffer is full.
-pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.blocking_send(Bytes::copy_from_slice(bytes)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

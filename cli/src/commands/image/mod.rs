@@ -1,26 +1,24 @@
 //! `skep image`: manages the images of a node.
 
-pub(crate) mod layout;
+mod layout;
+mod list;
 pub(crate) mod registry;
 
 use std::io::IsTerminal;
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use bytes::Bytes;
+use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
-use futures::{Stream, StreamExt};
-use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use futures::StreamExt;
+use indicatif::ProgressBar;
+use skep_client::images::ImportOptions;
+use skep_client::{Client, Filters, OrNone as _};
+use skep_image::reference::Parts;
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::network::confirmed;
-use crate::commands::node;
-use crate::ui::human;
-use crate::ui::output::{self, List, ListArgs, error_text, line};
-use crate::value::At;
-use layout::CHUNK_BYTES;
+use crate::ui::bars::Bars;
+use crate::ui::output::{self, ListArgs, error_text, line};
+use crate::ui::{download, human, prompt, upload};
+pub(crate) use list::{LsArgs, ls};
 
 /// Manage images
 #[derive(Debug, Subcommand)]
@@ -123,22 +121,6 @@ pub(crate) struct RmArgs {
     images: Vec<String>,
 }
 
-/// Flags of `ls`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct LsArgs {
-    #[command(flatten)]
-    list: ListArgs,
-    /// Show all images (accepted for compatibility: there are no intermediate images)
-    #[arg(short, long)]
-    all: bool,
-    /// Show digests
-    #[arg(long)]
-    digests: bool,
-    /// Show only images with this name
-    #[arg(default_value = "")]
-    reference: String,
-}
-
 /// Flags of `load`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoadArgs {
@@ -148,27 +130,6 @@ pub(crate) struct LoadArgs {
     /// Suppress the load output
     #[arg(short, long)]
     quiet: bool,
-}
-
-/// Removes unused images.
-async fn prune(client: &Client, all: bool, mut filter_args: Vec<String>, force: bool) -> Result<()> {
-    let which = if all { "images without at least one container" } else { "dangling images" };
-    if !force && !confirmed(&format!("WARNING! This will remove all {which}."))? {
-        return Ok(());
-    }
-    filter_args.push(format!("dangling={}", !all));
-    let answer = client.post("/images/prune", &[("filters", &filters(&filter_args)?)], None).await?;
-    let deleted = answer.list("ImagesDeleted");
-    if !deleted.is_empty() {
-        line("Deleted Images:")?;
-    }
-    for image in deleted {
-        match image.text("Untagged") {
-            "" => line(format!("deleted: {}", image.text("Deleted")))?,
-            reference => line(format!("untagged: {reference}"))?,
-        }
-    }
-    line(format!("\nTotal reclaimed space: {}", human::decimal_size(answer.number("SpaceReclaimed") as f64)))
 }
 
 /// Runs a command.
@@ -181,17 +142,17 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Inspect { format, images } => {
             let (mut found, mut failed) = (Vec::new(), Vec::new());
             for image in images {
-                match client.get(&format!("/images/{}/json", escape(&image)), &[]).await {
-                    Ok(value) => found.push(value),
-                    Err(error) if is_not_found(&error) => failed.push(format!("No such image: {image}")),
-                    Err(error) => failed.push(error_text(&error)),
+                match client.images().inspect(&image).await.or_none() {
+                    Ok(Some(value)) => found.push(value),
+                    Ok(None) => failed.push(format!("No such image: {image}")),
+                    Err(error) => failed.push(error_text(&error.into())),
                 }
             }
             output::inspect(&found, format.as_deref())?;
-            node::join_errors(failed)
+            output::join_errors(failed)
         }
         Command::Rm(args) => rm(client, &args).await,
-        Command::Prune { all, filters: filter_args, force } => prune(client, all, filter_args, force).await,
+        Command::Prune { all, filters, force } => prune(client, all, &filters, force).await,
         Command::Short(command) => short(client, command).await,
     }
 }
@@ -200,106 +161,28 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 pub(crate) async fn short(client: &Client, command: Short) -> Result<()> {
     match command {
         Short::Import { changes, message, file, reference } => {
-            let mut query = vec![("fromSrc", "-"), ("repo", reference.as_str()), ("message", message.as_str())];
-            query.extend(changes.iter().map(|change| ("changes", change.as_str())));
-            let path = (file != "-").then(|| PathBuf::from(&file));
-            let answers = client.upload("/images/create", &query, source(path.as_deref()).await?).await?;
-            answers.iter().try_for_each(|answer| line(answer.text("status")))
+            let (archive, size) = upload::file((file != "-").then(|| Path::new(&file))).await?;
+            let bar = Bars::stderr().bytes("Importing", size);
+            let options = ImportOptions { reference: &reference, message: &message, changes: &changes };
+            let id = client.images().import(options, upload::counted(archive, bar.clone())).await;
+            bar.finish_and_clear();
+            line(id?)
         }
         Short::Tag { source, target } => {
-            let (repository, tag) = split(&target);
-            let query = [("repo", repository), ("tag", tag)];
-            client.post(&format!("/images/{}/tag", escape(&source)), &query, None).await.map(drop)
+            let Parts { repository, tag, digest, .. } = Parts::of(&target);
+            ensure!(digest.is_none(), "invalid tag {target:?}: a digest can't be chosen");
+            Ok(client.images().tag(&source, repository, tag).await?)
         }
-        Short::Save { output, images } => save(client, output, &images).await,
+        Short::Save { output, images } => {
+            if output.is_none() && std::io::stdout().is_terminal() {
+                bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");
+            }
+            download::write(client.images().save(&images).await?, output.as_deref()).await
+        }
         Short::History { format, quiet, no_trunc, image } => {
-            let steps = client.get(&format!("/images/{}/history", escape(&image)), &[]).await?;
-            let row = |step: &Value| {
-                let command: String =
-                    step.text("CreatedBy").chars().take(if no_trunc { usize::MAX } else { 45 }).collect();
-                let id = step.text("Id");
-                json!({
-                    "ID": if no_trunc || id.starts_with('<') { id } else { human::short_id(id) },
-                    "CreatedSince": created(step), "CreatedBy": command, "Comment": step.text("Comment"),
-                    "Size": human::decimal_size(step.number("Size") as f64),
-                })
-            };
-            let list = List {
-                headers: &[
-                    ("ID", "IMAGE"),
-                    ("CreatedSince", "CREATED"),
-                    ("CreatedBy", "CREATED BY"),
-                    ("Size", "SIZE"),
-                    ("Comment", "COMMENT"),
-                ],
-                table: &["ID", "CreatedSince", "CreatedBy", "Size", "Comment"],
-                rows: steps.as_array().into_iter().flatten().map(row).collect(),
-            };
-            list.print(&ListArgs { format, quiet, no_trunc, ..ListArgs::default() }, "ID")
+            list::history(client, &image, &ListArgs { format, quiet, no_trunc, ..ListArgs::default() }).await
         }
     }
-}
-
-/// Splits a reference into name and tag. A colon before a slash belongs to the registry's port.
-pub(crate) fn split(reference: &str) -> (&str, &str) {
-    match reference.rsplit_once(':') {
-        Some((name, tag)) if !tag.contains('/') => (name, tag),
-        _ => (reference, ""),
-    }
-}
-
-/// Lists images.
-pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
-    let mut filter_args = args.list.filters.clone();
-    if !args.reference.is_empty() {
-        filter_args.push(format!("reference={}", args.reference));
-    }
-    let filter_args = filters(&filter_args)?;
-    let images = client.get("/images/json", &[("filters", &filter_args)]).await?;
-    let rows = images.as_array().into_iter().flatten().flat_map(|image| rows(image, args.list.no_trunc)).collect();
-    let list = List {
-        headers: &[
-            ("Repository", "REPOSITORY"),
-            ("Tag", "TAG"),
-            ("Digest", "DIGEST"),
-            ("ID", "IMAGE ID"),
-            ("CreatedSince", "CREATED"),
-            ("CreatedAt", "CREATED AT"),
-            ("Size", "SIZE"),
-        ],
-        table: if args.digests {
-            &["Repository", "Tag", "Digest", "ID", "CreatedSince", "Size"]
-        } else {
-            &["Repository", "Tag", "ID", "CreatedSince", "Size"]
-        },
-        rows,
-    };
-    list.print(&args.list, "ID")
-}
-
-/// One row for each reference of an image; an image without references gets one row.
-fn rows(image: &Value, full: bool) -> Vec<Value> {
-    let id = image.text("Id");
-    let mut names: Vec<&str> = image.list("RepoTags").iter().filter_map(Value::as_str).collect();
-    if names.is_empty() {
-        names.push("<none>:<none>");
-    }
-    let digest = image.list("RepoDigests").first().and_then(Value::as_str).and_then(|d| d.split_once('@'));
-    let row = |name: &str| {
-        let (repository, tag) = split(name);
-        json!({
-            "Repository": repository, "Tag": tag, "Digest": digest.map_or("<none>", |(_, digest)| digest),
-            "ID": if full { id } else { human::short_id(id) }, "CreatedSince": created(image),
-            "CreatedAt": image.number("Created").to_string(),
-            "Size": human::decimal_size(image.number("Size") as f64),
-        })
-    };
-    names.into_iter().map(row).collect()
-}
-
-/// The age of an image. Reproducible builds set the creation time to the Unix epoch; then it is not known.
-fn created(image: &Value) -> String {
-    if image.number("Created") <= 0 { "N/A".to_owned() } else { human::ago(image.at("Created")) }
 }
 
 /// Loads an archive, or a directory with an OCI layout.
@@ -307,81 +190,43 @@ pub(crate) async fn load(client: &Client, args: LoadArgs) -> Result<()> {
     if args.input.is_none() && std::io::stdin().is_terminal() {
         bail!("requested load from stdin, but stdin is empty: give --input or redirect a file");
     }
-    let quiet = if args.quiet { "1" } else { "0" };
-    let archive = match args.input.as_deref() {
-        Some(dir) if dir.is_dir() => layout::archive(dir)?.left_stream(),
-        file => source(file).await?.right_stream(),
+    let (archive, size) = match args.input.as_deref() {
+        Some(dir) if dir.is_dir() => (layout::archive(dir)?.left_stream(), None),
+        file => upload::file(file).await.map(|(archive, size)| (archive.right_stream(), size))?,
     };
-    let answers = client.upload("/images/load", &[("quiet", quiet)], archive).await?;
-    answers.iter().try_for_each(|answer| line(answer.text("stream").trim_end()))
-}
-
-/// Reads a file or standard input in chunks.
-async fn source(path: Option<&Path>) -> Result<impl Stream<Item = std::io::Result<Bytes>> + Send + Sync + 'static> {
-    let reader: Box<dyn AsyncRead + Send + Sync + Unpin> = match path {
-        Some(path) => {
-            let file = tokio::fs::File::open(path).await;
-            Box::new(file.with_context(|| format!("{} can't be read", path.display()))?)
-        }
-        None => Box::new(tokio::fs::File::from_std(std::io::stdin().as_fd().try_clone_to_owned()?.into())),
-    };
-    Ok(futures::stream::try_unfold(reader, |mut reader| async move {
-        let mut piece = vec![0; CHUNK_BYTES];
-        let length = reader.read(&mut piece).await?;
-        piece.truncate(length);
-        Ok((length > 0).then(|| (Bytes::from(piece), reader)))
-    }))
+    let bar = if args.quiet { ProgressBar::hidden() } else { Bars::stderr().bytes("Loading", size) };
+    let loaded = client.images().load(upload::counted(archive, bar.clone())).await;
+    bar.finish_and_clear();
+    loaded?.iter().try_for_each(line)
 }
 
 /// Removes images.
 pub(crate) async fn rm(client: &Client, args: &RmArgs) -> Result<()> {
-    let query: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
     let mut failed = Vec::new();
     for image in &args.images {
-        match client.delete(&format!("/images/{}", escape(image)), query).await {
+        match client.images().remove(image, args.force).await {
             Ok(removed) => {
-                for step in removed.as_array().into_iter().flatten() {
-                    for word in ["Untagged", "Deleted"] {
-                        if !step.text(word).is_empty() {
-                            line(format!("{word}: {}", step.text(word)))?;
-                        }
-                    }
+                for step in removed {
+                    step.untagged.iter().try_for_each(|name| line(format!("Untagged: {name}")))?;
+                    step.deleted.iter().try_for_each(|id| line(format!("Deleted: {id}")))?;
                 }
             }
-            Err(error) if args.force && is_not_found(&error) => output::note(error_text(&error)),
-            Err(error) => failed.push(error_text(&error)),
+            Err(error) if args.force && error.is_not_found() => output::note(error_text(&error.into())),
+            Err(error) => failed.push(error_text(&error.into())),
         }
     }
-    node::join_errors(failed)
+    output::join_errors(failed)
 }
 
-async fn save(client: &Client, output: Option<PathBuf>, images: &[String]) -> Result<()> {
-    if output.is_none() && std::io::stdout().is_terminal() {
-        bail!("cowardly refusing to save to a terminal. Use the -o flag or redirect");
+async fn prune(client: &Client, all: bool, filters: &[String], force: bool) -> Result<()> {
+    let which = if all { "images without at least one container" } else { "dangling images" };
+    if !force && !prompt::confirmed(&format!("WARNING! This will remove all {which}."))? {
+        return Ok(());
     }
-    let query: Vec<(&str, &str)> = images.iter().map(|image| ("names", image.as_str())).collect();
-    crate::ui::download::write(client.stream("/images/get", &query).await?, output.as_deref()).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_image_from_the_epoch_has_no_age() {
-        assert_eq!(created(&json!({ "Created": 0 })), "N/A");
-        assert!(created(&json!({ "Created": 1 })).ends_with("years ago"));
+    let pruned = client.images().prune(&Filters::parse(filters)?, all).await?;
+    if let Some(deleted) = pruned.images_deleted.filter(|deleted| !deleted.is_empty()) {
+        line("Deleted Images:")?;
+        deleted.iter().map(human::pruned_image).try_for_each(line)?;
     }
-
-    #[test]
-    fn references_are_split_at_the_tag() {
-        for (reference, expected) in [
-            ("busybox", ("busybox", "")),
-            ("busybox:1", ("busybox", "1")),
-            ("registry:5000/a", ("registry:5000/a", "")),
-            ("registry:5000/a:1", ("registry:5000/a", "1")),
-        ] {
-            assert_eq!(split(reference), expected);
-        }
-    }
+    line(format!("\nTotal reclaimed space: {}", human::decimal_size(pruned.space_reclaimed.unwrap_or(0) as f64)))
 }

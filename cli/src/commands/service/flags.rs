@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_common::schedule_labels as labels;
 
 use crate::client::Client;
-use crate::commands::image::registry;
+use crate::credentials;
 use crate::flags::health::HealthFlags;
 use crate::flags::parse;
 use crate::value::At;
@@ -203,7 +203,7 @@ impl CommonFlags {
     /// The client for sending the spec. With `--with-registry-auth` it also sends the credentials for the image's registry.
     pub(super) fn sender(&self, client: &Client, image: &str) -> Result<Client> {
         if self.image.with_registry_auth {
-            return Ok(client.with_credentials(registry::credentials(image)?));
+            return Ok(client.with_credentials(credentials::for_image(image)?));
         }
         Ok(client.clone())
     }

@@ -12,7 +12,7 @@ use super::ComposeFlags;
 use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
 use crate::client::{Client, Untyped, escape, is_not_found};
-use crate::commands::image::registry;
+use crate::credentials;
 use crate::commands::service::Changed;
 use crate::commands::{build, service};
 use crate::flags::parse;
@@ -136,7 +136,7 @@ pub(super) async fn add_new_images(
             return Ok(());
         }
         let sender =
-            registry::credentials(image).map_or_else(|_| client.clone(), |found| client.with_credentials(found));
+            credentials::for_image(image).map_or_else(|_| client.clone(), |found| client.with_credentials(found));
         // A service keeps its image if the name can't be resolved.
         let Ok(found) = sender.get(&format!("/distribution/{}/json", escape(image)), &[]).await else { return Ok(()) };
         let history = client.get(&format!("/services/{}/history", escape(old.text("ID"))), &[]).await?;
@@ -272,7 +272,7 @@ async fn put_service(
     let (name, mut spec) = (&service.name, service.spec.clone());
     ids.complete(&mut spec);
     let sender = if args.with_registry_auth {
-        client.with_credentials(registry::credentials(spec.text(IMAGE))?)
+        client.with_credentials(credentials::for_image(spec.text(IMAGE))?)
     } else {
         client.clone()
     };

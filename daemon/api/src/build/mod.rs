@@ -20,8 +20,9 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_build::{Dockerfile, Event, Plan, Progress};
+use skep_build::{Dockerfile, Event, Plan, PlannedStep, Progress};
 use skep_image::{CacheItem, Store};
+use skep_model::build::{BuildMessage, StepEvent, StepUpdate};
 use skep_registry::Credentials;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -50,8 +51,10 @@ const MAX_UNREAD: usize = 64 << 20;
 /// Maximum bytes of text in one message.
 const MAX_MESSAGE_TEXT: usize = 32 << 10;
 
-/// Sends the output of a build to the client, in the order of the Dockerfile.
+/// Sends the output of a build to the client.
 struct OutputSender {
+    /// The steps, if the client wants their events as they happen. Otherwise it gets the transcript.
+    live: Option<Vec<PlannedStep>>,
     transcript: Mutex<Transcript>,
     lines: mpsc::UnboundedSender<Bytes>,
     /// Buffered bytes that the client has not read yet.
@@ -67,18 +70,45 @@ impl OutputSender {
         let _ = self.lines.send(line);
     }
 
-    /// Sends a text, split into messages of limited size.
-    fn text(&self, mut text: &str) {
-        while !text.is_empty() {
-            let (piece, rest) = text.split_at(text.floor_char_boundary(MAX_MESSAGE_TEXT));
-            self.send(&json!({ "stream": piece }));
-            text = rest;
+    fn text(&self, text: &str) {
+        pieces(text).for_each(|piece| self.send(&json!({ "stream": piece })));
+    }
+
+    /// Sends an event of a step that can change files. The others take no time, and their errors end the build.
+    fn step(&self, steps: &[PlannedStep], id: usize, event: Event) {
+        let is_shown = |step: &&PlannedStep| step.number.is_some();
+        let Some(step) = steps.get(id).filter(is_shown) else { return };
+        let send = |event| self.send(&json!(BuildMessage { step: Some(StepUpdate { id, event }), ..BuildMessage::default() }));
+        match event {
+            Event::Started => {
+                let title = skep_common::text::line(&step.title(), MAX_MESSAGE_TEXT);
+                send(StepEvent::Started { title, total: steps.iter().filter(is_shown).count() });
+            }
+            Event::Printed(..) if self.unread.load(Ordering::Relaxed) >= MAX_UNREAD => {}
+            Event::Printed(_, bytes) => {
+                pieces(&String::from_utf8_lossy(&bytes)).for_each(|piece| send(StepEvent::Printed(piece.to_owned())));
+            }
+            // `FROM` counts as cached even if it has pulled the image.
+            Event::Done { cached, .. } => send(StepEvent::Done { cached: cached && step.number != Some(1) }),
+            Event::Failed(_) => send(StepEvent::Failed),
         }
     }
 }
 
+/// Splits a text for messages of limited size.
+fn pieces(mut text: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let piece;
+        (piece, text) = text.split_at(text.floor_char_boundary(MAX_MESSAGE_TEXT));
+        (!piece.is_empty()).then_some(piece)
+    })
+}
+
 impl Progress for OutputSender {
     fn event(&self, step: usize, event: Event) {
+        if let Some(steps) = &self.live {
+            return self.step(steps, step, event);
+        }
         let mut transcript = self.transcript.lock();
         let text = transcript.push(step, event);
         if !self.quiet && self.unread.load(Ordering::Relaxed) < MAX_UNREAD {
@@ -109,7 +139,8 @@ async fn build(State(builder): State<Builder>, params: Params, request: Request)
     let (lines, output) = mpsc::unbounded_channel::<Bytes>();
     let (quiet, unread) = (params.flag("q"), Arc::new(AtomicUsize::new(0)));
     let transcript = Mutex::new(Transcript::new(plan.steps()));
-    let sender = Arc::new(OutputSender { transcript, lines, unread: Arc::clone(&unread), quiet });
+    let live = params.flag("steps").then(|| plan.steps().to_vec());
+    let sender = Arc::new(OutputSender { live, transcript, lines, unread: Arc::clone(&unread), quiet });
     let build = async move {
         let progress: Arc<dyn Progress> = sender.clone();
         let built = builder.build(received, plan, options, progress, client).await;

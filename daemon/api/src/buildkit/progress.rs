@@ -156,7 +156,7 @@ impl Progress for StepProgress {
         if step.number.is_none() && !matches!(event, Event::Failed(_)) {
             return;
         }
-        let name = step_title(step);
+        let name = step.title();
         let digest = self.progress.digest(&format!("{number} {name}"));
         let started = {
             let mut all = self.started.lock();
@@ -177,12 +177,4 @@ impl Progress for StepProgress {
             Event::Failed(error) => vertex_message(Vertex { error, completed: Some(now()), ..vertex }),
         });
     }
-}
-
-/// The title of a step, `[base 2/3] RUN make`.
-fn step_title(step: &PlannedStep) -> String {
-    let stage = if step.stage.is_empty() { String::new() } else { format!("{} ", step.stage) };
-    let place = step.number.map(|number| format!("[{stage}{number}/{}] ", step.of)).unwrap_or_default();
-    let source = step.source.lines().next().unwrap_or_default();
-    format!("{place}{source}")
 }

@@ -1,0 +1,100 @@
+//! The flags of `skep stats` and `skep top`, and the lines into which they group containers.
+
+use anyhow::{Result, ensure};
+use clap::ValueEnum;
+use skep_model::usage::ContainerUsage;
+
+use crate::ui::table::{Column, Priority};
+
+/// The grouping of the table's rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Group {
+    #[default]
+    Container,
+    Service,
+    Node,
+}
+
+/// The sort key of the rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Order {
+    #[default]
+    Cpu,
+    Memory,
+    Network,
+    Name,
+}
+
+/// What the graph shows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Metric {
+    #[default]
+    Cpu,
+    Memory,
+    Network,
+}
+
+/// Flags of the table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub(crate) struct View {
+    /// Print one line for each of these (default: container; with --history: service)
+    #[arg(long, value_enum, help_heading = "Options without a container")]
+    pub(super) by: Option<Group>,
+    /// Sort by the highest value, or by name
+    #[arg(long, value_enum, default_value_t, help_heading = "Options without a container")]
+    pub(super) sort: Order,
+    /// Print the first result and exit
+    #[arg(long)]
+    pub(super) no_stream: bool,
+    /// Show the last hour instead: the minimum, average and maximum with a graph
+    #[arg(
+        long,
+        value_enum,
+        num_args = 0..=1,
+        default_missing_value = "cpu",
+        require_equals = true,
+        value_name = "VALUE",
+        help_heading = "Options without a container"
+    )]
+    pub(super) history: Option<Metric>,
+    /// Format output: 'json' or a template; prints one result
+    #[arg(long)]
+    pub(super) format: Option<String>,
+}
+
+impl View {
+    /// The format. Refuses the other flags, which have no effect when a container is given.
+    pub(crate) fn only_format(&self) -> Result<Option<&str>> {
+        ensure!(
+            self.by.is_none() && self.sort == Order::default() && self.history.is_none(),
+            "--by, --sort and --history are about all containers of the cluster: give no container with them"
+        );
+        Ok(self.format.as_deref())
+    }
+
+    pub(super) fn group(&self) -> Group {
+        self.by.unwrap_or(if self.history.is_some() { Group::Service } else { Group::Container })
+    }
+}
+
+impl Group {
+    /// The name of the line to which a container belongs, and its node: containers of different nodes may have the same name.
+    pub(super) fn line_of(self, container: &ContainerUsage) -> (&str, &str) {
+        let node = container.node.as_deref().unwrap_or_default();
+        match self {
+            Self::Container => (&container.name, node),
+            Self::Service => (container.service.as_deref().unwrap_or("(no service)"), ""),
+            Self::Node => (node, ""),
+        }
+    }
+
+    /// The column with the names of the lines.
+    pub(super) fn column(self) -> Column {
+        let header = match self {
+            Self::Container => "NAME",
+            Self::Service => "SERVICE",
+            Self::Node => "NODE",
+        };
+        Column::new("Name", header).priority(Priority::Essential).shortens_to(17)
+    }
+}

@@ -1,0 +1,122 @@
+//! `skep system df` and `skep system prune`: what the node stores, and the removal of what it does not use.
+
+use anyhow::{Result, bail};
+use serde::Serialize;
+use skep_client::system::{DiskUsage, Stored};
+use skep_client::{Client, Filters};
+
+use crate::ui::output::line;
+use crate::ui::table::{Column, Priority, Table};
+use crate::ui::{human, prompt};
+
+const TOTAL_COLUMNS: [Column; 5] = [
+    Column::new("Type", "TYPE").priority(Priority::Essential),
+    Column::new("TotalCount", "TOTAL"),
+    Column::new("Active", "ACTIVE").priority(Priority::Low),
+    Column::new("Size", "SIZE").priority(Priority::Essential),
+    Column::new("Reclaimable", "RECLAIMABLE"),
+];
+
+const OBJECT_COLUMNS: [Column; 3] = [
+    Column::new("Kind", "KIND"),
+    Column::new("Name", "NAME").priority(Priority::Essential).shortens_to(20),
+    Column::new("Size", "SIZE").priority(Priority::Essential),
+];
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TotalRow {
+    r#type: &'static str,
+    total_count: String,
+    active: String,
+    size: String,
+    reclaimable: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ObjectRow {
+    kind: &'static str,
+    name: String,
+    size: String,
+}
+
+/// Prints the disk usage of each kind of object; with `verbose`, also that of each object.
+pub(super) async fn usage(client: &Client, filters: &[String], verbose: bool, format: Option<&str>) -> Result<()> {
+    if let Some(other) = filters.iter().find(|filter| !filter.starts_with("node=")) {
+        bail!("invalid filter {other:?}: write it like node=n2");
+    }
+    let usage = client.system().disk_usage(&Filters::parse(filters)?).await?;
+    let totals = [
+        total("Images", &usage.image_usage),
+        total("Containers", &usage.container_usage),
+        total("Local Volumes", &usage.volume_usage),
+        total("Build Cache", &usage.build_cache_usage),
+    ];
+    Table::new(&TOTAL_COLUMNS, &totals).print_as(format)?;
+    if !verbose {
+        return Ok(());
+    }
+    // A template names the fields of the totals, so the objects get a table.
+    let format = format.filter(|format| *format == "json");
+    if format.is_none() {
+        line("")?;
+    }
+    Table::new(&OBJECT_COLUMNS, &objects(usage)).print_as(format)
+}
+
+fn total<T>(kind: &'static str, stored: &Stored<T>) -> TotalRow {
+    let share = stored.reclaimable.saturating_mul(100).checked_div(stored.total_size);
+    let share = share.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
+    TotalRow {
+        r#type: kind,
+        total_count: stored.total_count.to_string(),
+        active: stored.active_count.to_string(),
+        size: human::decimal_size(stored.total_size as f64),
+        reclaimable: human::decimal_size(stored.reclaimable as f64) + &share,
+    }
+}
+
+fn objects(usage: DiskUsage) -> Vec<ObjectRow> {
+    let row = |kind, name, bytes: i64| ObjectRow { kind, name, size: human::decimal_size(bytes as f64) };
+    let images = usage.image_usage.items.into_iter().map(|image| row("image", image.repo_tags.join(" "), image.size));
+    let containers = usage.container_usage.items.into_iter().map(|container| {
+        let name = container.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'));
+        row("container", name.to_owned(), container.size_rw.unwrap_or(0))
+    });
+    let volumes = usage.volume_usage.items.into_iter();
+    let volumes = volumes.map(|volume| row("volume", volume.name, volume.usage_data.map_or(0, |usage| usage.size)));
+    images.chain(containers).chain(volumes).collect()
+}
+
+/// Removes unused objects. Containers go first, because that leaves their networks, volumes and images unused.
+pub(super) async fn prune(client: &Client, all: bool, volumes: bool, force: bool, filters: &[String]) -> Result<()> {
+    let images = if all { "all images without a container" } else { "all dangling images" };
+    let with = if volumes { ", all anonymous volumes that no container uses" } else { "" };
+    let warning = format!(
+        "WARNING! This will remove all stopped containers, all networks that nothing uses{with}, {images} and the \
+         unused build cache."
+    );
+    if !force && !prompt::confirmed(&warning)? {
+        return Ok(());
+    }
+    let filters = Filters::parse(filters)?;
+    let mut reclaimed = 0;
+    let mut report = |names: Option<Vec<String>>, bytes: Option<i64>| {
+        reclaimed += bytes.unwrap_or(0);
+        names.iter().flatten().try_for_each(|name| line(format!("deleted: {name}")))
+    };
+    let pruned = client.containers().prune(&filters).await?;
+    report(pruned.containers_deleted, pruned.space_reclaimed)?;
+    report(client.networks().prune(&filters).await?.networks_deleted, None)?;
+    if volumes {
+        let pruned = client.volumes().prune(&filters).await?;
+        report(pruned.volumes_deleted, pruned.space_reclaimed)?;
+    }
+    let pruned = client.images().prune(&filters, all).await?;
+    pruned.images_deleted.iter().flatten().map(human::pruned_image).try_for_each(line)?;
+    report(None, pruned.space_reclaimed)?;
+    let pruned = client.builds().prune(&filters).await?;
+    report(pruned.caches_deleted, pruned.space_reclaimed)?;
+    line(format!("Total reclaimed space: {}", human::decimal_size(reclaimed as f64)))
+}

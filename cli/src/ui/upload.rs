@@ -1,0 +1,67 @@
+//! Archives on their way to the node: made while they are sent or read from a file, with a bar on a terminal.
+
+use std::io::{self, Write};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use futures::stream::try_unfold;
+use futures::{Stream, TryStreamExt as _};
+use indicatif::ProgressBar;
+use tokio::fs::File;
+use tokio::sync::mpsc;
+use tokio_util::io::ReaderStream;
+
+/// Size of the chunks in which files are read, in bytes.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+
+/// Number of chunks that are buffered.
+const CHANNEL_CAPACITY: usize = 4;
+
+/// Reads a file, or else standard input. Also returns the size in bytes, unless it is a pipe or device.
+pub(crate) async fn file(path: Option<&Path>) -> Result<(ReaderStream<File>, Option<u64>)> {
+    let file = match path {
+        Some(path) => File::open(path).await.with_context(|| format!("{} can't be read", path.display()))?,
+        None => File::from_std(io::stdin().as_fd().try_clone_to_owned()?.into()),
+    };
+    let size = file.metadata().await.ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
+    Ok((ReaderStream::with_capacity(file, CHUNK_BYTES), size))
+}
+
+/// Advances a bar by the bytes that pass.
+pub(crate) fn counted(
+    source: impl Stream<Item = io::Result<Bytes>>,
+    bar: ProgressBar,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    source.inspect_ok(move |piece| bar.inc(piece.len() as u64))
+}
+
+/// Runs `write` on a thread and returns its output as a stream. An error of `write` ends the stream.
+pub(crate) fn stream(
+    write: impl FnOnce(ChunkWriter) -> io::Result<()> + Send + 'static,
+) -> impl Stream<Item = io::Result<Bytes>> + Send + Sync + 'static {
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+    // Writing fails when the receiver is dropped, which ends the thread.
+    let writer = tokio::task::spawn_blocking(move || write(ChunkWriter(sender)));
+    try_unfold((receiver, writer), |(mut receiver, writer)| async move {
+        match receiver.recv().await {
+            Some(piece) => Ok(Some((piece, (receiver, writer)))),
+            None => writer.await.map_err(io::Error::other)?.map(|()| None),
+        }
+    })
+}
+
+/// The writing end of the stream. Writes block while the buffer is full.
+pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.blocking_send(Bytes::copy_from_slice(bytes)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
