@@ -7,13 +7,14 @@ use futures::Stream;
 use http::Method;
 use serde::Serialize;
 use serde_json::Value;
+use skep_model::container::PortForwardQuery;
 use skep_model::docker::{
     ContainerConfig, ContainerCreateBody, ContainerCreateResponse, ContainerInspectResponse, ContainerPruneResponse,
     ContainerStateStatusEnum, ContainerStatsResponse, ContainerSummary, ContainerTopResponse, ContainerUpdateBody,
     ContainerWaitResponse, FilesystemChange, IdResponse,
 };
 
-use crate::{ByteStream, Client, Connection, Filters, Frames, Request, Result, escape, frames};
+use crate::{ByteStream, Client, Connection, Filters, Frames, LogOptions, Request, Result, escape, frames};
 
 /// The calls for containers. A `container` is a name, an id or a prefix of an id; on a manager also a task or `NODE/NAME`.
 #[derive(Debug, Clone, Copy)]
@@ -193,9 +194,14 @@ impl<'a> Containers<'a> {
         self.change(container, "resize").params(&size).done().await
     }
 
+    /// Connects to a TCP port in a container.
+    pub async fn port_forward(self, container: &str, port: u16) -> Result<Connection> {
+        self.change(container, "port-forward").params(&PortForwardQuery { port: port.into() }).upgrade("tcp").await
+    }
+
     /// Reads the log of a container.
-    pub async fn logs(self, container: &ContainerInspectResponse, query: &impl Serialize) -> Result<Frames> {
-        Ok(frames(self.read(container.id(), "logs").params(query).stream().await?, container.has_tty()))
+    pub async fn logs(self, container: &ContainerInspectResponse, options: &LogOptions) -> Result<Frames> {
+        Ok(frames(self.read(container.id(), "logs").logs(options).stream().await?, container.has_tty()))
     }
 
     /// Lists the processes. `options`: those of `ps`.

@@ -7,28 +7,30 @@
 mod connect;
 mod error;
 mod filters;
+mod logs;
 mod request;
 mod response;
 
 pub mod backups;
-pub mod networks;
-pub mod nodes;
-pub mod program;
-pub mod secrets;
-pub mod swarm;
-pub mod volumes;
 pub mod build;
 pub mod containers;
 pub mod exec;
 pub mod images;
+pub mod networks;
+pub mod nodes;
+pub mod program;
+pub mod secrets;
 pub mod services;
+pub mod swarm;
 pub mod system;
+pub mod volumes;
 
 use http::Method;
 
 pub use connect::{AddressError, Certificates, ConnectError, DEFAULT_HOST, NodeAddress, Secret, Stream};
 pub use error::{Error, OrNone, Result, rename_commands};
 pub use filters::{FilterError, Filters};
+pub use logs::LogOptions;
 pub use request::{Connection, Request, escape};
 pub use response::{ByteStream, Frame, Frames, Messages, Output, Response, frames};
 

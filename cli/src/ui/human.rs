@@ -46,6 +46,11 @@ pub(crate) fn ago(time: &Value) -> String {
     seconds_since(time).map(|s| format!("{} ago", skep_api::human_duration(s))).unwrap_or_default()
 }
 
+/// Like [`ago`], for a time in Unix seconds.
+pub(crate) fn ago_unix(seconds: i64) -> String {
+    format!("{} ago", skep_api::human_duration(Timestamp::now().as_second() - seconds))
+}
+
 /// Formats nanoseconds like Go's `time.Duration`: `1h30m0s`, `500ms`, `0s`.
 pub(crate) fn duration(ns: i64) -> String {
     if ns == 0 {
@@ -83,6 +88,14 @@ pub(crate) fn ellipsis(text: &str, length: usize) -> String {
         return text.to_owned();
     }
     text.chars().take(length.saturating_sub(1)).chain(['…']).collect()
+}
+
+/// What a prune has done with an image: `untagged: web:1`, or `deleted: sha256:…`.
+pub(crate) fn pruned_image(item: &skep_model::docker::ImageDeleteResponseItem) -> String {
+    match &item.untagged {
+        Some(name) => format!("untagged: {name}"),
+        None => format!("deleted: {}", item.deleted.as_deref().unwrap_or_default()),
+    }
 }
 
 /// Capitalizes the first letter.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use skep_client::LogOptions;
 
 use crate::client::{Client, Untyped, escape};
 use crate::flags::parse;
@@ -35,6 +36,19 @@ pub(crate) struct LogFlags {
 }
 
 impl LogFlags {
+    pub(crate) fn options(&self) -> Result<LogOptions> {
+        let time = |text: &str| (!text.is_empty()).then(|| parse::timestamp(text)).transpose();
+        Ok(LogOptions {
+            follow: self.follow,
+            timestamps: self.timestamps,
+            details: self.details,
+            since: time(&self.since)?,
+            until: time(&self.until)?,
+            // As in Docker, everything else than a number means all lines.
+            tail: self.tail.parse().ok(),
+        })
+    }
+
     /// Converts the flags to query parameters.
     pub(crate) fn query(&self) -> Result<Vec<(&'static str, String)>> {
         let mut query = vec![("stdout", "1".to_owned()), ("stderr", "1".to_owned()), ("tail", self.tail.clone())];

@@ -1,13 +1,13 @@
 //! Connects this program's standard streams, or its terminal, to a process in a container.
 
-use std::io::{IsTerminal, Read};
+use std::io::{IsTerminal, Read, Write};
 
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use skep_client::containers::TerminalSize;
-use skep_client::{Connection, Error, Frames, frames};
+use skep_client::{Connection, Error, Frames, Output, frames};
 use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -50,7 +50,10 @@ impl Drop for RawMode {
 /// Prints the output of a container until it ends.
 pub(crate) async fn print(mut frames: Frames) -> Result<()> {
     while let Some(frame) = frames.try_next().await? {
-        output::frame(&frame)?;
+        match frame.output {
+            Output::Stdout => output::raw(&frame.bytes)?,
+            Output::Stderr => std::io::stderr().write_all(&frame.bytes).context("standard error")?,
+        }
     }
     Ok(())
 }

@@ -205,6 +205,9 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Finds the container of a task by the task's id, by its name with or without the id, or by the container's id.
     fn task_container(&self, reference: &str) -> Option<TaskContainer>;
 
+    /// The names of the running tasks of the service with this name, without their ids: `web.1`. `None`: there is no such service.
+    fn running_tasks(&self, service: &str) -> Option<Vec<String>>;
+
     /// Opens a connection to the Engine API of another node.
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>>;
 

@@ -86,6 +86,10 @@ impl OtherNodes for ClusterFacility {
         super::engines::task_container(&self.0, reference)
     }
 
+    fn running_tasks(&self, service: &str) -> Option<Vec<String>> {
+        super::engines::running_tasks(&self.0, service)
+    }
+
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>> {
         Box::pin(super::engines::connect(&self.0, node))
     }

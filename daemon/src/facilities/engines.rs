@@ -1,5 +1,6 @@
 //! Finds the containers of tasks, and connects to the Engine API of their nodes.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -73,12 +74,28 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
     find(state.tasks().map(AsRef::as_ref), reference)
 }
 
+/// The names of the running tasks of a service, in the order of their slots; `None` if no service has this name.
+pub(crate) fn running_tasks(node: &Node, service: &str) -> Option<Vec<String>> {
+    let state = node.manager()?.store().view().state;
+    let id = &state.services().find(|known| known.name() == service)?.id;
+    let is_running =
+        |task: &Task| task.desired_state() <= TaskState::Running && task.status().state() == TaskState::Running;
+    let running = state.tasks().filter(|task| task.service_id == *id && is_running(task));
+    // During an update that starts the new task first, a slot has two tasks and still one name.
+    let slots: BTreeSet<(u64, &str)> = running.filter_map(|task| Some((task.slot, slot_name(task)?))).collect();
+    Some(slots.into_iter().map(|(_, name)| name.to_owned()).collect())
+}
+
+/// The name of a task without its id: `web.1`.
+fn slot_name(task: &Task) -> Option<&str> {
+    task.name.strip_suffix(&task.id)?.strip_suffix('.')
+}
+
 /// Of several tasks in a slot, the newest one that runs has precedence. Only what managers have decided counts: a node could report
 /// that its former task runs for ever, with any time, and older managers stored any id of a container.
 fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<TaskContainer> {
     let is_short = |id: &str| reference.len() >= SHORT_ID && id.starts_with(reference);
-    let in_slot =
-        |task: &Task| task.name.strip_suffix(&task.id).and_then(|name| name.strip_suffix('.')) == Some(reference);
+    let in_slot = |task: &Task| slot_name(task) == Some(reference);
     let is_wanted = |task: &Task| task.desired_state() <= TaskState::Running;
     let tasks: Vec<&Task> = tasks.collect();
     // Until a node has its successor, the name of the slot still means the former task.

@@ -127,7 +127,9 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 fn agent(text: &str) -> Result<(String, PathBuf)> {
     let (id, socket) = text.split_once('=').unwrap_or((text, ""));
     let socket = if socket.is_empty() {
-        std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| Hinted::new(format!("--ssh {text}: SSH_AUTH_SOCK is not set"), "start an agent with \"ssh-agent\""))?
+        std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| {
+            Hinted::new(format!("--ssh {text}: SSH_AUTH_SOCK is not set"), "start an agent with \"ssh-agent\"")
+        })?
     } else {
         PathBuf::from(socket)
     };

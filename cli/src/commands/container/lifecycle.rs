@@ -244,12 +244,15 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Commit { author, changes, message, pause, container, reference } => {
             let Parts { repository, tag, digest, .. } = Parts::of(&reference);
             ensure!(digest.is_none(), "invalid tag {reference:?}: a digest can't be chosen");
-            let options = CommitOptions { repository, tag, author: &author, comment: &message, changes: &changes, pause };
+            let options =
+                CommitOptions { repository, tag, author: &author, comment: &message, changes: &changes, pause };
             line(api.commit(&container, &options).await?)?;
         }
         Command::Cp { archive, source, target } => copy::copy(client, &source, &target, archive).await?,
         Command::Diff { container } => diff(client, &container).await?,
-        Command::Export { output, container } => download::write(api.export(&container).await?, output.as_deref()).await?,
+        Command::Export { output, container } => {
+            download::write(api.export(&container).await?, output.as_deref()).await?
+        }
         Command::Port { container } => ports(client, &container).await?,
         Command::Top { view, container: None, .. } => usage::show(client, &view).await?,
         Command::Top { view, container: Some(container), options } => {

@@ -90,5 +90,5 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
 /// Prints the logs of one container.
 pub(crate) async fn logs(client: &Client, args: LogsArgs) -> Result<()> {
     let container = client.containers().get(&args.container).await?;
-    terminal::print(client.containers().logs(&container, &args.flags.query()?).await?).await
+    terminal::print(client.containers().logs(&container, &args.flags.options()?).await?).await
 }

@@ -49,7 +49,12 @@ pub(super) async fn resources(client: &Client, containers: &[String], format: Op
 }
 
 /// Prints the processes of a container. The options of `ps` choose the columns.
-pub(super) async fn processes(client: &Client, container: &str, options: &[String], format: Option<&str>) -> Result<()> {
+pub(super) async fn processes(
+    client: &Client,
+    container: &str,
+    options: &[String],
+    format: Option<&str>,
+) -> Result<()> {
     let top = client.containers().top(container, &options.join(" ")).await?;
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {

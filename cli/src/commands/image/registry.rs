@@ -149,7 +149,8 @@ pub(crate) async fn login(client: &Client, args: LoginArgs) -> Result<()> {
         None => bail!("the password is missing: pass it on standard input with --password-stdin"),
     };
     let login = Login { server: server_of(&args.server).to_owned(), username, secret };
-    let [username, password, serveraddress] = [&login.username, &login.secret, &login.server].map(|text| Some(text.clone()));
+    let [username, password, serveraddress] =
+        [&login.username, &login.secret, &login.server].map(|text| Some(text.clone()));
     client.images().login(&AuthConfig { username, password, serveraddress }).await?;
     logins.store(&login)?;
     line("Login Succeeded")

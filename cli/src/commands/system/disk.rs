@@ -108,7 +108,7 @@ pub(super) async fn prune(client: &Client, all: bool, volumes: bool, force: bool
     };
     let pruned = client.containers().prune(&filters).await?;
     report(pruned.containers_deleted, pruned.space_reclaimed)?;
-    report(client.networks().prune(&filters).await?.networks_deleted, None)?;
+    report(Some(client.networks().prune(&filters).await?), None)?;
     if volumes {
         let pruned = client.volumes().prune(&filters).await?;
         report(pruned.volumes_deleted, pruned.space_reclaimed)?;

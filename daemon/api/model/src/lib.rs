@@ -5,6 +5,7 @@
 //! so that a client can read the answers of an older daemon.
 #![forbid(unsafe_code)]
 
+pub mod build;
 pub mod container;
 pub mod import;
 pub mod program;

@@ -78,7 +78,8 @@ impl OutputSender {
     fn step(&self, steps: &[PlannedStep], id: usize, event: Event) {
         let is_shown = |step: &&PlannedStep| step.number.is_some();
         let Some(step) = steps.get(id).filter(is_shown) else { return };
-        let send = |event| self.send(&json!(BuildMessage { step: Some(StepUpdate { id, event }), ..BuildMessage::default() }));
+        let send =
+            |event| self.send(&json!(BuildMessage { step: Some(StepUpdate { id, event }), ..BuildMessage::default() }));
         match event {
             Event::Started => {
                 let title = skep_common::text::line(&step.title(), MAX_MESSAGE_TEXT);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
-use http::{Method, Uri, header};
+use http::{Method, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_common::Hinted;
@@ -51,6 +51,8 @@ const NODE_PATHS: [&str; 8] = [
 const CLUSTER_SCOPE: &str = "cluster";
 /// The most processes of other nodes' containers whose node is remembered.
 const MAX_EXECS: usize = 1000;
+/// The most names of tasks in a hint; more would not fit on a line or two.
+const MAX_LISTED_TASKS: usize = 10;
 
 /// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
 #[derive(Clone, Debug, Default)]
@@ -220,13 +222,39 @@ async fn place(
         // `docker inspect` tries a name as a container first, and goes on to tasks only after "not found".
         return Ok(Destination::Here(None));
     }
-    let (node, container) = locate(forwarder, version, path.node.as_deref(), &path.container).await?;
+    // Only for `exec`: `rm web` or `kill web` must not reach a task by mistake.
+    let is_exec = path.action == "/exec" && path.node.is_none();
+    let task = if is_exec { only_task(forwarder, &path.container)? } else { None };
+    let wanted = task.as_ref().unwrap_or(&path.container);
+    let (node, container) = locate(forwarder, version, path.node.as_deref(), wanted).await?;
     let uri = with_path(uri, &path.with_container(&container));
     let uri = uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))?;
     Ok(match node {
         Some(node) => Destination::Node(node, uri),
         None => Destination::Here(Some(uri)),
     })
+}
+
+/// The name of the only running task of a service; `None` if the name is not that of a service, or is that of a container of this node.
+fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiError> {
+    // The name must be exact: `db` is also the beginning of some ids.
+    if forwarder.engine.inspect(name).is_ok_and(|container| container.record.name == name) {
+        return Ok(None);
+    }
+    let Some(tasks) = forwarder.others.running_tasks(name) else { return Ok(None) };
+    let refusal = match tasks.as_slice() {
+        [only] => return Ok(Some(only.clone())),
+        [] => Hinted::new(format!("service {name} has no running task"), format!("see why: skep service ps {name}")),
+        several => {
+            let names = several[..several.len().min(MAX_LISTED_TASKS)].join(", ");
+            let more = if several.len() > MAX_LISTED_TASKS { ", …" } else { "" };
+            Hinted::new(
+                format!("service {name} has {} running tasks", several.len()),
+                format!("name one: {names}{more}"),
+            )
+        }
+    };
+    Err(ApiError::new(StatusCode::CONFLICT, refusal))
 }
 
 /// Whether a text is the id of a task or its beginning, and neither the task's name, which has dots, nor its container's id.

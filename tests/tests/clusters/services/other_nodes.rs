@@ -231,6 +231,26 @@ fn the_tasks_of_a_node_that_is_down_do_not_count_as_running() -> Result<()> {
     cluster.down()
 }
 
+/// The name of a service means its task if exactly one runs. `db` has two.
+fn exec_takes_the_name_of_a_service(cluster: &Cluster) -> Result<()> {
+    let skep = |line: &str| cluster.skep("n1", &line.split(' ').collect::<Vec<_>>());
+    let refused = |line: &str, expected: &str| {
+        let error = skep(line).err().with_context(|| format!("{line} has succeeded"))?.to_string();
+        ensure!(error.contains(expected), "{line}: {error}");
+        Ok(())
+    };
+    refused("exec db true", "name one: db.1, db.2")?;
+    skep(
+        "service create --detach --name single --replicas 0 --constraint node.hostname==n3 --stop-grace-period 1ms busybox sleep 1000",
+    )?;
+    refused("exec single true", "service single has no running task")?;
+    skep("service scale --detach single=1")?;
+    cluster.wait_for_tasks("n1", "single", 1)?;
+    ensure!(skep("exec single hostname")? == skep("exec single.1 hostname")?);
+    refused("kill single", "No such container")?;
+    skep("service rm single").map(drop)
+}
+
 #[test]
 fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     let cluster = Cluster::up("other-nodes", 4, 1)?;
@@ -256,6 +276,7 @@ fn a_manager_reaches_the_containers_of_all_nodes() -> Result<()> {
     ensure!(cluster.skep("n1", &["exec", "n3/db.1", "hostname"])? == host);
     all_commands_work(&cluster)?;
     use_skep(&cluster, &host)?;
+    exec_takes_the_name_of_a_service(&cluster)?;
     use_sdk(&cluster, "db.2", "up")?;
 
     // A client that goes away ends the input of its command.

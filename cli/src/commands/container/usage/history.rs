@@ -116,7 +116,8 @@ fn values(readings: &[Reading], metric: Metric) -> Vec<(i64, f64)> {
         let seconds = f64::from(after.at) - f64::from(before.at);
         let grown = |counter: fn(&Reading) -> u64| counter(after).saturating_sub(counter(before)) as f64 / seconds;
         // Nanoseconds of CPU time in a second, in percent.
-        let rate = if metric == Metric::Cpu { grown(|r| r.cpu_ns) / 1e7 } else { grown(|r| r.received) + grown(|r| r.sent) };
+        let rate =
+            if metric == Metric::Cpu { grown(|r| r.cpu_ns) / 1e7 } else { grown(|r| r.received) + grown(|r| r.sent) };
         (seconds > 0.0).then(|| (after.at.into(), rate))
     });
     rates.collect()

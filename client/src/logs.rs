@@ -1,0 +1,29 @@
+//! The options that the logs of containers, tasks and services share.
+
+use serde::Serialize;
+
+use crate::Request;
+
+/// Selects the lines of a log, and their prefixes. The default is the whole log without prefixes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct LogOptions {
+    /// Waits for new lines.
+    pub follow: bool,
+    /// Starts each line with its time.
+    pub timestamps: bool,
+    /// Starts each line with its attributes, after the time.
+    pub details: bool,
+    /// Only lines since this time, in Unix seconds.
+    pub since: Option<String>,
+    /// Only lines before this time, in Unix seconds.
+    pub until: Option<String>,
+    /// Only this number of lines from the end.
+    pub tail: Option<u64>,
+}
+
+impl Request<'_> {
+    /// Asks for both output streams.
+    pub(crate) fn logs(self, options: &LogOptions) -> Self {
+        self.query("stdout", true).query("stderr", true).params(options)
+    }
+}
