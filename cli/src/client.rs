@@ -6,17 +6,12 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use http::Method;
 use serde_json::Value;
-pub(crate) use skep_client::{Client, Connection, DEFAULT_HOST, escape, rename_commands};
+pub(crate) use skep_client::{Client, Connection, DEFAULT_HOST, escape};
 use skep_client::{Error, Filters, Request};
 
 /// Whether an error says that the object does not exist.
 pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(Error::is_not_found)
-}
-
-/// Whether an error says that the object has changed since it was read.
-pub(crate) fn is_version_conflict(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(Error::is_version_conflict)
 }
 
 /// Query parameters.

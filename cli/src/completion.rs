@@ -8,7 +8,7 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate, Shell};
 use skep_client::nodes::NodeExt as _;
-use skep_client::services::ServiceExt as _;
+use skep_client::services::ServiceSpecExt as _;
 use skep_client::{Client, Filters};
 use skep_compose::NAMESPACE_LABEL;
 
@@ -96,9 +96,9 @@ async fn names(client: &Client, kind: Kind) -> Result<Vec<String>> {
     let all = Filters::default();
     let services = client.services().list(&all);
     Ok(match kind {
-        Kind::Service => services.await?.iter().map(|service| service.name().to_owned()).collect(),
-        Kind::Scale => services.await?.iter().map(|service| format!("{}=", service.name())).collect(),
-        Kind::Stack => services.await?.into_iter().filter_map(|it| it.spec?.labels?.remove(NAMESPACE_LABEL)).collect(),
+        Kind::Service => services.await?.iter().map(|service| service.spec.name().to_owned()).collect(),
+        Kind::Scale => services.await?.iter().map(|service| format!("{}=", service.spec.name())).collect(),
+        Kind::Stack => services.await?.into_iter().filter_map(|it| it.spec.labels?.remove(NAMESPACE_LABEL)).collect(),
         Kind::Node => client.nodes().list(&all).await?.iter().map(|node| node.hostname().to_owned()).collect(),
     })
 }

@@ -11,7 +11,6 @@ mod credentials;
 mod flags;
 #[cfg(test)]
 mod reference;
-mod streams;
 mod ui;
 mod user_config;
 mod value;

@@ -23,6 +23,7 @@ pub mod secrets;
 pub mod services;
 pub mod swarm;
 pub mod system;
+pub mod tasks;
 pub mod volumes;
 
 use http::Method;

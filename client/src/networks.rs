@@ -28,6 +28,11 @@ impl Networks<'_> {
         self.0.get(path(network)).json().await
     }
 
+    /// Reads a network of the swarm, even if the node has one of its own with that name.
+    pub async fn get_in_swarm(self, network: &str) -> Result<Network> {
+        self.0.get(path(network)).query("scope", "swarm").json().await
+    }
+
     /// Reads a network as the node sends it. `verbose`: with its services and their tasks.
     pub async fn inspect(self, network: &str, verbose: bool) -> Result<Value> {
         self.0.get(path(network)).query("verbose", verbose).json().await

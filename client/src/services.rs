@@ -1,9 +1,10 @@
 //! Services.
 
-use bollard_stubs::models::{Service, ServiceCreateResponse, ServiceSpec};
 use serde_json::Value;
+use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
+use skep_model::service::{Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, Updated};
 
-use crate::{Client, Filters, Result, escape};
+use crate::{Client, Filters, Frames, LogOptions, Request, Result, escape, frames};
 
 /// The calls for services. A `service` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
@@ -16,7 +17,7 @@ impl Client {
     }
 }
 
-impl Services<'_> {
+impl<'a> Services<'a> {
     /// Lists services, with the numbers of their tasks.
     pub async fn list(self, filters: &Filters) -> Result<Vec<Service>> {
         self.0.get("/services").filters(filters).query("status", true).json().await
@@ -27,19 +28,66 @@ impl Services<'_> {
         self.0.get(path(service)).json().await
     }
 
+    /// Reads a service, with the default values of the settings that its spec leaves out.
+    pub async fn get_with_defaults(self, service: &str) -> Result<Service> {
+        self.0.get(path(service)).query("insertDefaults", true).json().await
+    }
+
     /// Reads a service as the node sends it.
     pub async fn inspect(self, service: &str) -> Result<Value> {
         self.0.get(path(service)).json().await
     }
 
     /// Creates a service.
-    pub async fn create(self, spec: &ServiceSpec) -> Result<ServiceCreateResponse> {
+    pub async fn create(self, spec: &ServiceSpec) -> Result<Created> {
         self.0.post("/services/create").body(spec).json().await
+    }
+
+    /// Replaces the spec of a service, unless the service has changed since `current` was read. With `resolve_image`, the
+    /// managers look up the digest of the image even if its name is unchanged.
+    pub async fn update(self, current: &Service, spec: &ServiceSpec, resolve_image: bool) -> Result<Updated> {
+        self.change(current).query("resolveImage", resolve_image).body(spec).json().await
+    }
+
+    /// Returns a service to a revision, or else to its previous spec, unless it has changed since `current` was read.
+    pub async fn rollback(self, current: &Service, revision: Option<u64>) -> Result<Updated> {
+        let to = revision.map_or_else(|| "previous".to_owned(), |revision| revision.to_string());
+        self.change(current).query("rollback", to).json().await
+    }
+
+    fn change(self, current: &Service) -> Request<'a> {
+        self.0.post(format!("{}/update", path(&current.id))).version(Some(&current.version))
     }
 
     /// Removes a service.
     pub async fn remove(self, service: &str) -> Result<()> {
         self.0.delete(path(service)).done().await
+    }
+
+    /// How far the tasks of a service match its spec.
+    pub async fn progress(self, service: &str) -> Result<Progress> {
+        self.0.get(format!("{}/progress", path(service))).json().await
+    }
+
+    /// The last specs of a service, the newest first.
+    pub async fn history(self, service: &str) -> Result<Vec<Revision>> {
+        self.0.get(format!("{}/history", path(service))).json().await
+    }
+
+    /// The schedule of a job, and its last runs.
+    pub async fn runs(self, service: &str) -> Result<JobRuns> {
+        self.0.get(format!("{}/runs", path(service))).json().await
+    }
+
+    /// Spreads the tasks of a service over the nodes again.
+    pub async fn rebalance(self, service: &str, query: RebalanceQuery) -> Result<Rebalance> {
+        self.0.post(format!("{}/rebalance", path(service))).params(&query).json().await
+    }
+
+    /// The output of the tasks of a service: one frame for each line, unless they have a terminal.
+    pub async fn logs(self, service: &Service, options: &LogOptions) -> Result<Frames> {
+        let bytes = self.0.get(format!("{}/logs", path(&service.id))).logs(options).stream().await?;
+        Ok(frames(bytes, service.spec.has_tty()))
     }
 }
 
@@ -47,20 +95,103 @@ fn path(service: &str) -> String {
     format!("/services/{}", escape(service))
 }
 
-/// Reads the optional members of a service. A missing text is empty.
-pub trait ServiceExt {
-    /// The id.
-    fn id(&self) -> &str;
-    /// The name.
-    fn name(&self) -> &str;
+/// How many tasks a service has, and whether they end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// A number of tasks keeps running.
+    Replicated {
+        /// The number of tasks.
+        replicas: i64,
+    },
+    /// One task on each node keeps running.
+    Global,
+    /// Tasks run until a number of them has completed.
+    ReplicatedJob {
+        /// The number of tasks that run at the same time.
+        max_concurrent: i64,
+        /// The number of tasks that have to complete.
+        total_completions: i64,
+    },
+    /// One task on each node runs until it has completed.
+    GlobalJob,
 }
 
-impl ServiceExt for Service {
-    fn id(&self) -> &str {
-        self.id.as_deref().unwrap_or_default()
+impl Mode {
+    /// Whether the tasks end when their work is done.
+    pub fn is_job(self) -> bool {
+        matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
+    }
+}
+
+/// Reads the optional members of a service's spec.
+pub trait ServiceSpecExt {
+    /// The name; empty if the managers are to choose one.
+    fn name(&self) -> &str;
+    /// The value of a label.
+    fn label(&self, name: &str) -> Option<&str>;
+    /// The mode.
+    fn mode(&self) -> Mode;
+}
+
+impl ServiceSpecExt for ServiceSpec {
+    fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
     }
 
-    fn name(&self) -> &str {
-        self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
+    fn label(&self, name: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn mode(&self) -> Mode {
+        let mode = self.mode.clone().unwrap_or_default();
+        if let Some(job) = mode.replicated_job {
+            let max_concurrent = job.max_concurrent.unwrap_or(1);
+            Mode::ReplicatedJob { max_concurrent, total_completions: job.total_completions.unwrap_or(max_concurrent) }
+        } else if mode.global.is_some() {
+            Mode::Global
+        } else if mode.global_job.is_some() {
+            Mode::GlobalJob
+        } else {
+            Mode::Replicated { replicas: mode.replicated.and_then(|replicated| replicated.replicas).unwrap_or(1) }
+        }
+    }
+}
+
+/// Reads the container's part in the spec of a service or task.
+pub trait ContainerSpecExt {
+    /// The spec of the container.
+    fn container(&self) -> Option<&TaskSpecContainerSpec>;
+
+    /// The reference of the image, with its digest if the managers have resolved it.
+    fn image(&self) -> &str {
+        self.container().and_then(|container| container.image.as_deref()).unwrap_or_default()
+    }
+
+    /// The reference of the image without a digest.
+    fn image_name(&self) -> &str {
+        self.image().split('@').next().unwrap_or_default()
+    }
+
+    /// Whether the container has a terminal.
+    fn has_tty(&self) -> bool {
+        self.container().is_some_and(|container| container.tty == Some(true))
+    }
+}
+
+impl ContainerSpecExt for TaskSpec {
+    fn container(&self) -> Option<&TaskSpecContainerSpec> {
+        self.container_spec.as_ref()
+    }
+}
+
+impl ContainerSpecExt for ServiceSpec {
+    fn container(&self) -> Option<&TaskSpecContainerSpec> {
+        self.task_template.container()
+    }
+}
+
+impl<T: ContainerSpecExt> ContainerSpecExt for Option<T> {
+    fn container(&self) -> Option<&TaskSpecContainerSpec> {
+        self.as_ref()?.container()
     }
 }

@@ -106,7 +106,7 @@ async fn ls(client: &Client, kind: &str, args: &ListArgs) -> Result<()> {
     let row = |object: &Value| {
         json!({
             "ID": object.text("ID"), "Name": object.text("Spec.Name"), "Driver": "",
-            "CreatedAt": human::ago(object.at("CreatedAt")), "UpdatedAt": human::ago(object.at("UpdatedAt")),
+            "CreatedAt": human::ago(object.text("CreatedAt")), "UpdatedAt": human::ago(object.text("UpdatedAt")),
             "Labels": labels(object),
         })
     };

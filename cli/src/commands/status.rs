@@ -7,7 +7,6 @@ use serde_json::Value;
 use skep_compose::NAMESPACE_LABEL;
 
 use crate::client::{Client, Untyped, escape, is_not_found};
-use crate::ui::names::task_name;
 use crate::ui::{changes, output};
 use crate::value::At;
 
@@ -281,6 +280,14 @@ pub(crate) async fn run(client: &Client, name: Option<&str>, all: bool) -> Resul
             Err(error) if is_not_found(&error) => bail!("no node, service, stack, task or network is called {name}"),
             Err(error) => Err(error),
         },
+    }
+}
+
+/// The name of a task, `web.1`; for a global service `web.<node>`.
+fn task_name(task: &Value, service: &str) -> String {
+    match task.number("Slot") {
+        0 => format!("{service}.{}", task.text("NodeID")),
+        slot => format!("{service}.{slot}"),
     }
 }
 

@@ -68,6 +68,12 @@ impl Bars {
         Self(MultiProgress::with_draw_target(ProgressDrawTarget::stderr()))
     }
 
+    /// Bars on a terminal in memory, or on none.
+    #[cfg(test)]
+    pub(crate) fn on(target: ProgressDrawTarget) -> Self {
+        Self(MultiProgress::with_draw_target(target))
+    }
+
     /// Whether nothing is drawn, because the output is not a terminal.
     pub(crate) fn is_hidden(&self) -> bool {
         self.0.is_hidden()

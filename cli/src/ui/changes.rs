@@ -1,21 +1,21 @@
 //! Shows texts and the differences between two specifications in lines that fit on a terminal.
 
-use std::io::IsTerminal;
-
-use rustix::termios::tcgetwinsize;
+use console::measure_text_width;
 use skep_compose::Difference;
+
+use crate::ui::output;
+use crate::ui::style::Tone;
 
 /// The columns of the terminal, or no limit if the output goes elsewhere.
 pub(crate) fn width() -> usize {
-    let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_col));
-    if std::io::stdout().is_terminal() && columns > 0 { columns } else { usize::MAX }
+    output::terminal_width().unwrap_or(usize::MAX)
 }
 
 /// Breaks a text into lines of at most `width` characters, if its words allow that. Lines after the first one start with `indent`.
 pub(crate) fn wrap(text: &str, width: usize, indent: &str) -> String {
     let (mut out, mut column) = (String::new(), 0);
     for word in text.split_inclusive(' ') {
-        let length = word.trim_end().chars().count();
+        let length = measure_text_width(word.trim_end());
         if column > indent.len() && column + length > width {
             out.truncate(out.trim_end().len());
             out.push('\n');
@@ -23,23 +23,27 @@ pub(crate) fn wrap(text: &str, width: usize, indent: &str) -> String {
             column = indent.len();
         }
         out.push_str(word);
-        column += word.chars().count();
+        column += measure_text_width(word);
     }
     out
 }
 
-/// One line for each difference, or two if its values are long.
+/// One line for each difference, or two if its values are long. Old values are red, and new ones green.
 pub(crate) fn lines(found: &[Difference], width: usize) -> String {
     let mut text = String::new();
     for difference in found {
         let path = difference.path.trim_start_matches("TaskTemplate.").trim_start_matches("ContainerSpec.");
-        let difference = without_digests(difference);
-        let line = format!("    {path}: {difference}");
-        if line.chars().count() > width && !difference.before.is_empty() && !difference.after.is_empty() {
-            text.push_str(&format!("    {path}: {}\n        -> {}\n", difference.before, difference.after));
-        } else {
-            text.push_str(&format!("{line}\n"));
-        }
+        let Difference { before, after, .. } = without_digests(difference);
+        let change = match (before.as_str(), after.as_str()) {
+            ("" | "null", after) => Tone::Good.paint(format!("+ {after}")),
+            (before, "" | "null") => Tone::Bad.paint(format!("- {before}")),
+            (before, after) => {
+                let fits = measure_text_width(&format!("    {path}: {before} -> {after}")) <= width;
+                let separator = if fits { " " } else { "\n        " };
+                format!("{}{separator}-> {}", Tone::Bad.paint(before), Tone::Good.paint(after))
+            }
+        };
+        text.push_str(&format!("    {path}: {change}\n"));
     }
     text
 }

@@ -1,11 +1,8 @@
 //! Formats sizes, durations, times and ids for tables.
 
-use std::time::SystemTime;
-
 use jiff::Timestamp;
-use serde_json::Value;
-
-use crate::value::At;
+use jiff::tz::TimeZoneDatabase;
+use skep_model::service::Port;
 
 /// Formats bytes in decimal units with three digits, as in lists of images: `1.23MB`.
 pub(crate) fn decimal_size(bytes: f64) -> String {
@@ -31,24 +28,21 @@ fn size(mut bytes: f64, base: f64, units: &[&str], digits: usize) -> String {
     text + units.get(unit).copied().unwrap_or_default()
 }
 
-/// Seconds since a timestamp of the API; `None` if it is not a valid time.
-pub(crate) fn seconds_since(time: &Value) -> Option<i64> {
-    let now = Timestamp::try_from(SystemTime::now()).ok()?.as_second();
-    match time {
-        Value::Number(seconds) => Some(now - seconds.as_i64()?),
-        Value::String(text) => Some(now - text.parse::<Timestamp>().ok()?.as_second()),
-        _ => None,
-    }
-}
-
-/// Formats the time since a timestamp, `5 minutes ago`; empty if it is not a valid time.
-pub(crate) fn ago(time: &Value) -> String {
-    seconds_since(time).map(|s| format!("{} ago", skep_api::human_duration(s))).unwrap_or_default()
+/// Formats the time since a timestamp in the format of RFC 3339, `5 minutes ago`; empty if it is not a valid time.
+pub(crate) fn ago(time: &str) -> String {
+    time.parse::<Timestamp>().map(|time| ago_unix(time.as_second())).unwrap_or_default()
 }
 
 /// Like [`ago`], for a time in Unix seconds.
 pub(crate) fn ago_unix(seconds: i64) -> String {
     format!("{} ago", skep_api::human_duration(Timestamp::now().as_second() - seconds))
+}
+
+/// Formats a timestamp in a time zone, as `2026-12-24 03:00:00`.
+pub(crate) fn time_in_zone(time: &str, zone: &str) -> String {
+    let Ok(parsed) = time.parse::<Timestamp>() else { return String::new() };
+    let Ok(zone) = TimeZoneDatabase::bundled().get(zone) else { return time.to_owned() };
+    parsed.to_zoned_datetime(zone).strftime("%F %T").to_string()
 }
 
 /// Formats nanoseconds like Go's `time.Duration`: `1h30m0s`, `500ms`, `0s`.
@@ -105,13 +99,13 @@ pub(crate) fn title(word: &str) -> String {
 }
 
 /// A published port of a service or task on each of its addresses: `*:8080->80/tcp`.
-pub(crate) fn published_port(port: &Value) -> Vec<String> {
-    let numbers = format!("{}->{}/{}", port.number("PublishedPort"), port.number("TargetPort"), port.text("Protocol"));
+pub(crate) fn published_port(Port { config, host_ips }: &Port) -> Vec<String> {
+    let protocol = config.protocol.as_ref().map_or("", AsRef::as_ref);
+    let numbers = format!("{}->{}/{protocol}", config.published_port.unwrap_or(0), config.target_port.unwrap_or(0));
     let on = |address: &str| {
         if address.contains(':') { format!("[{address}]:{numbers}") } else { format!("{address}:{numbers}") }
     };
-    let bound: Vec<String> = port.list("HostIPs").iter().filter_map(|address| address.as_str()).map(on).collect();
-    if bound.is_empty() { vec![on("*")] } else { bound }
+    if host_ips.is_empty() { vec![on("*")] } else { host_ips.iter().map(|address| on(address)).collect() }
 }
 
 #[cfg(test)]

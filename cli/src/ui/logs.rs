@@ -1,38 +1,56 @@
-//! `skep service logs` and `skep task logs`: prints logs, each line with its task and node.
+//! Prints the logs of services and tasks, each line with its task and node.
+//!
+//! A pipe gets the lines as they arrive. On a terminal they are sorted by time and aligned, because the nodes send the log of
+//! one task after that of another.
 
 use std::collections::BTreeMap;
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
 
-use anyhow::Result;
-use skep_client::LogOptions;
+use anyhow::{Context, Result};
+use console::{Alignment, measure_text_width, pad_str};
+use futures::StreamExt;
+use futures::stream::SelectAll;
+use skep_client::services::ContainerSpecExt;
+use skep_client::tasks::TaskExt;
+use skep_client::{Client, Frame, Frames, LogOptions, Output};
+use skep_model::service::Service;
+use skep_model::task::Task;
+use tokio::time::{Instant, timeout_at};
 
-use crate::client::{Client, Untyped, escape};
 use crate::flags::parse;
-use crate::streams::{Sink, read};
-use crate::ui::human;
-use crate::ui::names::{Names, task_name};
-use crate::value::At;
+use crate::ui::names::Names;
+use crate::ui::style::Tone;
+use crate::ui::{human, output};
+
+/// With `--follow`, lines wait for older ones until none has arrived for this long, but at most for [`MAX_DELAY`].
+const QUIET_PERIOD: Duration = Duration::from_millis(150);
+const MAX_DELAY: Duration = Duration::from_secs(1);
+
+/// The most bytes that wait. A longer log is sorted in parts.
+const MAX_WAITING: usize = 64 << 20;
 
 /// Flags that all commands for logs share.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct LogFlags {
     /// Show extra details provided to logs
     #[arg(long)]
-    pub(crate) details: bool,
+    details: bool,
     /// Follow log output
     #[arg(short, long)]
-    pub(crate) follow: bool,
+    follow: bool,
     /// Show logs since a time or an age (e.g. 42m)
     #[arg(long, default_value = "")]
-    pub(crate) since: String,
+    since: String,
     /// Show logs before a time or an age
     #[arg(long, default_value = "")]
-    pub(crate) until: String,
+    until: String,
     /// Number of lines to show from the end of the logs
     #[arg(short = 'n', long, default_value = "all")]
-    pub(crate) tail: String,
+    tail: String,
     /// Show timestamps
     #[arg(short, long)]
-    pub(crate) timestamps: bool,
+    timestamps: bool,
 }
 
 impl LogFlags {
@@ -47,22 +65,6 @@ impl LogFlags {
             // As in Docker, everything else than a number means all lines.
             tail: self.tail.parse().ok(),
         })
-    }
-
-    /// Converts the flags to query parameters.
-    pub(crate) fn query(&self) -> Result<Vec<(&'static str, String)>> {
-        let mut query = vec![("stdout", "1".to_owned()), ("stderr", "1".to_owned()), ("tail", self.tail.clone())];
-        for (name, on) in [("follow", self.follow), ("timestamps", self.timestamps)] {
-            if on {
-                query.push((name, "1".to_owned()));
-            }
-        }
-        for (name, text) in [("since", &self.since), ("until", &self.until)] {
-            if !text.is_empty() {
-                query.push((name, parse::timestamp(text)?));
-            }
-        }
-        Ok(query)
     }
 }
 
@@ -86,96 +88,207 @@ pub(crate) struct Flags {
 }
 
 /// A service or task whose logs are printed.
-pub(crate) struct LogSource {
-    path: String,
-    tty: bool,
+#[derive(Clone, Copy)]
+pub(crate) enum LogSource<'a> {
+    Service(&'a Service),
+    Task(&'a Task),
 }
 
-impl LogSource {
-    /// Finds a service by id, prefix or name.
-    pub(crate) async fn service(client: &Client, reference: &str) -> Result<Self> {
-        Self::find(client, "/services", reference, "Spec.TaskTemplate.ContainerSpec.TTY").await
-    }
-
-    /// Finds a task by id, prefix or name.
-    pub(crate) async fn task(client: &Client, reference: &str) -> Result<Self> {
-        Self::find(client, "/tasks", reference, "Spec.ContainerSpec.TTY").await
-    }
-
-    async fn find(client: &Client, kind: &str, reference: &str, tty: &str) -> Result<Self> {
-        let found = client.get(&format!("{kind}/{}", escape(reference)), &[]).await?;
-        let path = format!("{kind}/{}/logs", escape(found.text("ID")));
-        Ok(Self { path, tty: found.at(tty).as_bool().unwrap_or(false) })
-    }
-}
-
-/// Prints the logs of a service, or of one task.
-pub(crate) async fn print(client: &Client, source: LogSource, flags: &Flags) -> Result<()> {
-    let LogSource { path, tty } = source;
-    let raw = flags.raw;
-    let mut query = flags.common.query()?;
-    if !raw && !tty {
-        query.push(("details", "1".to_owned()));
-    }
-    let query: Vec<(&str, &str)> = query.iter().map(|(n, v)| (*n, v.as_str())).collect();
-    let mut origins = Origins { names: Names::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
-    let stream = client.stream(&path, &query).await?;
-    read(stream, tty, async |sink: Sink, line: &[u8]| {
-        if raw || tty {
-            return sink.write(line);
+impl LogSource<'_> {
+    fn has_tty(self) -> bool {
+        match self {
+            Self::Service(service) => service.spec.has_tty(),
+            Self::Task(task) => task.spec.has_tty(),
         }
-        let text = String::from_utf8_lossy(line);
-        sink.write(origins.rewrite(client, &text).await.as_bytes())
-    })
-    .await
+    }
+
+    async fn open(self, client: &Client, options: &LogOptions) -> skep_client::Result<Frames> {
+        match self {
+            Self::Service(service) => client.services().logs(service, options).await,
+            Self::Task(task) => client.tasks().logs(task, options).await,
+        }
+    }
+}
+
+/// Writes the output of a container to the same stream of this program.
+pub(crate) fn write(stream: Output, bytes: &[u8]) -> Result<()> {
+    match stream {
+        Output::Stdout => output::raw(bytes),
+        Output::Stderr => std::io::stderr().lock().write_all(bytes).context("standard error"),
+    }
+}
+
+/// Prints the logs of services or tasks together. If one of them fails, the others continue.
+pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Flags) -> Result<()> {
+    let is_sorted = std::io::stdout().is_terminal();
+    let raw = LogOptions { details: false, ..flags.common.options()? };
+    let prefixed = LogOptions { details: true, timestamps: raw.timestamps || is_sorted, ..raw.clone() };
+    let (mut frames, mut failed) = (SelectAll::new(), Vec::new());
+    for source in sources {
+        let is_raw = flags.raw || source.has_tty();
+        match source.open(client, if is_raw { &raw } else { &prefixed }).await {
+            Ok(opened) => frames.push(opened.map(move |frame| (frame, is_raw))),
+            Err(error) => failed.push(output::error_text(&error.into())),
+        }
+    }
+    let mut origins = Origins { client, names: Names::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
+    let mut waiting = Waiting::default();
+    loop {
+        let next = match waiting.deadline().filter(|_| raw.follow) {
+            Some(deadline) => timeout_at(deadline, frames.next()).await,
+            None => Ok(frames.next().await),
+        };
+        match next {
+            Ok(None) => break,
+            Ok(Some((Err(error), _))) => failed.push(output::error_text(&error.into())),
+            Ok(Some((Ok(frame), true))) => write(frame.output, &frame.bytes)?,
+            Ok(Some((Ok(frame), false))) => {
+                let line = origins.line(&frame, prefixed.timestamps).await;
+                if is_sorted { waiting.push(line) } else { write(line.stream, line.plain().as_bytes())? }
+            }
+            Err(_) => waiting.print(raw.timestamps)?,
+        }
+        // The timeout does not fire while lines arrive without a pause.
+        if waiting.bytes > MAX_WAITING || (raw.follow && waiting.deadline().is_some_and(|end| end <= Instant::now())) {
+            waiting.print(raw.timestamps)?;
+        }
+    }
+    waiting.print(raw.timestamps)?;
+    output::join_errors(failed)
+}
+
+/// The task that has written a line.
+#[derive(Clone)]
+struct Origin {
+    /// `web.1.<task>@<node>`.
+    name: String,
+    tone: Tone,
+}
+
+struct Line {
+    stream: Output,
+    /// Empty, or the time and a space. All times have the same format, so they can be compared as texts.
+    time: String,
+    origin: Origin,
+    message: String,
+}
+
+impl Line {
+    /// The line for a pipe.
+    fn plain(&self) -> String {
+        format!("{}{}    | {}", self.time, self.origin.name, self.message)
+    }
+
+    /// The line for a terminal. `width`: that of the longest origin.
+    fn aligned(&self, width: usize, with_time: bool) -> String {
+        let paint = |tone: Tone, text: &str| match self.stream {
+            Output::Stdout => tone.paint(text),
+            Output::Stderr => tone.paint_stderr(text),
+        };
+        let origin = format!("{} |", pad_str(&self.origin.name, width, Alignment::Left, None));
+        let time = paint(Tone::Faint, if with_time { &self.time } else { "" });
+        // The last line of a log may lack its end, and another task's line follows it.
+        let message = self.message.strip_suffix('\n').unwrap_or(&self.message);
+        format!("{time}{} {message}\n", paint(self.origin.tone, &origin))
+    }
+}
+
+/// Lines that wait for older lines of other tasks.
+#[derive(Default)]
+struct Waiting {
+    lines: Vec<Line>,
+    bytes: usize,
+    /// When the first of the lines arrived.
+    since: Option<Instant>,
+    /// The width of the longest origin so far.
+    width: usize,
+}
+
+impl Waiting {
+    fn push(&mut self, line: Line) {
+        self.since.get_or_insert_with(Instant::now);
+        self.width = self.width.max(measure_text_width(&line.origin.name));
+        self.bytes += size_of::<Line>() + line.time.len() + line.origin.name.len() + line.message.len();
+        self.lines.push(line);
+    }
+
+    /// When the lines are due if no other one arrives.
+    fn deadline(&self) -> Option<Instant> {
+        self.since.map(|since| (since + MAX_DELAY).min(Instant::now() + QUIET_PERIOD))
+    }
+
+    /// Removes the lines. Those with the same time keep their order.
+    fn take_sorted(&mut self) -> Vec<Line> {
+        (self.bytes, self.since) = (0, None);
+        self.lines.sort_by(|a, b| a.time.cmp(&b.time));
+        std::mem::take(&mut self.lines)
+    }
+
+    fn print(&mut self, with_time: bool) -> Result<()> {
+        self.take_sorted()
+            .iter()
+            .try_for_each(|line| write(line.stream, line.aligned(self.width, with_time).as_bytes()))
+    }
 }
 
 /// Resolves the task and node of log lines to names, and caches them.
 struct Origins<'a> {
+    client: &'a Client,
     names: Names<'a>,
-    known: BTreeMap<String, String>,
+    known: BTreeMap<String, Origin>,
     flags: &'a Flags,
 }
 
 impl Origins<'_> {
-    /// Rewrites `[time ]details message` to `web.1.<task>@<node>    | [time ]message`.
-    async fn rewrite(&mut self, client: &Client, line: &str) -> String {
-        let (time, rest) = match self.flags.common.timestamps {
-            true => line.split_once(' ').map_or((String::new(), line), |(time, rest)| (format!("{time} "), rest)),
-            false => (String::new(), line),
-        };
+    /// Parses `[time ]details message`.
+    async fn line(&mut self, frame: &Frame, has_time: bool) -> Line {
+        let text = String::from_utf8_lossy(&frame.bytes);
+        let (time, rest) = text.split_at(text.find(' ').filter(|_| has_time).map_or(0, |space| space + 1));
         let (details, message) = rest.split_once(' ').unwrap_or(("", rest));
-        let detail = |name: &str| {
-            details
-                .split(',')
-                .find_map(|d| d.split_once('=').filter(|(n, _)| *n == name))
-                .map_or("", |(_, value)| value)
-        };
-        let (task, node) = (detail("com.docker.swarm.task.id"), detail("com.docker.swarm.node.id"));
-        let shown = match self.known.get(task) {
-            Some(shown) => shown.clone(),
-            None => {
-                let shown = self.origin(client, task, node).await;
-                self.known.insert(task.to_owned(), shown.clone());
-                shown
-            }
-        };
-        // The details contain the origin, which is already printed. With `--details` they are shown as well.
-        let details = if self.flags.common.details { format!("{details} ") } else { String::new() };
-        format!("{time}{shown}    | {details}{message}")
+        let detail = |name| details.split(',').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default();
+        let origin = self.origin(detail("com.docker.swarm.task.id="), detail("com.docker.swarm.node.id=")).await;
+        let message = if self.flags.common.details { format!("{details} {message}") } else { message.to_owned() };
+        Line { stream: frame.output, time: time.to_owned(), origin, message }
     }
 
-    async fn origin(&mut self, client: &Client, id: &str, node: &str) -> String {
-        let node = self.names.node(node).await;
-        let Ok(task) = client.get(&format!("/tasks/{}", escape(id)), &[]).await else {
-            return format!("{}@{node}", human::short_id(id));
-        };
-        let service = self.names.service(task.text("ServiceID")).await;
-        let mut name = task_name(&task, &service);
-        if !self.flags.no_task_ids {
-            name.push('.');
-            name.push_str(if self.flags.no_trunc { id } else { human::short_id(id) });
+    async fn origin(&mut self, task_id: &str, node_id: &str) -> Origin {
+        if let Some(origin) = self.known.get(task_id) {
+            return origin.clone();
         }
-        format!("{name}@{node}")
+        let name = format!("{}@{}", self.task_name(task_id).await, self.names.node(node_id).await);
+        let origin = Origin { name, tone: Tone::Source(self.known.len()) };
+        self.known.insert(task_id.to_owned(), origin.clone());
+        origin
+    }
+
+    async fn task_name(&mut self, id: &str) -> String {
+        let Ok(task) = self.client.tasks().get(id).await else { return human::short_id(id).to_owned() };
+        let slot = task.slot_name(&self.names.service(&task.service_id).await);
+        let id = if self.flags.no_trunc { id } else { human::short_id(id) };
+        if self.flags.no_task_ids { slot } else { format!("{slot}.{id}") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_on_a_terminal_are_sorted_by_time_and_aligned() {
+        let mut waiting = Waiting::default();
+        for (time, task, message) in [
+            ("01 ", "web.1@n1", "start\n"),
+            ("03 ", "web.1@n1", "b\n"),
+            ("03 ", "web.1@n1", "a\n"),
+            ("02 ", "web.10@node2", "no end"),
+        ] {
+            let origin = Origin { name: task.to_owned(), tone: Tone::Plain };
+            waiting.push(Line { stream: Output::Stdout, time: time.to_owned(), origin, message: message.to_owned() });
+        }
+        let lines = waiting.take_sorted();
+        let text: String = lines.iter().map(|line| line.aligned(waiting.width, false)).collect();
+        assert_eq!(text, "web.1@n1     | start\nweb.10@node2 | no end\nweb.1@n1     | b\nweb.1@n1     | a\n");
+        assert_eq!(lines[0].aligned(waiting.width, true), "01 web.1@n1     | start\n");
+        assert_eq!(waiting.deadline(), None);
     }
 }

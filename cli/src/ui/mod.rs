@@ -15,6 +15,7 @@ pub(crate) mod progress;
 pub(crate) mod prompt;
 pub(crate) mod style;
 pub(crate) mod table;
+pub(crate) mod tasks;
 pub(crate) mod template;
 pub(crate) mod terminal;
 pub(crate) mod upload;

@@ -1,13 +1,12 @@
-//! Resolves ids of nodes, services and tasks to names.
+//! Resolves ids of nodes and services to names.
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use skep_client::Client;
+use skep_client::nodes::NodeExt;
+use skep_client::services::ServiceSpecExt;
 
-use crate::client::{Client, Untyped, escape};
-use crate::value::At;
-
-/// Resolves ids to names, and caches them.
+/// Resolves ids to names, and caches them. The name of an object that was removed is its id.
 pub(crate) struct Names<'a> {
     client: &'a Client,
     known: BTreeMap<String, String>,
@@ -22,34 +21,25 @@ impl<'a> Names<'a> {
 
     /// The host name of a node.
     pub(crate) async fn node(&mut self, id: &str) -> String {
-        self.name("/nodes", id, "Description.Hostname").await
+        let nodes = self.client.nodes();
+        self.name(id, async { Some(nodes.get(id).await.ok()?.hostname().to_owned()) }).await
     }
 
     /// The name of a service.
     pub(crate) async fn service(&mut self, id: &str) -> String {
-        self.name("/services", id, "Spec.Name").await
+        let services = self.client.services();
+        self.name(id, async { Some(services.get(id).await.ok()?.spec.name().to_owned()) }).await
     }
 
-    async fn name(&mut self, kind: &str, id: &str, path: &str) -> String {
+    async fn name(&mut self, id: &str, look_up: impl Future<Output = Option<String>>) -> String {
         if id.is_empty() || !self.resolve {
             return id.to_owned();
         }
         if let Some(name) = self.known.get(id) {
             return name.clone();
         }
-        // If the object was removed, its id is shown.
-        let found = self.client.get(&format!("{kind}/{}", escape(id)), &[]).await;
-        let name = found.ok().map(|v| v.text(path).to_owned()).filter(|n| !n.is_empty());
-        let name = name.unwrap_or_else(|| id.to_owned());
+        let name = look_up.await.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_owned());
         self.known.insert(id.to_owned(), name.clone());
         name
-    }
-}
-
-/// The name of a task, `web.1`; for a global service `web.<node>`.
-pub(crate) fn task_name(task: &Value, service: &str) -> String {
-    match task.number("Slot") {
-        0 => format!("{service}.{}", task.text("NodeID")),
-        slot => format!("{service}.{slot}"),
     }
 }

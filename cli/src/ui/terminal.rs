@@ -1,19 +1,19 @@
 //! Connects this program's standard streams, or its terminal, to a process in a container.
 
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Read};
 
 use anyhow::{Context, Result};
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use skep_client::containers::TerminalSize;
-use skep_client::{Connection, Error, Frames, Output, frames};
+use skep_client::{Connection, Error, Frames, frames};
 use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-use crate::ui::output;
+use crate::ui::logs;
 
 /// Key sequence that detaches the client, Ctrl-P Ctrl-Q. The container continues to run.
 const DETACH: [u8; 2] = [0x10, 0x11];
@@ -50,10 +50,7 @@ impl Drop for RawMode {
 /// Prints the output of a container until it ends.
 pub(crate) async fn print(mut frames: Frames) -> Result<()> {
     while let Some(frame) = frames.try_next().await? {
-        match frame.output {
-            Output::Stdout => output::raw(&frame.bytes)?,
-            Output::Stderr => std::io::stderr().write_all(&frame.bytes).context("standard error")?,
-        }
+        logs::write(frame.output, &frame.bytes)?;
     }
     Ok(())
 }

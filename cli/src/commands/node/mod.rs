@@ -9,14 +9,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use serde_json::{Value, json};
+use skep_client::Filters;
+use skep_client::tasks::TaskExt;
 use skep_common::schedule_labels::{DRAIN, START_FIRST};
+use skep_model::docker::TaskState;
 
 use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::task;
 use crate::flags::parse;
 use crate::ui::human;
-use crate::ui::names::{Names, task_name};
+use crate::ui::names::Names;
 use crate::ui::output::{self, List, ListArgs, error_text, line, note};
+use crate::ui::tasks;
 use crate::value::At;
 
 pub(crate) use crate::ui::output::join_errors;
@@ -34,7 +37,7 @@ pub(crate) enum Command {
     /// List tasks running on one or more nodes, defaults to current node
     Ps {
         #[command(flatten)]
-        args: task::PsArgs,
+        args: tasks::PsArgs,
         /// Nodes
         nodes: Vec<String>,
     },
@@ -280,7 +283,7 @@ fn plugins(plugins: &[Value]) -> Result<()> {
     kinds.iter().try_for_each(|(kind, names)| line(format!(" {kind}:\t\t{}", names.join(", "))))
 }
 
-async fn ps(client: &Client, args: task::PsArgs, mut nodes: Vec<String>) -> Result<()> {
+async fn ps(client: &Client, args: tasks::PsArgs, mut nodes: Vec<String>) -> Result<()> {
     if nodes.is_empty() {
         nodes.push("self".to_owned());
     }
@@ -292,20 +295,19 @@ async fn ps(client: &Client, args: task::PsArgs, mut nodes: Vec<String>) -> Resu
         }
     }
     if failed.len() < nodes.len() {
-        task::print(client, &args, &filter_args).await?;
+        tasks::print(client, &args, &Filters::parse(&filter_args)?).await?;
     }
     join_errors(failed)
 }
 
 /// Tasks that wait for a suitable node: `SERVICE.SLOT`, and the reason.
 async fn unplaced_tasks(client: &Client) -> Result<BTreeMap<String, String>> {
-    let tasks = client.get("/tasks", &[("filters", &filters(&["desired-state=running".to_owned()])?)]).await?;
     let mut names = Names::new(client, true);
     let mut found = BTreeMap::new();
-    for task in tasks.as_array().into_iter().flatten() {
-        if task.text("Status.State") == "pending" && !task.text("Status.Err").is_empty() {
-            let service = names.service(task.text("ServiceID")).await;
-            found.insert(task_name(task, &service), task.text("Status.Err").to_owned());
+    for task in client.tasks().list(&Filters::by("desired-state", "running")).await? {
+        if task.status.state == TaskState::PENDING && !task.status.err.is_empty() {
+            let service = names.service(&task.service_id).await;
+            found.insert(task.slot_name(&service), task.status.err);
         }
     }
     Ok(found)

@@ -1,13 +1,16 @@
-//! Flags that add to lists of a service's spec, and functions that change these lists.
+//! Flags that add to lists of a service's spec.
 
 use anyhow::{Context, Result};
-use serde_json::{Value, json};
+use skep_client::Client;
+use skep_client::secrets::Secrets;
 use skep_common::Hinted;
+use skep_model::docker::{
+    EndpointPortConfig, Secret, ServiceSpec, TaskSpecContainerSpec, TaskSpecContainerSpecConfigs,
+    TaskSpecContainerSpecFile, TaskSpecContainerSpecFile1, TaskSpecContainerSpecSecrets,
+};
 
-use super::flags::CONTAINER;
-use crate::client::{Client, Untyped, escape, is_not_found};
+use super::spec::{append, container_mut, edit, replace, replace_ports, text, variable_name};
 use crate::flags::parse::{self, FileReference};
-use crate::value::At;
 
 /// Flags for lists. They set the whole list of a new service, and add to the list of an existing one.
 #[derive(Debug, Default, clap::Args)]
@@ -129,149 +132,120 @@ impl clap::FromArgMatches for Additions {
     }
 }
 
-fn in_container(name: &str) -> String {
-    format!("{CONTAINER}.{name}")
-}
-
-/// Appends items that are not yet in the list.
-pub(super) fn append(spec: &mut Value, path: &str, items: impl IntoIterator<Item = Value>) {
-    let items: Vec<Value> = items.into_iter().collect();
-    if items.is_empty() {
-        return;
-    }
-    spec.with_list(path, |list| {
-        for item in items {
-            if !list.contains(&item) {
-                list.push(item);
-            }
-        }
-    });
-}
-
-/// Removes the items that match. A missing list stays missing.
-pub(super) fn remove_matching(spec: &mut Value, path: &str, found: impl Fn(&Value) -> bool) {
-    if spec.at(path).is_array() {
-        spec.with_list(path, |list| list.retain(|item| !found(item)));
-    }
-}
-
-fn extend(spec: &mut Value, path: &str, flags: &[String]) {
-    if !flags.is_empty() {
-        spec.with_map(path, |map| {
-            map.extend(parse::pairs(flags).into_iter().map(|(name, value)| (name, value.into())))
-        });
-    }
-}
-
 impl Lists {
     /// Adds all given values to a spec. Requests the ids of networks, secrets and configs from the node.
-    pub(super) async fn add(&self, client: &Client, spec: &mut Value) -> Result<()> {
-        extend(spec, "Labels", &self.reach.labels);
-        extend(spec, &in_container("Labels"), &self.process.container_labels);
-        extend(spec, &in_container("Sysctls"), &self.process.sysctls);
-        self.add_env(spec);
-        for (path, texts) in [
-            ("TaskTemplate.Placement.Constraints".to_owned(), &self.reach.constraints),
-            (in_container("Groups"), &self.process.groups),
-            (in_container("DNSConfig.Nameservers"), &self.names.dns),
-            (in_container("DNSConfig.Options"), &self.names.dns_options),
-            (in_container("DNSConfig.Search"), &self.names.dns_search),
-        ] {
-            append(spec, &path, texts.iter().map(|t| json!(t)));
-        }
-        append(spec, &in_container("CapabilityAdd"), self.process.cap_add.iter().map(|c| json!(capability(c))));
-        append(spec, &in_container("CapabilityDrop"), self.process.cap_drop.iter().map(|c| json!(capability(c))));
-        append(spec, &in_container("Hosts"), self.names.hosts.iter().map(|h| host(h)).collect::<Result<Vec<_>>>()?);
-        for ulimit in &self.process.ulimits {
-            let ulimit = json!(parse::ulimit(ulimit)?);
-            remove_matching(spec, &in_container("Ulimits"), |old| old["Name"] == ulimit["Name"]);
-            append(spec, &in_container("Ulimits"), [ulimit]);
-        }
-        for mount in &self.files.mounts {
-            let mount = json!(parse::mount(mount)?);
-            remove_matching(spec, &in_container("Mounts"), |old| old["Target"] == mount["Target"]);
-            append(spec, &in_container("Mounts"), [mount]);
-        }
-        let preferences =
-            self.reach.preferences.iter().map(|p| Ok(json!(parse::preference(p)?))).collect::<Result<Vec<_>>>()?;
-        append(spec, "TaskTemplate.Placement.Preferences", preferences);
-        let ports = self.reach.ports.iter().map(|p| parse::publish(p)).collect::<Result<Vec<_>, _>>()?.concat();
-        let ports: Vec<_> = ports
-            .into_iter()
-            .map(|port| skep_compose::NewPort { entry: json!(port.config), address: port.address })
-            .collect();
-        let is_replaced = |old: &Value| {
-            ports
-                .iter()
-                .any(|new| ["TargetPort", "Protocol", "PublishMode"].iter().all(|key| old[key] == new.entry[key]))
-        };
-        skep_compose::replace_ports(spec, is_replaced, ports.clone());
-        self.add_resolved(client, spec).await
+    pub(super) async fn add(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
+        self.process.add(container_mut(spec))?;
+        self.names.add(container_mut(spec))?;
+        self.reach.add(client, spec).await?;
+        self.files.add(client, container_mut(spec)).await
     }
+}
 
-    fn add_env(&self, spec: &mut Value) {
-        for variable in &self.process.env {
-            // A name without a value takes it from this program's environment. Without a value there, it is skipped.
-            let variable = match variable.split_once('=') {
-                Some(_) => variable.clone(),
-                None => match std::env::var(variable) {
-                    Ok(value) => format!("{variable}={value}"),
-                    Err(_) => continue,
-                },
-            };
-            remove_env(spec, variable.split('=').next().unwrap_or_default());
-            append(spec, &in_container("Env"), [json!(variable)]);
+impl ProcessLists {
+    fn add(&self, container: &mut TaskSpecContainerSpec) -> Result<()> {
+        edit(&mut container.labels, |labels| labels.extend(parse::pairs(&self.container_labels)));
+        edit(&mut container.sysctls, |sysctls| sysctls.extend(parse::pairs(&self.sysctls)));
+        for variable in self.env.iter().filter_map(|variable| with_value(variable)) {
+            replace(&mut container.env, variable, |variable| variable_name(variable).to_owned());
         }
-    }
-
-    async fn add_resolved(&self, client: &Client, spec: &mut Value) -> Result<()> {
-        for network in &self.reach.networks {
-            let mut attachment = json!(parse::network(network)?);
-            let name = attachment.text("Target");
-            let create = || format!("skep network create --driver overlay {name}");
-            let id = network_id(client, name).await.map_err(|error| or_create(error, &create()))?;
-            attachment.set("Target", json!(id));
-            remove_matching(spec, "TaskTemplate.Networks", |old| old["Target"] == attachment["Target"]);
-            append(spec, "TaskTemplate.Networks", [attachment]);
-        }
-        for (kind, texts, path, id, name) in [
-            ("secrets", &self.files.secrets, in_container("Secrets"), "SecretID", "SecretName"),
-            ("configs", &self.files.configs, in_container("Configs"), "ConfigID", "ConfigName"),
-        ] {
-            for text in texts {
-                let FileReference { source, file } = parse::file_reference(text)?;
-                let found = client.get(&format!("/{kind}/{}", escape(&source)), &[]).await;
-                let kind = kind.trim_end_matches('s');
-                let found = found.map_err(|error| or_create(error, &format!("skep {kind} create {source} FILE")))?;
-                let reference = json!({ "File": file, id: found.text("ID"), name: found.text("Spec.Name") });
-                remove_matching(spec, &path, |old| {
-                    old[name] == reference[name] && old["File"]["Name"] == reference["File"]["Name"]
-                });
-                append(spec, &path, [reference]);
-            }
+        append(&mut container.groups, self.groups.clone());
+        append(&mut container.capability_add, self.cap_add.iter().map(|name| capability(name)));
+        append(&mut container.capability_drop, self.cap_drop.iter().map(|name| capability(name)));
+        for ulimit in &self.ulimits {
+            replace(&mut container.ulimits, parse::ulimit(ulimit)?, |ulimit| ulimit.name.clone());
         }
         Ok(())
     }
 }
 
-/// Suggests the command that creates an object which does not exist.
-fn or_create(error: anyhow::Error, command: &str) -> anyhow::Error {
-    let text = error.to_string();
-    if !is_not_found(&error) || text.contains('\n') {
-        return error;
+impl NameLists {
+    fn add(&self, container: &mut TaskSpecContainerSpec) -> Result<()> {
+        edit(&mut container.dns_config, |dns| {
+            append(&mut dns.nameservers, self.dns.clone());
+            append(&mut dns.options, self.dns_options.clone());
+            append(&mut dns.search, self.dns_search.clone());
+        });
+        append(&mut container.hosts, self.hosts.iter().map(|text| host(text)).collect::<Result<Vec<_>>>()?);
+        Ok(())
     }
-    Hinted::new(text, format!("create it first: {command}")).into()
 }
 
-/// The id of a swarm network.
-pub(super) async fn network_id(client: &Client, name: &str) -> Result<String> {
-    let network = client.get(&format!("/networks/{}", escape(name)), &[("scope", "swarm")]).await?;
-    Ok(network.text("Id").to_owned())
+impl FileLists {
+    async fn add(&self, client: &Client, container: &mut TaskSpecContainerSpec) -> Result<()> {
+        for mount in &self.mounts {
+            replace(&mut container.mounts, parse::mount(mount)?, |mount| mount.target.clone());
+        }
+        for secret in &self.secrets {
+            let FileReference { source, file } = parse::file_reference(secret)?;
+            let Secret { id: secret_id, spec, .. } = find_file(client.secrets(), &source).await?;
+            let secret = TaskSpecContainerSpecSecrets {
+                file: Some(file),
+                secret_id,
+                secret_name: spec.and_then(|spec| spec.name),
+            };
+            replace(&mut container.secrets, secret, |secret| {
+                (secret.secret_name.clone(), secret.file.clone().and_then(|file| file.name))
+            });
+        }
+        for config in &self.configs {
+            let FileReference { source, file: TaskSpecContainerSpecFile { name, uid, gid, mode } } =
+                parse::file_reference(config)?;
+            let Secret { id: config_id, spec, .. } = find_file(client.configs(), &source).await?;
+            let (file, config_name) =
+                (Some(TaskSpecContainerSpecFile1 { name, uid, gid, mode }), spec.and_then(|spec| spec.name));
+            let config = TaskSpecContainerSpecConfigs { file, runtime: None, config_id, config_name };
+            replace(&mut container.configs, config, |config| {
+                (config.config_name.clone(), config.file.clone().and_then(|file| file.name))
+            });
+        }
+        Ok(())
+    }
 }
 
-/// Removes an environment variable.
-pub(super) fn remove_env(spec: &mut Value, name: &str) {
-    remove_matching(spec, &in_container("Env"), |old| old.as_str().and_then(|o| o.split('=').next()) == Some(name));
+impl ReachLists {
+    async fn add(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
+        edit(&mut spec.labels, |labels| labels.extend(parse::pairs(&self.labels)));
+        let preferences = self.preferences.iter().map(|text| parse::preference(text)).collect::<Result<Vec<_>, _>>()?;
+        let ports = self.ports.iter().map(|text| parse::publish(text)).collect::<Result<Vec<_>, _>>()?.concat();
+        let key = |port: &EndpointPortConfig| (port.target_port, port.protocol, port.publish_mode);
+        replace_ports(spec, |old| ports.iter().any(|new| key(old) == key(&new.config)), &ports)?;
+        let task = spec.task_template.get_or_insert_default();
+        edit(&mut task.placement, |placement| {
+            append(&mut placement.constraints, self.constraints.clone());
+            append(&mut placement.preferences, preferences);
+        });
+        for network in &self.networks {
+            let mut attachment = parse::network(network)?;
+            let name = text(&attachment.target);
+            let found = client.networks().get_in_swarm(name).await;
+            attachment.target = or_create(found, &format!("skep network create --driver overlay {name}"))?.id;
+            replace(&mut task.networks, attachment, |attachment| attachment.target.clone());
+        }
+        Ok(())
+    }
+}
+
+async fn find_file(files: Secrets<'_>, name: &str) -> Result<Secret> {
+    or_create(files.get(name).await, &format!("skep {} create {name} FILE", files.kind()))
+}
+
+/// Suggests the command that creates an object which does not exist, unless the node has a suggestion.
+fn or_create<T>(found: skep_client::Result<T>, command: &str) -> Result<T> {
+    match found {
+        Err(error) if error.is_not_found() && !error.to_string().contains('\n') => {
+            Err(Hinted::new(error.to_string(), format!("create it first: {command}")).into())
+        }
+        found => Ok(found?),
+    }
+}
+
+/// Completes a name without a value from this program's environment. `None` if it has no value there.
+fn with_value(variable: &str) -> Option<String> {
+    if variable.contains('=') {
+        return Some(variable.to_owned());
+    }
+    std::env::var(variable).ok().map(|value| format!("{variable}={value}"))
 }
 
 /// Normalizes the name of a capability: `NET_ADMIN` and `cap_net_admin` become `CAP_NET_ADMIN`.
@@ -281,10 +255,10 @@ fn capability(name: &str) -> String {
 }
 
 /// Converts `name:address` to the API's form, which is a line of a hosts file.
-fn host(text: &str) -> Result<Value> {
+fn host(text: &str) -> Result<String> {
     let (name, address) =
         text.split_once(':').with_context(|| format!("invalid host {text:?}: write it like name:address"))?;
-    Ok(json!(format!("{address} {name}")))
+    Ok(format!("{address} {name}"))
 }
 
 #[cfg(test)]
@@ -295,7 +269,7 @@ mod tests {
     #[tokio::test]
     async fn list_entries_are_added_or_replaced_by_key() {
         let client = Client::new(skep_client::NodeAddress::parse("unix:///nowhere", None).unwrap());
-        let mut spec = json!({});
+        let mut spec = ServiceSpec::default();
         let strings = |items: &[&str]| items.iter().map(|i| (*i).to_owned()).collect::<Vec<_>>();
         let first = Lists {
             process: ProcessLists {
@@ -314,13 +288,11 @@ mod tests {
             ..Lists::default()
         };
         second.add(&client, &mut spec).await.unwrap();
-        let container = spec.at(CONTAINER);
-        assert_eq!(container["Env"], json!(["B=2", "A=9"]));
-        assert_eq!(spec.list("EndpointSpec.Ports").len(), 1);
-        assert_eq!(spec.at("EndpointSpec.Ports")[0]["PublishedPort"], json!(9090));
-        assert_eq!(container["CapabilityAdd"], json!(["CAP_NET_ADMIN"]));
-        assert_eq!(container["Hosts"], json!(["1.2.3.4 a"]));
-        remove_env(&mut spec, "A");
-        assert_eq!(spec.at(CONTAINER)["Env"], json!(["B=2"]));
+        let container = container_mut(&mut spec);
+        assert_eq!(container.env, Some(strings(&["B=2", "A=9"])));
+        assert_eq!(container.capability_add, Some(strings(&["CAP_NET_ADMIN"])));
+        assert_eq!(container.hosts, Some(strings(&["1.2.3.4 a"])));
+        let ports = spec.endpoint_spec.unwrap().ports.unwrap();
+        assert_eq!(ports.iter().map(|port| port.published_port).collect::<Vec<_>>(), [Some(9090)]);
     }
 }

@@ -1,16 +1,18 @@
 //! `skep service create`.
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use skep_client::Client;
+use skep_client::services::ContainerSpecExt;
+use skep_model::docker::{ServiceSpec, ServiceSpecMode};
 
 use super::change::Lists;
-use super::flags::{CONTAINER, CommonFlags};
-use super::{Changed, WaitFlags, wait, warn};
-use crate::client::{Client, Untyped};
+use super::flags::CommonFlags;
+use super::spec::{container_mut, signed};
+use super::{WaitFlags, wait, warn};
+use crate::flags::input::read_env_files;
 use crate::flags::parse;
 use crate::ui::output::line;
-use crate::ui::progress::Operation;
-use crate::value::At;
+use crate::ui::progress::{Changed, Operation};
 
 /// Flags of `service create`.
 #[derive(Debug, clap::Args)]
@@ -40,40 +42,35 @@ pub(crate) struct Args {
 
 /// Creates a service and waits until it has converged.
 pub(super) async fn run(client: &Client, mut args: Args) -> Result<()> {
-    args.lists.process.env.splice(..0, crate::flags::input::read_env_files(&args.env_files)?);
+    args.lists.process.env.splice(..0, read_env_files(&args.env_files)?);
     let mut spec = base(&args)?;
     args.shared.apply(&mut spec)?;
-    if let Some(job) = spec.pointer("/Mode/ReplicatedJob") {
-        let at_once = args.max_concurrent.map_or_else(|| job["TotalCompletions"].clone(), Value::from);
-        spec.set("Mode.ReplicatedJob.MaxConcurrent", at_once);
+    if let Some(ServiceSpecMode { replicated_job: Some(job), .. }) = &mut spec.mode {
+        job.max_concurrent = args.max_concurrent.map(signed).or(job.total_completions);
     } else if args.max_concurrent.is_some() {
         bail!("max-concurrent can only be used with replicated-job mode");
     }
     args.lists.add(client, &mut spec).await?;
-    let answer = args
-        .shared
-        .sender(client, spec.text(&format!("{CONTAINER}.Image")))?
-        .post("/services/create", &[], Some(&spec))
-        .await?;
-    warn(&answer);
-    line(answer.text("ID"))?;
-    let created = Changed { id: answer.text("ID").to_owned(), revision: 1 };
-    wait(client, args.waiting, &created, Operation::Change).await
+    let created = args.shared.sender(client, spec.image())?.services().create(&spec).await?;
+    warn(created.warnings);
+    line(&created.id)?;
+    wait(client, args.waiting, &Changed { id: created.id, revision: Some(1) }, Operation::Change).await
 }
 
 /// The spec with the name, image and mode.
-fn base(args: &Args) -> Result<Value> {
+fn base(args: &Args) -> Result<ServiceSpec> {
     let (image, command) = args.image_and_args.split_first().context("give an image")?;
-    let mut spec = json!({ "Name": args.name, "TaskTemplate": { "ContainerSpec": { "Image": parse::image(image) } } });
-    if !command.is_empty() {
-        spec.set(&format!("{CONTAINER}.Args"), json!(command));
-    }
+    let mut mode = ServiceSpecMode::default();
     match args.mode.as_str() {
-        "replicated" => spec.set("Mode.Replicated.Replicas", json!(1)),
-        "global" => spec.set("Mode.Global", json!({})),
-        "replicated-job" => spec.set("Mode.ReplicatedJob.TotalCompletions", json!(1)),
-        "global-job" => spec.set("Mode.GlobalJob", json!({})),
+        "replicated" => mode.replicated.get_or_insert_default().replicas = Some(1),
+        "global" => mode.global = Some(Default::default()),
+        "replicated-job" => mode.replicated_job.get_or_insert_default().total_completions = Some(1),
+        "global-job" => mode.global_job = Some(Default::default()),
         other => bail!("unknown mode {other:?}: use replicated, global, replicated-job or global-job"),
     }
+    let mut spec = ServiceSpec { name: Some(args.name.clone()), mode: Some(mode), ..ServiceSpec::default() };
+    let container = container_mut(&mut spec);
+    container.image = Some(parse::image(image));
+    container.args = (!command.is_empty()).then(|| command.to_vec());
     Ok(spec)
 }

@@ -1,17 +1,23 @@
 //! Flags for single values that `service create` and `service update` share. Flags for lists are in `change`.
 
-use anyhow::{Result, bail};
-use serde_json::{Value, json};
-use skep_common::schedule_labels as labels;
+use std::collections::HashMap;
+use std::str::FromStr;
 
-use crate::client::Client;
+use anyhow::{Context, Result};
+use skep_client::Client;
+use skep_common::schedule_labels as labels;
+use skep_model::docker::{
+    ServiceSpec, ServiceSpecRollbackConfig, ServiceSpecUpdateConfig, TaskSpecContainerSpec, TaskSpecResources,
+    TaskSpecRestartPolicy,
+};
+
+use super::spec::{edit, set, set_replicas, signed, words};
 use crate::credentials;
 use crate::flags::health::HealthFlags;
 use crate::flags::parse;
-use crate::value::At;
 
-/// Path of the container's specification in a service spec.
-pub(super) const CONTAINER: &str = "TaskTemplate.ContainerSpec";
+/// The parallelism of a service without settings for updates or rollbacks. It stays if other settings are added.
+const ONE_BY_ONE: Option<i64> = Some(1);
 
 /// Flags that both commands share.
 #[derive(Debug, Default, clap::Args)]
@@ -154,7 +160,7 @@ struct RestartFlags {
 }
 
 /// Flags for updates.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, Default, PartialEq, clap::Args)]
 struct UpdateFlags {
     /// Delay between updates
     #[arg(long)]
@@ -177,7 +183,7 @@ struct UpdateFlags {
 }
 
 /// Flags for rollbacks.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, Default, PartialEq, clap::Args)]
 struct RollbackFlags {
     /// Delay between task rollbacks
     #[arg(long)]
@@ -209,167 +215,163 @@ impl CommonFlags {
     }
 
     /// Writes the given values to a spec.
-    pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
-        self.container(spec)?;
-        let path = format!("{CONTAINER}.Healthcheck");
-        let mut check = serde_json::from_value(spec.at(&path).clone())?;
-        self.health.apply(&mut check)?;
-        if let Some(check) = check {
-            spec.set(&path, json!(check));
-        }
-        self.resources(spec)?;
-        self.restart(spec)?;
-        self.updates(spec)?;
-        self.labels(spec);
-        if let Some(mode) = &self.endpoint_mode {
-            spec.set("EndpointSpec.Mode", json!(mode));
-        }
-        if let Some(replicas) = self.replicas {
-            set_replicas(spec, replicas)?;
-        }
-        if let Some(max) = self.replicas_max_per_node {
-            spec.set("TaskTemplate.Placement.MaxReplicas", json!(max));
-        }
-        if let Some(driver) = &self.log_driver {
-            spec.set("TaskTemplate.LogDriver.Name", json!(driver));
-        }
-        if !self.log_options.is_empty() {
-            spec.with_map("TaskTemplate.LogDriver.Options", |o| {
-                o.extend(parse::pairs(&self.log_options).into_iter().map(|(name, value)| (name, value.into())))
-            });
-        }
-        Ok(())
+    pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<()> {
+        let task = spec.task_template.get_or_insert_default();
+        let container = task.container_spec.get_or_insert_default();
+        self.container.apply(container)?;
+        self.health.apply(&mut container.health_check)?;
+        edit(&mut task.resources, |resources| self.resources.apply(resources))?;
+        edit(&mut task.restart_policy, |policy| self.restart.apply(policy))?;
+        edit(&mut task.placement, |placement| set(&mut placement.max_replicas, self.replicas_max_per_node.map(signed)));
+        edit(&mut task.log_driver, |driver| {
+            set(&mut driver.name, self.log_driver.clone());
+            edit(&mut driver.options, |options| options.extend(parse::pairs(&self.log_options)));
+        });
+        self.updates.apply(&mut spec.update_config)?;
+        self.rollbacks.apply(&mut spec.rollback_config)?;
+        edit(&mut spec.labels, |labels| self.labels(labels));
+        let mode = choice("EndpointSpec.Mode", &self.endpoint_mode, "vip or dnsrr")?;
+        edit(&mut spec.endpoint_spec, |endpoint| set(&mut endpoint.mode, mode));
+        self.replicas.map_or(Ok(()), |replicas| set_replicas(spec, replicas))
     }
 
-    fn labels(&self, spec: &mut Value) {
+    fn labels(&self, map: &mut HashMap<String, String>) {
         let flags = &self.schedule;
-        let given = [
+        for (label, value) in [
             (labels::SCHEDULE, &flags.schedule),
             (labels::TIME_ZONE, &flags.time_zone),
             (labels::OVERLAP, &flags.schedule_overlap),
             (labels::MISSED, &flags.schedule_missed),
             (labels::REBALANCE, &self.rebalance),
-        ];
-        let given: Vec<_> = given.into_iter().filter_map(|(label, value)| Some((label, value.as_ref()?))).collect();
-        if given.is_empty() {
-            return;
-        }
-        spec.with_map("Labels", |map| {
-            for (label, value) in given {
-                if label == labels::SCHEDULE && value.is_empty() {
-                    map.retain(|name, _| !name.starts_with(labels::SCHEDULE));
-                } else {
-                    map.insert(label.to_owned(), json!(value));
-                }
-            }
-        });
-    }
-
-    fn container(&self, spec: &mut Value) -> Result<()> {
-        let mut set = |name: &str, value: Option<Value>| {
-            if let Some(value) = value {
-                spec.set(&format!("{CONTAINER}.{name}"), value);
-            }
-        };
-        let words = |text: &String| json!(text.split_whitespace().collect::<Vec<_>>());
-        set("Command", self.container.entrypoint.as_ref().map(words));
-        set("Hostname", self.container.hostname.as_ref().map(|v| json!(v)));
-        set("Init", self.container.init.map(|v| json!(v)));
-        set("OomScoreAdj", self.container.oom_score_adj.map(|v| json!(v)));
-        set("ReadOnly", self.container.read_only.map(|v| json!(v)));
-        set("StopSignal", self.container.stop_signal.as_ref().map(|v| json!(v)));
-        set("StopGracePeriod", duration(&self.container.stop_grace_period)?);
-        set("TTY", self.container.tty.map(|v| json!(v)));
-        set("User", self.container.user.as_ref().map(|v| json!(v)));
-        set("Dir", self.container.workdir.as_ref().map(|v| json!(v)));
-        Ok(())
-    }
-
-    fn resources(&self, spec: &mut Value) -> Result<()> {
-        for (group, cpu, memory) in [
-            ("Limits", &self.resources.limit_cpu, &self.resources.limit_memory),
-            ("Reservations", &self.resources.reserve_cpu, &self.resources.reserve_memory),
         ] {
-            if let Some(cpu) = cpu {
-                spec.set(&format!("TaskTemplate.Resources.{group}.NanoCPUs"), json!(parse::cpus(cpu)?));
-            }
-            if let Some(memory) = memory {
-                spec.set(&format!("TaskTemplate.Resources.{group}.MemoryBytes"), json!(parse::bytes(memory)?));
+            let Some(value) = value else { continue };
+            if label == labels::SCHEDULE && value.is_empty() {
+                map.retain(|name, _| !name.starts_with(labels::SCHEDULE));
+            } else {
+                map.insert(label.to_owned(), value.clone());
             }
         }
-        if let Some(pids) = self.resources.limit_pids {
-            spec.set("TaskTemplate.Resources.Limits.Pids", json!(pids));
-        }
-        Ok(())
     }
+}
 
-    fn restart(&self, spec: &mut Value) -> Result<()> {
-        let mut set = |name: &str, value: Option<Value>| {
-            if let Some(value) = value {
-                spec.set(&format!("TaskTemplate.RestartPolicy.{name}"), value);
-            }
-        };
-        set("Condition", self.restart.restart_condition.as_ref().map(|v| json!(v)));
-        set("Delay", duration(&self.restart.restart_delay)?);
-        set("MaxAttempts", self.restart.restart_max_attempts.map(|v| json!(v)));
-        set("Window", duration(&self.restart.restart_window)?);
-        Ok(())
-    }
-
-    fn updates(&self, spec: &mut Value) -> Result<()> {
-        let groups = [
-            (
-                "UpdateConfig",
-                duration(&self.updates.update_delay)?,
-                &self.updates.update_failure_action,
-                self.updates.update_max_failure_ratio,
-                duration(&self.updates.update_monitor)?,
-                &self.updates.update_order,
-                self.updates.update_parallelism,
-            ),
-            (
-                "RollbackConfig",
-                duration(&self.rollbacks.rollback_delay)?,
-                &self.rollbacks.rollback_failure_action,
-                self.rollbacks.rollback_max_failure_ratio,
-                duration(&self.rollbacks.rollback_monitor)?,
-                &self.rollbacks.rollback_order,
-                self.rollbacks.rollback_parallelism,
-            ),
-        ];
-        for (group, delay, action, ratio, monitor, order, parallelism) in groups {
-            let fields = [
-                ("Delay", delay),
-                ("FailureAction", action.as_ref().map(|v| json!(v))),
-                ("MaxFailureRatio", ratio.map(|v| json!(v))),
-                ("Monitor", monitor),
-                ("Order", order.as_ref().map(|v| json!(v))),
-                ("Parallelism", parallelism.map(|v| json!(v))),
-            ];
-            let given: Vec<_> = fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
-            if !given.is_empty() && !spec[group].is_object() {
-                // Without the whole group, tasks are updated one by one. Keep that if parallelism is not given.
-                spec.set(&format!("{group}.Parallelism"), json!(1));
-            }
-            for (name, value) in given {
-                spec.set(&format!("{group}.{name}"), value);
-            }
-        }
+impl ContainerFlags {
+    fn apply(&self, container: &mut TaskSpecContainerSpec) -> Result<()> {
+        set(&mut container.command, self.entrypoint.as_deref().map(words));
+        set(&mut container.hostname, self.hostname.clone());
+        set(&mut container.init, self.init);
+        set(&mut container.oom_score_adj, self.oom_score_adj);
+        set(&mut container.read_only, self.read_only);
+        set(&mut container.stop_signal, self.stop_signal.clone());
+        set(&mut container.stop_grace_period, duration(&self.stop_grace_period)?);
+        set(&mut container.tty, self.tty);
+        set(&mut container.user, self.user.clone());
+        set(&mut container.dir, self.workdir.clone());
         Ok(())
     }
 }
 
-/// Sets the number of replicas, or the number of tasks of a job that have to succeed.
-pub(super) fn set_replicas(spec: &mut Value, replicas: u64) -> Result<()> {
-    let field = match &spec["Mode"] {
-        mode if mode["Replicated"].is_object() => "Mode.Replicated.Replicas",
-        mode if mode["ReplicatedJob"].is_object() => "Mode.ReplicatedJob.TotalCompletions",
-        _ => bail!("replicas can only be used with replicated or replicated-job mode"),
-    };
-    spec.set(field, json!(replicas));
-    Ok(())
+impl ResourceFlags {
+    fn apply(&self, resources: &mut TaskSpecResources) -> Result<()> {
+        let cpus = |text: &Option<String>| text.as_deref().map(parse::cpus).transpose();
+        let bytes = |text: &Option<String>| text.as_deref().map(parse::bytes).transpose();
+        edit(&mut resources.limits, |limits| {
+            set(&mut limits.nano_cpus, cpus(&self.limit_cpu)?);
+            set(&mut limits.memory_bytes, bytes(&self.limit_memory)?);
+            set(&mut limits.pids, self.limit_pids);
+            anyhow::Ok(())
+        })?;
+        edit(&mut resources.reservations, |reservations| {
+            set(&mut reservations.nano_cpus, cpus(&self.reserve_cpu)?);
+            set(&mut reservations.memory_bytes, bytes(&self.reserve_memory)?);
+            Ok(())
+        })
+    }
 }
 
-fn duration(text: &Option<String>) -> Result<Option<Value>> {
-    Ok(text.as_deref().map(parse::nanoseconds).transpose()?.map(Value::from))
+impl RestartFlags {
+    fn apply(&self, policy: &mut TaskSpecRestartPolicy) -> Result<()> {
+        let condition =
+            choice("TaskTemplate.RestartPolicy.Condition", &self.restart_condition, "none, on-failure or any")?;
+        set(&mut policy.condition, condition);
+        set(&mut policy.delay, duration(&self.restart_delay)?);
+        set(&mut policy.max_attempts, self.restart_max_attempts.map(signed));
+        set(&mut policy.window, duration(&self.restart_window)?);
+        Ok(())
+    }
+}
+
+impl UpdateFlags {
+    fn apply(&self, config: &mut Option<ServiceSpecUpdateConfig>) -> Result<()> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        let config =
+            config.get_or_insert_with(|| ServiceSpecUpdateConfig { parallelism: ONE_BY_ONE, ..Default::default() });
+        let action = choice("UpdateConfig.FailureAction", &self.update_failure_action, "continue, pause or rollback")?;
+        set(&mut config.failure_action, action);
+        set(&mut config.order, choice("UpdateConfig.Order", &self.update_order, "stop-first or start-first")?);
+        set(&mut config.delay, duration(&self.update_delay)?);
+        set(&mut config.monitor, duration(&self.update_monitor)?);
+        set(&mut config.max_failure_ratio, self.update_max_failure_ratio);
+        set(&mut config.parallelism, self.update_parallelism.map(signed));
+        Ok(())
+    }
+}
+
+impl RollbackFlags {
+    fn apply(&self, config: &mut Option<ServiceSpecRollbackConfig>) -> Result<()> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        let config =
+            config.get_or_insert_with(|| ServiceSpecRollbackConfig { parallelism: ONE_BY_ONE, ..Default::default() });
+        let action = choice("RollbackConfig.FailureAction", &self.rollback_failure_action, "continue or pause")?;
+        set(&mut config.failure_action, action);
+        set(&mut config.order, choice("RollbackConfig.Order", &self.rollback_order, "stop-first or start-first")?);
+        set(&mut config.delay, duration(&self.rollback_delay)?);
+        set(&mut config.monitor, duration(&self.rollback_monitor)?);
+        set(&mut config.max_failure_ratio, self.rollback_max_failure_ratio);
+        set(&mut config.parallelism, self.rollback_parallelism.map(signed));
+        Ok(())
+    }
+}
+
+fn duration(text: &Option<String>) -> Result<Option<i64>> {
+    Ok(text.as_deref().map(parse::nanoseconds).transpose()?)
+}
+
+/// Parses a variant of one of the API's enums. The error has the text that the node sends to other clients.
+fn choice<T: FromStr>(path: &str, text: &Option<String>, allowed: &str) -> Result<Option<T>> {
+    let Some(text) = text else { return Ok(None) };
+    let member = path.rsplit('.').next().unwrap_or(path).to_lowercase();
+    text.parse().ok().map(Some).with_context(|| format!("{path}: invalid {member} {text:?}: use {allowed}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+    use serde_json::json;
+
+    use super::*;
+
+    fn applied(line: &str) -> Result<serde_json::Value> {
+        let matches = CommonFlags::augment_args(clap::Command::new("")).no_binary_name(true);
+        let flags = CommonFlags::from_arg_matches(&matches.try_get_matches_from(line.split_whitespace())?)?;
+        let mut spec = ServiceSpec::default();
+        flags.apply(&mut spec)?;
+        Ok(serde_json::to_value(spec)?)
+    }
+
+    #[test]
+    fn only_given_flags_change_a_spec() -> Result<()> {
+        assert_eq!(applied("")?, json!({ "TaskTemplate": { "ContainerSpec": {} } }));
+        let expected = json!({
+            "TaskTemplate": { "ContainerSpec": {}, "Resources": { "Limits": { "Pids": 0 } } },
+            "UpdateConfig": { "Parallelism": 1, "Order": "start-first" },
+        });
+        assert_eq!(applied("--limit-pids 0 --update-order start-first")?, expected);
+        let refused = applied("--endpoint-mode x").map_err(|error| error.to_string());
+        assert_eq!(refused, Err("EndpointSpec.Mode: invalid mode \"x\": use vip or dnsrr".to_owned()));
+        Ok(())
+    }
 }

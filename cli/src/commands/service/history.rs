@@ -1,23 +1,26 @@
 //! `skep service history`: the last specifications of a service, who made them, and what each changed.
 
 use anyhow::Result;
-use serde_json::{Value, json};
+use serde_json::Value;
+use skep_client::Client;
+use skep_client::services::ContainerSpecExt;
 use skep_compose::{Difference, differences};
+use skep_model::docker::ServiceUpdateStatusStateEnum as State;
+use skep_model::service::Revision;
 
-use crate::client::{Client, Untyped, escape};
+use super::spec::{self, MountedFile};
+use crate::ui::style::Tone;
 use crate::ui::{changes, human, output};
-use crate::value::At;
 
 /// The most changed values that are shown for a specification.
 const MAX_CHANGES: usize = 5;
 
 pub(super) async fn print(client: &Client, service: &str) -> Result<()> {
-    let revisions = client.get(&format!("/services/{}/history", escape(service)), &[]).await?;
-    output::raw(text(revisions.as_array().map_or(&[][..], Vec::as_slice), changes::width()).as_bytes())
+    output::raw(text(&client.services().history(service).await?, changes::width()).as_bytes())
 }
 
 /// Formats the history. `revisions`: the newest first. `width`: the width of the terminal.
-fn text(revisions: &[Value], width: usize) -> String {
+fn text(revisions: &[Revision], width: usize) -> String {
     let mut text = String::new();
     for (at, revision) in revisions.iter().enumerate() {
         text.push_str(&describe(revision, revisions.get(at + 1), at == 0, width));
@@ -26,29 +29,18 @@ fn text(revisions: &[Value], width: usize) -> String {
 }
 
 /// A line with the revision, its age, author and image; below it the result and what differs from the revision before.
-fn describe(revision: &Value, before: Option<&Value>, is_newest: bool, width: usize) -> String {
-    let image = revision.text("Spec.TaskTemplate.ContainerSpec.Image");
-    let image = image.split('@').next().unwrap_or_default();
-    let age = human::ago(revision.at("At"));
-    let by = match revision.text("ChangedBy") {
+fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, width: usize) -> String {
+    let (age, image) = (human::ago(&revision.at), revision.spec.image_name());
+    let by = match revision.changed_by.as_str() {
         "" => String::new(),
         author => format!(" by {author}"),
     };
-    let digest = revision.text("ImageDigest");
-    let head = format!("{}  {age}{by}  {image}  {}", revision.number("Revision"), changes::short_digest(digest));
+    let digest = changes::short_digest(spec::text(&revision.image_digest));
+    let head = format!("{}  {age}{by}  {image}  {digest}", Tone::Heading.paint(revision.revision));
     let mut text = format!("{}\n", changes::wrap(head.trim_end(), width, "    "));
-    let result = match revision.text("Result.State") {
-        "" if revision.number("Revision") == 1 => "created",
-        // The change needed no rolling update.
-        "" => "applied",
-        "completed" => "completed",
-        "updating" | "rollback_started" if !is_newest && !revision.text("Result.Message").contains("failure") => {
-            "replaced by the next revision before it was completed"
-        }
-        _ => revision.text("Result.Message"),
-    };
+    let (tone, result) = result(revision, is_newest);
     if !result.is_empty() {
-        text.push_str(&format!("{}\n", changes::wrap(&format!("    {result}"), width, "    ")));
+        text.push_str(&format!("{}\n", tone.paint(changes::wrap(&format!("    {result}"), width, "    "))));
     }
     let found = before.map(|before| compare(before, revision)).unwrap_or_default();
     text.push_str(&changes::lines(&found[..found.len().min(MAX_CHANGES)], width));
@@ -58,33 +50,49 @@ fn describe(revision: &Value, before: Option<&Value>, is_newest: bool, width: us
     text
 }
 
-/// Lists of files in a container's specification, with the members that have their names and versions.
-const FILES: [(&str, &str, &str); 2] = [("Configs", "ConfigName", "ConfigID"), ("Secrets", "SecretName", "SecretID")];
+/// How the rolling update to a revision has ended.
+fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
+    let message = revision.result.as_ref().map_or("", |status| spec::text(&status.message));
+    let has_failed = message.contains("failure");
+    match revision.result.as_ref().and_then(|status| status.state) {
+        None | Some(State::EMPTY) if revision.revision == 1 => (Tone::Good, "created"),
+        // The change needed no rolling update.
+        None | Some(State::EMPTY) => (Tone::Good, "applied"),
+        Some(State::COMPLETED) => (Tone::Good, "completed"),
+        Some(State::UPDATING | State::ROLLBACK_STARTED) if !is_newest && !has_failed => {
+            (Tone::Faint, "replaced by the next revision before it was completed")
+        }
+        Some(_) => (if has_failed { Tone::Bad } else { Tone::Warning }, message),
+    }
+}
+
+/// The configs and the secrets of a revision, each with the name of their list.
+fn files(revision: &Revision) -> [(&'static str, Vec<MountedFile<'_>>); 2] {
+    let container = revision.spec.container();
+    let (configs, secrets) = (container.map(spec::configs), container.map(spec::secrets));
+    [("Configs", configs.unwrap_or_default()), ("Secrets", secrets.unwrap_or_default())]
+}
 
 /// The differences between two revisions, with the names of configs and secrets instead of their ids.
-fn compare(before: &Value, after: &Value) -> Vec<Difference> {
-    let mut found = differences(&with_names(before), &with_names(after));
-    for (list, name, id) in FILES {
-        let path = format!("Spec.TaskTemplate.ContainerSpec.{list}");
-        for new in after.list(&path) {
-            let old = before.list(&path).iter().find(|old| old[name] == new[name]);
-            if old.is_some_and(|old| old[id] != new[id]) {
-                let after = format!("new content of {}", new.text(name));
-                found.push(Difference { path: list.to_owned(), before: String::new(), after });
-            }
+fn compare(before: &Revision, after: &Revision) -> Vec<Difference> {
+    let mut found = differences(&comparable(before), &comparable(after));
+    for ((list, old), (_, new)) in files(before).into_iter().zip(files(after)) {
+        for new in
+            new.iter().filter(|new| old.iter().find(|old| old.name == new.name).is_some_and(|old| old.id != new.id))
+        {
+            let after = format!("new content of {}", new.name);
+            found.push(Difference { path: list.to_owned(), before: String::new(), after });
         }
     }
     found
 }
 
-/// The specification of a revision. Each config and secret is a text with its name and path.
-fn with_names(revision: &Value) -> Value {
-    let mut spec = revision["Spec"].clone();
-    for (list, name, _) in FILES {
-        let files = spec["TaskTemplate"]["ContainerSpec"][list].as_array_mut();
-        for file in files.into_iter().flatten() {
-            let text = format!("{} at {}", file.text(name), file.text("File.Name"));
-            *file = json!(text);
+/// The spec of a revision with the member names that `inspect` shows. Each config and secret is a text with its name and path.
+fn comparable(revision: &Revision) -> Value {
+    let mut spec = serde_json::to_value(revision).map(|mut revision| revision["Spec"].take()).unwrap_or_default();
+    for (list, files) in files(revision) {
+        if let Some(list) = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}")) {
+            *list = files.iter().map(|file| format!("{} at {}", file.name, file.target)).collect();
         }
     }
     spec
@@ -92,6 +100,9 @@ fn with_names(revision: &Value) -> Value {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
@@ -99,7 +110,8 @@ mod tests {
         let revision = |number: i64, id: &str| {
             let config = json!({ "ConfigName": "page", "ConfigID": id, "File": { "Name": "/index.html" } });
             let container = json!({ "Image": "web", "Configs": [config] });
-            json!({ "Revision": number, "At": "", "Spec": { "TaskTemplate": { "ContainerSpec": container } } })
+            let spec = json!({ "TaskTemplate": { "ContainerSpec": container } });
+            from_value(json!({ "Revision": number, "Spec": spec })).unwrap()
         };
         let shown = text(&[revision(2, "new"), revision(1, "old")], 80);
         assert!(shown.contains("    Configs: + new content of page\n") && !shown.contains("at /index"), "{shown}");
@@ -108,14 +120,15 @@ mod tests {
     #[test]
     fn a_revision_shows_who_made_it_what_it_changed_and_how_it_ended() {
         let revision = |number: i64, author: &str, image: &str, state: &str, message: &str| {
-            json!({
+            let revision = json!({
                 "Revision": number, "At": "", "ChangedBy": author, "ImageDigest": image.split_once('@').map(|(_, digest)| digest),
                 "Spec": {
                     "TaskTemplate": { "ContainerSpec": { "Image": image } },
                     "Mode": { "Replicated": { "Replicas": number } },
                 },
                 "Result": { "State": state, "Message": message },
-            })
+            });
+            from_value(revision).unwrap()
         };
         let digest = "sha256:d1a8d0a4eeb63aff09f5f34d4d80505e0ba81905f36158cc3970d8e07179e59e";
         let failure = "update rolled back due to failure or early termination of task jbmxpew2c2g30rfzfw6lpaugt";

@@ -4,24 +4,27 @@ mod change;
 mod create;
 mod flags;
 mod history;
-pub(crate) mod port_forward;
+mod list;
+mod port_forward;
 mod pretty;
 mod rebalance;
-pub(crate) mod runs;
+mod runs;
+mod spec;
 mod update;
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use skep_client::{Client, Filters, OrNone};
+use skep_model::service::{Service, Updated};
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found, is_version_conflict};
-use crate::commands::task;
-use crate::ui::output::{self, List, ListArgs, error_text, line, note};
-use crate::ui::progress::{Operation, ProgressOutput};
-use crate::ui::{human, logs, progress};
-use crate::value::At;
+use crate::ui::logs::{self, LogSource};
+use crate::ui::output::{self, ListArgs, error_text, line};
+use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
+use crate::ui::tasks::{self, PsArgs};
+pub(crate) use list::ls;
+use pretty::Pretty;
 
 /// Maximum attempts of an update that conflicts with concurrent changes of the service.
 const MAX_ATTEMPTS: u32 = 10;
@@ -37,7 +40,7 @@ pub(crate) enum Command {
     /// List the tasks of one or more services
     Ps {
         #[command(flatten)]
-        args: task::PsArgs,
+        args: PsArgs,
         /// Services
         #[arg(required = true)]
         services: Vec<String>,
@@ -141,9 +144,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Rm { services } => {
             let mut failed = Vec::new();
             for service in services {
-                match client.delete(&format!("/services/{}", escape(&service)), &[]).await {
-                    Ok(_) => line(&service)?,
-                    Err(error) => failed.push(error_text(&error)),
+                match client.services().remove(&service).await {
+                    Ok(()) => line(&service)?,
+                    Err(error) => failed.push(error_text(&error.into())),
                 }
             }
             output::join_errors(failed)?;
@@ -152,52 +155,34 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Finds a service by id, prefix or name.
-async fn find(client: &Client, reference: &str) -> Result<Value> {
-    client.get(&format!("/services/{}", escape(reference)), &[]).await
-}
-
-/// A service after a change.
-#[derive(Debug, Clone)]
-pub(crate) struct Changed {
-    pub(crate) id: String,
-    /// The revision that the change made; 0: not known.
-    pub(crate) revision: i64,
-}
-
-/// Applies a change to a service, which returns the new revision. If the managers have modified the service in the meantime, reads it
-/// again and retries.
+/// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the meantime,
+/// reads it again and retries.
 pub(crate) async fn update_with_retry(
     client: &Client,
     reference: &str,
-    change: impl AsyncFn(&Value) -> Result<i64>,
+    change: impl AsyncFn(&Service) -> Result<Updated>,
 ) -> Result<Changed> {
+    let is_conflict = |error: &anyhow::Error| error.downcast_ref().is_some_and(skep_client::Error::is_version_conflict);
     let mut attempts = 0;
     loop {
-        let service = find(client, reference).await?;
+        let service = client.services().get(reference).await?;
         attempts += 1;
         match change(&service).await {
-            Err(error) if is_version_conflict(&error) && attempts < MAX_ATTEMPTS => {}
-            done => return done.map(|revision| Changed { id: service.text("ID").to_owned(), revision }),
+            Err(error) if is_conflict(&error) && attempts < MAX_ATTEMPTS => {}
+            Err(error) => return Err(error),
+            Ok(Updated { warnings, revision }) => {
+                warn(warnings);
+                // Revisions start at 1, and an older daemon reports none.
+                return Ok(Changed { id: service.id, revision: (revision > 0).then_some(revision) });
+            }
         }
     }
 }
 
-/// Updates a service's spec, based on the version that was read. Prints the node's warnings, and returns the new
-/// revision. `resolve`: resolve the image name to a digest again, even if the name is unchanged.
-pub(crate) async fn replace(client: &Client, service: &Value, spec: &Value, resolve: bool) -> Result<i64> {
-    let version = service.number("Version.Index").to_string();
-    let path = format!("/services/{}/update", escape(service.text("ID")));
-    let answer =
-        client.post(&path, &[("version", &version), ("resolveImage", &resolve.to_string())], Some(spec)).await?;
-    warn(&answer);
-    Ok(answer.number("Revision"))
-}
-
 /// Prints the warnings of a response.
-pub(crate) fn warn(answer: &Value) {
-    for warning in answer.list("Warnings") {
-        note(format!("WARNING: {}", warning.as_str().unwrap_or_default()));
+pub(crate) fn warn(warnings: Option<Vec<String>>) {
+    for warning in warnings.unwrap_or_default() {
+        output::warning(&warning);
     }
 }
 
@@ -209,116 +194,65 @@ async fn wait(client: &Client, waiting: WaitFlags, service: &Changed, operation:
     progress::wait(client, service, output, operation).await
 }
 
-pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
-    let filter_args = filters(&args.filters)?;
-    let services = client.get("/services", &[("filters", &filter_args), ("status", "true")]).await?;
-    let mut services: Vec<Value> = services.as_array().cloned().unwrap_or_default();
-    services.sort_by(|a, b| a.text("Spec.Name").cmp(b.text("Spec.Name")));
-    let list = List {
-        headers: &[
-            ("ID", "ID"),
-            ("Name", "NAME"),
-            ("Mode", "MODE"),
-            ("Replicas", "REPLICAS"),
-            ("Image", "IMAGE"),
-            ("Ports", "PORTS"),
-        ],
-        table: &["ID", "Name", "Mode", "Replicas", "Image", "Ports"],
-        rows: services.iter().map(|service| row(service, args.no_trunc || args.quiet)).collect(),
-    };
-    list.print(&args, "ID")
-}
-
-fn row(service: &Value, full: bool) -> Value {
-    let id = service.text("ID");
-    let modes = [
-        ("Global", "global"),
-        ("ReplicatedJob", "replicated job"),
-        ("GlobalJob", "global job"),
-        ("Replicated", "replicated"),
-    ];
-    let mode = modes.iter().find(|(name, _)| service["Spec"]["Mode"][name].is_object()).map_or("", |(_, word)| word);
-    let mut replicas =
-        format!("{}/{}", service.number("ServiceStatus.RunningTasks"), service.number("ServiceStatus.DesiredTasks"));
-    if mode.ends_with("job") {
-        let job = service.pointer("/Spec/Mode/ReplicatedJob/TotalCompletions").and_then(Value::as_i64);
-        let total = job.unwrap_or_else(|| service.number("ServiceStatus.DesiredTasks"));
-        replicas.push_str(&format!(" ({}/{total} completed)", service.number("ServiceStatus.CompletedTasks")));
-    }
-    match service.number("Spec.TaskTemplate.Placement.MaxReplicas") {
-        0 => {}
-        max => replicas.push_str(&format!(" (max {max} per node)")),
-    }
-    let image = service.text("Spec.TaskTemplate.ContainerSpec.Image");
-    let ports: Vec<String> = service
-        .list("Endpoint.Ports")
-        .iter()
-        .filter(|port| port.text("PublishMode") != "host")
-        .flat_map(human::published_port)
-        .collect();
-    json!({
-        "ID": if full { id } else { human::short_id(id) }, "Name": service.text("Spec.Name"), "Mode": mode,
-        "Replicas": replicas, "Image": image.split_once('@').map_or(image, |(name, _)| name),
-        "Ports": ports.join(", "),
-    })
-}
-
-async fn ps(client: &Client, args: task::PsArgs, services: Vec<String>) -> Result<()> {
-    let (mut filter_args, mut failed) = (args.list.filters.clone(), Vec::new());
-    for service in &services {
-        match find(client, service).await {
-            Ok(found) => filter_args.push(format!("service={}", found.text("ID"))),
-            Err(error) if is_not_found(&error) => failed.push(format!("no such service: {service}")),
-            Err(error) => failed.push(error_text(&error)),
+/// Reads several services. Also returns the errors for those that can't be read.
+async fn read_each<T>(
+    services: &[String],
+    read: impl AsyncFn(&str) -> skep_client::Result<T>,
+) -> (Vec<T>, Vec<String>) {
+    let (mut found, mut failed) = (Vec::new(), Vec::new());
+    for service in services {
+        match read(service).await {
+            Ok(value) => found.push(value),
+            Err(error) if error.is_not_found() => failed.push(format!("no such service: {service}")),
+            Err(error) => failed.push(error_text(&error.into())),
         }
     }
-    if failed.len() < services.len() {
-        task::print(client, &args, &filter_args).await?;
+    (found, failed)
+}
+
+async fn ps(client: &Client, args: PsArgs, services: Vec<String>) -> Result<()> {
+    let (found, failed) = read_each(&services, async |name| client.services().get(name).await).await;
+    if !found.is_empty() {
+        let filters = Filters::parse(&args.list.filters)?;
+        let filters = found.into_iter().fold(filters, |filters, service| filters.with("service", service.id));
+        tasks::print(client, &args, &filters).await?;
     }
     output::join_errors(failed)
 }
 
 async fn inspect(client: &Client, args: Inspect) -> Result<()> {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    // The pretty format includes default values.
-    let query: &[(&str, &str)] = if args.pretty { &[("insertDefaults", "true")] } else { &[] };
-    for service in &args.services {
-        match client.get(&format!("/services/{}", escape(service)), query).await {
-            Ok(value) => found.push(value),
-            Err(error) if is_not_found(&error) => failed.push(format!("no such service: {service}")),
-            Err(error) => failed.push(error_text(&error)),
-        }
-    }
-    if args.pretty {
-        for service in &found {
-            pretty::print(service, &networks_of(client, service).await)?;
-        }
-    } else {
+    if !args.pretty {
+        let (found, failed) = read_each(&args.services, async |name| client.services().inspect(name).await).await;
         output::inspect(&found, args.format.as_deref())?;
+        return output::join_errors(failed);
+    }
+    let (found, failed) = read_each(&args.services, async |name| client.services().get_with_defaults(name).await).await;
+    for service in &found {
+        line(Pretty { service, networks: &networks_of(client, service).await }.to_string())?;
     }
     output::join_errors(failed)
 }
 
 /// Names of a service's networks. If a network was removed, its id is shown.
-async fn networks_of(client: &Client, service: &Value) -> Vec<String> {
+async fn networks_of(client: &Client, service: &Service) -> Vec<String> {
+    let attachments = service.spec.task_template.as_ref().and_then(|task| task.networks.as_deref()).unwrap_or_default();
     let mut names = Vec::new();
-    for id in service.list("Spec.TaskTemplate.Networks").iter().map(|network| network.text("Target")) {
-        let network = client.get(&format!("/networks/{}", escape(id)), &[]).await.unwrap_or_default();
-        names.push(if network.text("Name").is_empty() { id } else { network.text("Name") }.to_owned());
+    for id in attachments.iter().map(|attachment| spec::text(&attachment.target)) {
+        let name = client.networks().get(id).await.ok().and_then(|network| network.name);
+        names.push(name.unwrap_or_else(|| id.to_owned()));
     }
     names
 }
 
 /// Prints the logs of a service; if there is no service with that name, of a task.
 async fn print_logs(client: &Client, flags: &logs::Flags, target: &str) -> Result<()> {
-    let source = match logs::LogSource::service(client, target).await {
-        Err(error) if is_not_found(&error) => match logs::LogSource::task(client, target).await {
-            Err(error) if is_not_found(&error) => bail!("no such task or service: {target}"),
-            found => found?,
-        },
-        found => found?,
-    };
-    logs::print(client, source, flags).await
+    if let Some(service) = client.services().get(target).await.or_none()? {
+        logs::print(client, &[LogSource::Service(&service)], flags).await
+    } else if let Some(task) = client.tasks().get(target).await.or_none()? {
+        logs::print(client, &[LogSource::Task(&task)], flags).await
+    } else {
+        bail!("no such task or service: {target}")
+    }
 }
 
 async fn scale(client: &Client, args: Scale) -> Result<()> {
@@ -351,10 +285,10 @@ async fn scale(client: &Client, args: Scale) -> Result<()> {
 }
 
 async fn scale_one(client: &Client, reference: &str, replicas: u64) -> Result<Changed> {
-    let scaled = async |service: &Value| {
-        let mut spec = service["Spec"].clone();
-        flags::set_replicas(&mut spec, replicas)?;
-        replace(client, service, &spec, false).await
+    let scaled = async |service: &Service| {
+        let mut spec = service.spec.clone();
+        spec::set_replicas(&mut spec, replicas)?;
+        Ok(client.services().update(service, &spec, false).await?)
     };
     update_with_retry(client, reference, scaled).await
 }
@@ -365,20 +299,7 @@ async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64>, referenc
     wait(client, waiting, &changed, Operation::Rollback).await
 }
 
-/// Whether a service has got another specification since it was read.
-pub(crate) async fn has_changed(client: &Client, read: &Value) -> Result<bool> {
-    Ok(find(client, read.text("ID")).await?.number("Version.Index") != read.number("Version.Index"))
-}
-
 /// Returns a service to a revision, or to its previous specification.
 pub(crate) async fn start_rollback(client: &Client, to: Option<u64>, reference: &str) -> Result<Changed> {
-    let to = to.map_or_else(|| "previous".to_owned(), |revision| revision.to_string());
-    let back = async |service: &Value| {
-        let version = service.number("Version.Index").to_string();
-        let path = format!("/services/{}/update", escape(service.text("ID")));
-        let answer = client.post(&path, &[("version", &version), ("rollback", &to)], None).await?;
-        warn(&answer);
-        Ok(answer.number("Revision"))
-    };
-    update_with_retry(client, reference, back).await
+    update_with_retry(client, reference, async |service| Ok(client.services().rollback(service, to).await?)).await
 }

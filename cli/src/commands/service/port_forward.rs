@@ -5,12 +5,11 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail};
 use futures::future::try_join_all;
-use serde_json::Value;
+use skep_client::{Client, Filters, OrNone};
+use skep_model::docker::TaskState;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::{Client, Untyped, container_path, escape, filters, is_not_found};
 use crate::ui::output::{self, error_text};
-use crate::value::At;
 
 /// Flags of `port-forward`.
 #[derive(Debug, clap::Args)]
@@ -34,15 +33,17 @@ struct Ports {
 }
 
 impl FromStr for Ports {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         let (local, remote) = text.split_once(':').unwrap_or((text, text));
-        let number = |port: &str| port.parse::<u16>().map_err(|_| format!("invalid port {port:?}: use 1 to 65535"));
-        match (number(local)?, number(remote)?) {
-            (_, 0) => Err("invalid port \"0\": use 1 to 65535".to_owned()),
-            (local, remote) => Ok(Self { local, remote }),
-        }
+        let number = |text: &str, min: u16| {
+            text.parse()
+                .ok()
+                .filter(|port| *port >= min)
+                .with_context(|| format!("invalid port {text:?}: use 1 to 65535"))
+        };
+        Ok(Self { local: number(local, 0)?, remote: number(remote, 1)? })
     }
 }
 
@@ -72,9 +73,7 @@ pub(crate) async fn run(client: &Client, args: &Args) -> Result<()> {
 
 async fn forward(client: &Client, target: &str, port: u16, mut connection: TcpStream) -> Result<()> {
     let container = find_container(client, target).await?;
-    let query = [("port", port.to_string())];
-    let query = query.each_ref().map(|(name, value)| (*name, value.as_str()));
-    let mut server = client.open_streams(&container_path(&container, "port-forward"), &query, None).await?;
+    let mut server = client.containers().port_forward(&container, port).await?;
     // Ignored: either end may close its connection at any time.
     let _ = tokio::io::copy_bidirectional(&mut connection, &mut server).await;
     Ok(())
@@ -82,21 +81,13 @@ async fn forward(client: &Client, target: &str, port: u16, mut connection: TcpSt
 
 /// The container of a service's first running task. A target that is no service names a task or container.
 async fn find_container(client: &Client, target: &str) -> Result<String> {
-    let service = match client.get(&format!("/services/{}", escape(target)), &[]).await {
-        Ok(service) => service,
-        Err(error) if is_not_found(&error) => {
-            let container = client.get(&container_path(target, "json"), &[]).await?;
-            return Ok(container.text("Id").to_owned());
-        }
-        Err(error) => return Err(error),
+    let Some(service) = client.services().get(target).await.or_none()? else {
+        return Ok(client.containers().get(target).await?.id.unwrap_or_default());
     };
-    let chosen = [format!("service={}", service.text("ID")), "desired-state=running".to_owned()];
-    let tasks = client.get("/tasks", &[("filters", &filters(&chosen)?)]).await?;
-    let mut running: Vec<&Value> = tasks.as_array().into_iter().flatten().collect();
-    running.retain(|task| task.text("Status.State") == "running");
-    running.sort_by_key(|task| task.number("Slot"));
-    match running.first() {
-        Some(task) => Ok(task.text("Status.ContainerStatus.ContainerID").to_owned()),
+    let tasks = client.tasks().list(&Filters::by("service", service.id).with("desired-state", "running")).await?;
+    let running = tasks.into_iter().filter(|task| task.status.state == TaskState::RUNNING);
+    match running.min_by_key(|task| task.slot).and_then(|task| task.status.container_status?.container_id) {
+        Some(container) => Ok(container),
         None => bail!("service {target} has no running task; see: skep service ps {target}"),
     }
 }

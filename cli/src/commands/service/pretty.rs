@@ -1,152 +1,165 @@
-//! Prints a service for `service inspect --pretty`.
+//! Formats a service for `service inspect --pretty`.
 
-use anyhow::Result;
-use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
 
-use super::flags::CONTAINER;
+use skep_client::services::{ContainerSpecExt, Mode, ServiceSpecExt};
+use skep_model::docker::{ServiceUpdateStatus, TaskSpecContainerSpec, TaskSpecPlacement, TaskSpecResources};
+use skep_model::service::{Endpoint, Service};
+
+use super::spec::{configs, secrets, text};
 use crate::ui::human;
-use crate::ui::output::line;
-use crate::value::At;
 
-/// Prints a service. `networks`: the names of its networks.
-pub(super) fn print(service: &Value, networks: &[String]) -> Result<()> {
-    let spec = &service["Spec"];
-    line(format!("\nID:\t\t{}", service.text("ID")))?;
-    line(format!("Name:\t\t{}", spec.text("Name")))?;
-    map("Labels:", spec.at("Labels"))?;
-    let mode = &spec["Mode"];
-    if let Some(replicated) = mode.get("Replicated") {
-        line(format!("Service Mode:\tReplicated\n Replicas:\t{}", replicated.number("Replicas")))?;
-    } else if let Some(job) = mode.get("ReplicatedJob") {
-        line("Service Mode:\tReplicated Job")?;
-        line(format!(" Max Concurrent:\t{}", job.number("MaxConcurrent")))?;
-        line(format!(" Total Completions:\t{}", job.number("TotalCompletions")))?;
-    } else {
-        line(if mode["GlobalJob"].is_object() { "Service Mode:\tGlobal Job" } else { "Service Mode:\tGlobal" })?;
-    }
-    if service["UpdateStatus"].is_object() {
-        line("UpdateStatus:")?;
-        line(format!(" State:\t\t{}", service.text("UpdateStatus.State")))?;
-        for (label, path) in [("Started", "UpdateStatus.StartedAt"), ("Completed", "UpdateStatus.CompletedAt")] {
-            if !service.text(path).is_empty() {
-                line(format!(" {label}:\t{}", human::ago(service.at(path)).to_lowercase()))?;
+/// A service with the names of its networks.
+pub(super) struct Pretty<'a> {
+    pub(super) service: &'a Service,
+    pub(super) networks: &'a [String],
+}
+
+/// The settings for updates and for rollbacks, which have different types with the same members.
+macro_rules! policy {
+    ($f:expr, $title:literal, $config:expr) => {
+        if let Some(config) = $config {
+            writeln!($f, "{}Config:\n Parallelism:\t{}", $title, config.parallelism.unwrap_or(0))?;
+            if let Some(delay) = non_zero(config.delay) {
+                writeln!($f, " Delay:\t\t{}", human::duration(delay))?;
             }
+            writeln!($f, " On failure:\t{}", word(config.failure_action))?;
+            if let Some(monitor) = non_zero(config.monitor) {
+                writeln!($f, " Monitoring Period: {}", human::duration(monitor))?;
+            }
+            writeln!($f, " Max failure ratio: {}", config.max_failure_ratio.unwrap_or(0.0))?;
+            writeln!($f, " {:<19}{}", concat!($title, " order:"), word(config.order))?;
         }
-        line(format!(" Message:\t{}", service.text("UpdateStatus.Message")))?;
-    }
-    placement(spec.at("TaskTemplate.Placement"))?;
-    update("UpdateConfig", "Update", spec.at("UpdateConfig"))?;
-    update("RollbackConfig", "Rollback", spec.at("RollbackConfig"))?;
-    container(spec.at(CONTAINER))?;
-    resources(spec.at("TaskTemplate.Resources"))?;
-    if !networks.is_empty() {
-        line(format!("Networks: {} ", networks.join(" ")))?;
-    }
-    line(format!("Endpoint Mode:\t{}", service.text("Endpoint.Spec.Mode")))?;
-    let ports = service.list("Endpoint.Ports");
-    if !ports.is_empty() {
-        line("Ports:")?;
-    }
-    for port in ports {
-        line(format!(" PublishedPort = {}", port.number("PublishedPort")))?;
-        line(format!("  Protocol = {}", port.text("Protocol")))?;
-        line(format!("  TargetPort = {}", port.number("TargetPort")))?;
-        line(format!("  PublishMode = {}", port.text("PublishMode")))?;
-        for address in port.list("HostIPs").iter().filter_map(Value::as_str) {
-            line(format!("  HostIP = {address}"))?;
+    };
+}
+
+impl Display for Pretty<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Service { id, spec, update_status, endpoint: ports, .. } = self.service;
+        writeln!(f, "\nID:\t\t{id}\nName:\t\t{}", spec.name())?;
+        let labels: BTreeMap<_, _> = spec.labels.iter().flatten().collect();
+        if !labels.is_empty() {
+            writeln!(f, "Labels:")?;
         }
-    }
-    line("")
-}
-
-fn map(title: &str, labels: &Value) -> Result<()> {
-    let Some(labels) = labels.as_object().filter(|l| !l.is_empty()) else { return Ok(()) };
-    line(title)?;
-    labels.iter().try_for_each(|(name, value)| line(format!(" {name}={}", value.as_str().unwrap_or_default())))
-}
-
-fn words(value: &Value, path: &str) -> String {
-    value.list(path).iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" ")
-}
-
-fn placement(placement: &Value) -> Result<()> {
-    line("Placement:")?;
-    if !placement.list("Constraints").is_empty() {
-        line(format!(" Constraints:\t[{}]", words(placement, "Constraints")))?;
-    }
-    for preference in placement.list("Preferences") {
-        line(format!(" Preferences:\tspread={}", preference.text("Spread.SpreadDescriptor")))?;
-    }
-    match placement.number("MaxReplicas") {
-        0 => Ok(()),
-        max => line(format!(" Max Replicas Per Node:\t{max}")),
+        labels.iter().try_for_each(|(name, value)| writeln!(f, " {name}={value}"))?;
+        mode(f, spec.mode())?;
+        if let Some(status) = update_status {
+            update(f, status)?;
+        }
+        let task = spec.task_template.clone().unwrap_or_default();
+        placement(f, &task.placement.unwrap_or_default())?;
+        policy!(f, "Update", &spec.update_config);
+        policy!(f, "Rollback", &spec.rollback_config);
+        writeln!(f, "ContainerSpec:\n Image:\t\t{}", spec.image())?;
+        container(f, &task.container_spec.unwrap_or_default())?;
+        resources(f, task.resources.unwrap_or_default())?;
+        if !self.networks.is_empty() {
+            writeln!(f, "Networks: {} ", self.networks.join(" "))?;
+        }
+        endpoint(f, ports)
     }
 }
 
-fn update(title: &str, word: &str, config: &Value) -> Result<()> {
-    if !config.is_object() {
-        return Ok(());
-    }
-    line(format!("{title}:"))?;
-    line(format!(" Parallelism:\t{}", config.number("Parallelism")))?;
-    if config.number("Delay") != 0 {
-        line(format!(" Delay:\t\t{}", human::duration(config.number("Delay"))))?;
-    }
-    line(format!(" On failure:\t{}", config.text("FailureAction")))?;
-    if config.number("Monitor") != 0 {
-        line(format!(" Monitoring Period: {}", human::duration(config.number("Monitor"))))?;
-    }
-    line(format!(" Max failure ratio: {}", config.at("MaxFailureRatio").as_f64().unwrap_or(0.0)))?;
-    line(format!(" {:<19}{}", format!("{word} order:"), config.text("Order")))
+fn word(variant: Option<impl Display>) -> String {
+    variant.map(|variant| variant.to_string()).unwrap_or_default()
 }
 
-fn container(container: &Value) -> Result<()> {
-    line("ContainerSpec:")?;
-    line(format!(" Image:\t\t{}", container.text("Image")))?;
-    for (label, path) in [("Args", "Args"), ("Env", "Env"), ("Groups", "Groups")] {
-        if !container.list(path).is_empty() {
-            line(format!(" {label}:\t\t{} ", words(container, path)))?;
-        }
-    }
-    for (label, path) in [("Dir", "Dir"), ("User", "User"), ("Hostname", "Hostname")] {
-        if !container.text(path).is_empty() {
-            line(format!(" {label}:\t\t{}", container.text(path)))?;
-        }
-    }
-    for mount in container.list("Mounts") {
-        line(" Mounts:")?;
-        for field in ["Target", "Source", "Type"] {
-            line(format!("  {field}:\t{}", mount.text(field)))?;
-        }
-        line(format!("  ReadOnly:\t{}", mount["ReadOnly"].as_bool().unwrap_or(false)))?;
-    }
-    for (label, path, name) in [("Secrets", "Secrets", "SecretName"), ("Configs", "Configs", "ConfigName")] {
-        for reference in container.list(path) {
-            line(format!(
-                " {label}:\n  Target:\t{}\n  Source:\t{}",
-                reference.text("File.Name"),
-                reference.text(name)
-            ))?;
-        }
-    }
-    line(format!(" Init:\t\t{}", container["Init"].as_bool().unwrap_or(false)))
+fn non_zero(number: Option<i64>) -> Option<i64> {
+    number.filter(|number| *number != 0)
 }
 
-fn resources(resources: &Value) -> Result<()> {
-    line("Resources:")?;
-    for group in ["Reservations", "Limits"] {
-        let group_value = &resources[group];
-        let (cpus, memory) = (group_value.number("NanoCPUs"), group_value.number("MemoryBytes"));
-        if cpus == 0 && memory == 0 {
-            continue;
+fn joined(list: &Option<Vec<String>>) -> Option<String> {
+    list.as_ref().filter(|list| !list.is_empty()).map(|list| list.join(" "))
+}
+
+fn mode(f: &mut Formatter<'_>, mode: Mode) -> fmt::Result {
+    write!(f, "Service Mode:\t")?;
+    match mode {
+        Mode::Replicated { replicas } => writeln!(f, "Replicated\n Replicas:\t{replicas}"),
+        Mode::ReplicatedJob { max_concurrent, total_completions } => {
+            writeln!(f, "Replicated Job\n Max Concurrent:\t{max_concurrent}\n Total Completions:\t{total_completions}")
         }
-        line(format!(" {group}:"))?;
-        if cpus != 0 {
-            line(format!("  CPU:\t\t{}", cpus as f64 / 1e9))?;
+        Mode::Global => writeln!(f, "Global"),
+        Mode::GlobalJob => writeln!(f, "Global Job"),
+    }
+}
+
+fn update(f: &mut Formatter<'_>, status: &ServiceUpdateStatus) -> fmt::Result {
+    writeln!(f, "UpdateStatus:\n State:\t\t{}", word(status.state))?;
+    for (label, time) in [("Started", &status.started_at), ("Completed", &status.completed_at)] {
+        if let Some(time) = time {
+            writeln!(f, " {label}:\t{}", human::ago(time).to_lowercase())?;
         }
-        if memory != 0 {
-            line(format!("  Memory:\t{}", human::binary_size(memory as f64)))?;
+    }
+    writeln!(f, " Message:\t{}", text(&status.message))
+}
+
+fn placement(f: &mut Formatter<'_>, placement: &TaskSpecPlacement) -> fmt::Result {
+    writeln!(f, "Placement:")?;
+    if let Some(constraints) = joined(&placement.constraints) {
+        writeln!(f, " Constraints:\t[{constraints}]")?;
+    }
+    for spread in placement.preferences.iter().flatten().filter_map(|preference| preference.spread.as_ref()) {
+        writeln!(f, " Preferences:\tspread={}", text(&spread.spread_descriptor))?;
+    }
+    non_zero(placement.max_replicas).map_or(Ok(()), |max| writeln!(f, " Max Replicas Per Node:\t{max}"))
+}
+
+fn container(f: &mut Formatter<'_>, container: &TaskSpecContainerSpec) -> fmt::Result {
+    for (label, list) in [("Args", &container.args), ("Env", &container.env), ("Groups", &container.groups)] {
+        if let Some(words) = joined(list) {
+            writeln!(f, " {label}:\t\t{words} ")?;
         }
+    }
+    for (label, value) in [("Dir", &container.dir), ("User", &container.user), ("Hostname", &container.hostname)] {
+        if !text(value).is_empty() {
+            writeln!(f, " {label}:\t\t{}", text(value))?;
+        }
+    }
+    for mount in container.mounts.iter().flatten() {
+        writeln!(f, " Mounts:\n  Target:\t{}\n  Source:\t{}", text(&mount.target), text(&mount.source))?;
+        writeln!(f, "  Type:\t{}\n  ReadOnly:\t{}", word(mount.typ), mount.read_only.unwrap_or(false))?;
+    }
+    for (label, files) in [("Secrets", secrets(container)), ("Configs", configs(container))] {
+        for file in files {
+            writeln!(f, " {label}:\n  Target:\t{}\n  Source:\t{}", file.target, file.name)?;
+        }
+    }
+    writeln!(f, " Init:\t\t{}", container.init.unwrap_or(false))
+}
+
+fn resources(f: &mut Formatter<'_>, resources: TaskSpecResources) -> fmt::Result {
+    writeln!(f, "Resources:")?;
+    let (reservations, limits) = (resources.reservations.unwrap_or_default(), resources.limits.unwrap_or_default());
+    for (group, cpus, memory) in [
+        ("Reservations", non_zero(reservations.nano_cpus), non_zero(reservations.memory_bytes)),
+        ("Limits", non_zero(limits.nano_cpus), non_zero(limits.memory_bytes)),
+    ] {
+        if cpus.or(memory).is_some() {
+            writeln!(f, " {group}:")?;
+        }
+        if let Some(cpus) = cpus {
+            writeln!(f, "  CPU:\t\t{}", cpus as f64 / 1e9)?;
+        }
+        if let Some(memory) = memory {
+            writeln!(f, "  Memory:\t{}", human::binary_size(memory as f64))?;
+        }
+    }
+    Ok(())
+}
+
+fn endpoint(f: &mut Formatter<'_>, endpoint: &Endpoint) -> fmt::Result {
+    writeln!(f, "Endpoint Mode:\t{}", word(endpoint.spec.mode))?;
+    if !endpoint.ports.is_empty() {
+        writeln!(f, "Ports:")?;
+    }
+    for port in &endpoint.ports {
+        writeln!(f, " PublishedPort = {}", port.config.published_port.unwrap_or(0))?;
+        writeln!(f, "  Protocol = {}", word(port.config.protocol))?;
+        writeln!(f, "  TargetPort = {}", port.config.target_port.unwrap_or(0))?;
+        writeln!(f, "  PublishMode = {}", word(port.config.publish_mode))?;
+        port.host_ips.iter().try_for_each(|address| writeln!(f, "  HostIP = {address}"))?;
     }
     Ok(())
 }

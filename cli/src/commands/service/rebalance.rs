@@ -1,14 +1,14 @@
 //! `skep service rebalance`: spreads the tasks of services over the nodes again.
 
 use anyhow::{Result, bail};
-use serde_json::Value;
+use skep_client::services::ServiceSpecExt;
+use skep_client::{Client, Filters};
+use skep_model::service::{Rebalance, RebalanceQuery};
 
-use super::{Changed, WaitFlags, find, wait};
-use crate::client::{Client, Untyped, escape};
+use super::{WaitFlags, wait};
 use crate::ui::names::Names;
 use crate::ui::output::{error_text, join_errors, line};
-use crate::ui::progress::Operation;
-use crate::value::At;
+use crate::ui::progress::{Changed, Operation};
 
 /// Flags of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -27,43 +27,34 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
-    let services = if args.all {
-        client.get("/services", &[]).await?.as_array().cloned().unwrap_or_default()
-    } else {
-        let mut services = Vec::new();
-        for service in &args.services {
-            services.push(find(client, service).await?);
-        }
-        services
-    };
+    let mut services = if args.all { client.services().list(&Filters::default()).await? } else { Vec::new() };
+    for service in &args.services {
+        services.push(client.services().get(service).await?);
+    }
     let mut names = Names::new(client, true);
     let mut moving = Vec::new();
     for service in &services {
-        let (id, name) = (service.text("ID"), service.text("Spec.Name"));
-        let query: &[(&str, &str)] = if args.dry_run { &[("dryRun", "true")] } else { &[] };
-        let found = client.post(&format!("/services/{}/rebalance", escape(id)), query, None).await?;
-        let (moves, reason) = (found.list("Moves"), found.text("Reason"));
-        match moves {
+        let name = service.spec.name();
+        let query = RebalanceQuery { dry_run: args.dry_run };
+        let Rebalance { moves, reason } = client.services().rebalance(&service.id, query).await?;
+        match moves.as_slice() {
             [] if reason.is_empty() => line(format!("{name}: its tasks are spread evenly"))?,
             [] if args.all => line(format!("{name}: no task moves: {reason}"))?,
             [] => bail!("no task of service {name} moves: {reason}"),
             moves => {
                 for task in moves {
-                    line(shown(name, task, &names.node(task.text("From")).await, &names.node(task.text("To")).await))?;
+                    let (from, to) = (names.node(&task.from).await, names.node(&task.to).await);
+                    line(format!("{name}.{}: {from} -> {to}", task.slot))?;
                 }
-                moving.push((id.to_owned(), name));
+                moving.push((service.id.clone(), name));
             }
         }
     }
     let mut failed = Vec::new();
     for (id, name) in moving.into_iter().filter(|_| !args.dry_run) {
-        if let Err(error) = wait(client, args.waiting, &Changed { id, revision: 0 }, Operation::Rebalance).await {
+        if let Err(error) = wait(client, args.waiting, &Changed { id, revision: None }, Operation::Rebalance).await {
             failed.push(format!("{name}: {}", error_text(&error)));
         }
     }
     join_errors(failed)
-}
-
-fn shown(service: &str, task: &Value, from: &str, to: &str) -> String {
-    format!("{service}.{}: {from} -> {to}", task.number("Slot"))
 }

@@ -2,94 +2,77 @@
 
 use anyhow::Result;
 use jiff::Timestamp;
-use jiff::tz::TimeZoneDatabase;
-use serde_json::Value;
+use skep_client::Client;
+use skep_model::service::{JobRun, JobRuns};
 
-use crate::client::{Client, Untyped, escape};
+use crate::ui::style::Tone;
 use crate::ui::{failure, human, output};
-use crate::value::At;
 
 /// Flags of `runs`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Lines from the end of each log that are shown; old logs are removed
     #[arg(short = 'n', long, default_value_t = 3)]
-    tail: u32,
+    tail: u64,
     /// Service
     service: String,
 }
 
 pub(super) async fn print(client: &Client, args: &Args) -> Result<()> {
-    let found = client.get(&format!("/services/{}/runs", escape(&args.service)), &[]).await?;
+    let job = client.services().runs(&args.service).await?;
     let mut logs = Vec::new();
-    for run in found.list("Runs") {
-        let task = run.text("TaskID");
-        let log = match task {
-            "" => String::new(),
-            _ if args.tail == 0 => String::new(),
-            _ => failure::end_of_log(client, task, &args.tail.to_string()).await,
-        };
-        logs.push(log);
+    for run in &job.runs {
+        let task = if args.tail == 0 { None } else { client.tasks().get(&run.task_id).await.ok() };
+        logs.push(match task {
+            Some(task) => failure::end_of_log(client, &task, args.tail).await,
+            None => String::new(),
+        });
     }
-    output::raw(text(&found, &logs).as_bytes())
-}
-
-/// A time in the time zone of the schedule, as `2026-12-24 03:00:00`.
-pub(crate) fn local(time: &str, zone: &str) -> String {
-    let Ok(parsed) = time.parse::<Timestamp>() else { return String::new() };
-    let Ok(zone) = TimeZoneDatabase::bundled().get(zone) else { return time.to_owned() };
-    parsed.to_zoned_datetime(zone).strftime("%F %T").to_string()
+    output::raw(text(&job, &logs).as_bytes())
 }
 
 /// Formats the schedule and the runs. `logs`: the last log lines of each run.
-fn text(found: &Value, logs: &[String]) -> String {
-    let zone = found.text("TimeZone");
-    let mut text = match found.text("Schedule") {
-        "" => return "the service has no schedule: skep service update --schedule '0 3 * * *' SERVICE\n".to_owned(),
-        schedule => format!("schedule: {schedule} ({zone})\n"),
+fn text(JobRuns { schedule, time_zone: zone, next_run, runs }: &JobRuns, logs: &[String]) -> String {
+    let Some(schedule) = schedule else {
+        return "the service has no schedule: skep service update --schedule '0 3 * * *' SERVICE\n".to_owned();
     };
-    match found.text("NextRun") {
-        "" => text.push_str("no run is due\n"),
-        next => text.push_str(&format!("next run: {}\n", local(next, zone))),
+    let mut text = format!("schedule: {schedule} ({zone})\n");
+    match next_run {
+        None => text.push_str("no run is due\n"),
+        Some(next) => text.push_str(&format!("next run: {}\n", human::time_in_zone(next, zone))),
     }
     let header = ["RUN", "DUE", "RESULT", "EXIT CODE", "TIME"].map(str::to_owned).to_vec();
-    let table = output::table(header, found.list("Runs").iter().map(|run| row(run, zone)).collect());
+    let table = output::table(header, runs.iter().map(|run| row(run, zone)).collect());
     let mut lines = table.lines();
     text.push_str(&format!("\n{}\n", lines.next().unwrap_or_default()));
-    for ((line, run), log) in lines.zip(found.list("Runs")).zip(logs) {
-        text.push_str(&format!("{}\n", line.trim_end()));
-        let message = run.text("Message");
-        for line in Some(message).filter(|message| !message.is_empty()).into_iter().chain(log.lines()) {
+    for ((line, run), log) in lines.zip(runs).zip(logs) {
+        let state = run.state.to_string();
+        text.push_str(&format!("{}\n", line.trim_end().replacen(&state, &Tone::of_state(&state).paint(&state), 1)));
+        for line in Some(run.message.as_str()).filter(|message| !message.is_empty()).into_iter().chain(log.lines()) {
             text.push_str(&format!("    {line}\n"));
         }
     }
     text
 }
 
-fn row(run: &Value, zone: &str) -> Vec<String> {
-    let due = run.text("DueAt");
-    let (number, has_started) = (run.number("Number"), run.number("Number") != 0);
-    let has_ended = has_started && !run.text("EndedAt").is_empty();
-    let seconds = |path: &str| run.text(path).parse::<Timestamp>().map_or(0, Timestamp::as_second);
-    let result = match run.number("Count") {
-        0 | 1 => run.text("State").to_owned(),
-        count => format!("{} {count} times", run.text("State")),
-    };
+fn row(run: &JobRun, zone: &str) -> Vec<String> {
+    let has_started = run.number != 0;
+    let second = |time: &Option<String>| Some(time.as_ref()?.parse::<Timestamp>().ok()?.as_second());
+    let seconds =
+        second(&run.ended_at).zip(second(&run.started_at)).map(|(end, start)| end - start).filter(|_| has_started);
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     vec![
-        if has_started { number.to_string() } else { "-".to_owned() },
-        if due.is_empty() { "on request".to_owned() } else { local(due, zone) },
-        result,
-        if has_ended && !run.text("TaskID").is_empty() { run.number("ExitCode").to_string() } else { "-".to_owned() },
-        if has_ended {
-            human::duration(seconds("EndedAt").saturating_sub(seconds("StartedAt")).saturating_mul(1_000_000_000))
-        } else {
-            "-".to_owned()
-        },
+        or_dash(has_started.then(|| run.number.to_string())),
+        run.due_at.as_ref().map_or_else(|| "on request".to_owned(), |due| human::time_in_zone(due, zone)),
+        if run.count > 1 { format!("{} {} times", run.state, run.count) } else { run.state.to_string() },
+        or_dash((seconds.is_some() && !run.task_id.is_empty()).then(|| run.exit_code.to_string())),
+        or_dash(seconds.map(|seconds| human::duration(seconds.saturating_mul(1_000_000_000)))),
     ]
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
 
@@ -110,7 +93,7 @@ mod tests {
             ],
         });
         let logs = [String::new(), String::new(), "no space left on device\n".to_owned()];
-        insta::assert_snapshot!(text(&found, &logs), @r"
+        insta::assert_snapshot!(text(&serde_json::from_value(found).unwrap(), &logs), @r"
         schedule: 0 3 * * * (Europe/Berlin)
         next run: 2026-12-25 03:00:00
 

@@ -1,16 +1,19 @@
 //! `skep service update`.
 
-use anyhow::Result;
-use serde_json::{Value, json};
+use std::collections::HashMap;
 
-use super::change::{Additions, network_id, remove_env, remove_matching};
-use super::flags::{CONTAINER, CommonFlags};
-use super::{WaitFlags, replace, rollback, update_with_retry, wait};
-use crate::client::Client;
+use anyhow::Result;
+use skep_client::Client;
+use skep_client::services::ContainerSpecExt;
+use skep_model::docker::{EndpointPortConfig, ServiceSpec, TaskSpecContainerSpec};
+
+use super::change::Additions;
+use super::flags::CommonFlags;
+use super::spec::{container_mut, remove, replace_ports, set, text, variable_name, words};
+use super::{WaitFlags, rollback, update_with_retry, wait};
 use crate::flags::parse;
 use crate::ui::output::line;
 use crate::ui::progress::Operation;
-use crate::value::At;
 
 /// Flags of `service update`.
 #[derive(Debug, clap::Args)]
@@ -108,9 +111,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
         return rollback(client, args.waiting, None, &args.service).await;
     }
     let changed = update_with_retry(client, &args.service, async |service| {
-        let spec = new_spec(client, &args, &service["Spec"]).await?;
-        let sender = args.shared.sender(client, spec.text(&format!("{CONTAINER}.Image")))?;
-        replace(&sender, service, &spec, args.image.is_some()).await
+        let spec = new_spec(client, &args, service.spec.clone()).await?;
+        let sender = args.shared.sender(client, spec.image())?;
+        Ok(sender.services().update(service, &spec, args.image.is_some()).await?)
     });
     let changed = changed.await?;
     line(&args.service)?;
@@ -118,67 +121,72 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
 }
 
 /// Returns the spec with all changes.
-async fn new_spec(client: &Client, args: &Args, spec: &Value) -> Result<Value> {
-    let mut spec = spec.clone();
-    if let Some(image) = &args.image {
-        spec.set(&format!("{CONTAINER}.Image"), json!(parse::image(image)));
-    }
-    if let Some(arguments) = &args.args {
-        spec.set(&format!("{CONTAINER}.Args"), json!(arguments.split_whitespace().collect::<Vec<_>>()));
-    }
+async fn new_spec(client: &Client, args: &Args, mut spec: ServiceSpec) -> Result<ServiceSpec> {
+    let container = container_mut(&mut spec);
+    set(&mut container.image, args.image.as_deref().map(parse::image));
+    set(&mut container.args, args.args.as_deref().map(words));
     if args.force {
-        let count = spec.number("TaskTemplate.ForceUpdate");
-        spec.set("TaskTemplate.ForceUpdate", json!(count + 1));
+        let count = spec.task_template.get_or_insert_default().force_update.get_or_insert(0);
+        *count = count.wrapping_add(1);
     }
     args.shared.apply(&mut spec)?;
-    remove(client, &args.remove, &mut spec).await?;
+    args.remove.apply(client, &mut spec).await?;
     args.add.0.add(client, &mut spec).await?;
     Ok(spec)
 }
 
-async fn remove(client: &Client, removed: &Remove, spec: &mut Value) -> Result<()> {
-    let container = |name: &str| format!("{CONTAINER}.{name}");
-    for (path, keys) in [
-        ("Labels".to_owned(), &removed.label_rm),
-        (container("Labels"), &removed.container.container_label_rm),
-        (container("Sysctls"), &removed.container.sysctl_rm),
-    ] {
-        if spec.at(&path).is_object() {
-            spec.with_map(&path, |map| map.retain(|key, _| !keys.contains(key)));
+impl Remove {
+    async fn apply(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
+        remove_keys(&mut spec.labels, &self.label_rm);
+        self.container.apply(container_mut(spec));
+        let is_removed = |port: &EndpointPortConfig| {
+            let target = port.target_port.unwrap_or(0).to_string();
+            self.publish_rm.contains(&target)
+                || port.protocol.is_some_and(|protocol| self.publish_rm.contains(&format!("{target}/{protocol}")))
+        };
+        replace_ports(spec, is_removed, &[])?;
+        let task = spec.task_template.get_or_insert_default();
+        if let Some(placement) = &mut task.placement {
+            remove(&mut placement.constraints, |constraint| self.constraint_rm.contains(constraint));
+            remove(&mut placement.preferences, |preference| {
+                self.placement_pref_rm
+                    .iter()
+                    .any(|text| parse::preference(text).is_ok_and(|removed| removed == *preference))
+            });
         }
+        for network in &self.network_rm {
+            let id = client.networks().get_in_swarm(network).await?.id;
+            remove(&mut task.networks, |attachment| attachment.target == id);
+        }
+        Ok(())
     }
-    let named = |keys: &[String], value: &Value| value.as_str().is_some_and(|v| keys.iter().any(|k| k == v));
-    for (path, keys) in [
-        ("TaskTemplate.Placement.Constraints".to_owned(), &removed.constraint_rm),
-        (container("Groups"), &removed.container.group_rm),
-        (container("DNSConfig.Nameservers"), &removed.container.dns_rm),
-        (container("DNSConfig.Options"), &removed.container.dns_option_rm),
-        (container("DNSConfig.Search"), &removed.container.dns_search_rm),
-    ] {
-        remove_matching(spec, &path, |item| named(keys, item));
+}
+
+impl RemoveFromContainer {
+    fn apply(&self, container: &mut TaskSpecContainerSpec) {
+        let has = |names: &[String], name: &str| names.iter().any(|given| given == name);
+        remove_keys(&mut container.labels, &self.container_label_rm);
+        remove_keys(&mut container.sysctls, &self.sysctl_rm);
+        remove(&mut container.groups, |group| has(&self.group_rm, group));
+        if let Some(dns) = &mut container.dns_config {
+            remove(&mut dns.nameservers, |server| has(&self.dns_rm, server));
+            remove(&mut dns.options, |option| has(&self.dns_option_rm, option));
+            remove(&mut dns.search, |domain| has(&self.dns_search_rm, domain));
+        }
+        remove(&mut container.env, |variable| has(&self.env_rm, variable_name(variable)));
+        remove(&mut container.mounts, |mount| has(&self.mount_rm, text(&mount.target)));
+        remove(&mut container.ulimits, |ulimit| has(&self.ulimit_rm, text(&ulimit.name)));
+        remove(&mut container.secrets, |secret| has(&self.secret_rm, text(&secret.secret_name)));
+        remove(&mut container.configs, |config| has(&self.config_rm, text(&config.config_name)));
+        remove(&mut container.hosts, |host| {
+            let (address, name) = host.split_once(' ').unwrap_or_default();
+            has(&self.host_rm, name) || has(&self.host_rm, &format!("{name}:{address}"))
+        });
     }
-    removed.container.env_rm.iter().for_each(|name| remove_env(spec, name));
-    remove_matching(spec, &container("Mounts"), |mount| named(&removed.container.mount_rm, &mount["Target"]));
-    remove_matching(spec, &container("Ulimits"), |ulimit| named(&removed.container.ulimit_rm, &ulimit["Name"]));
-    remove_matching(spec, &container("Secrets"), |secret| named(&removed.container.secret_rm, &secret["SecretName"]));
-    remove_matching(spec, &container("Configs"), |config| named(&removed.container.config_rm, &config["ConfigName"]));
-    remove_matching(spec, &container("Hosts"), |host| {
-        let (address, name) = host.as_str().and_then(|h| h.split_once(' ')).unwrap_or_default();
-        removed.container.host_rm.iter().any(|removed| removed == name || *removed == format!("{name}:{address}"))
-    });
-    let is_removed = |port: &Value| {
-        let target = port["TargetPort"].to_string();
-        let full = format!("{target}/{}", port.text("Protocol"));
-        removed.publish_rm.iter().any(|removed| *removed == target || *removed == full)
-    };
-    skep_compose::replace_ports(spec, is_removed, Vec::new());
-    remove_matching(spec, "TaskTemplate.Placement.Preferences", |preference| {
-        let spread = format!("spread={}", preference.text("Spread.SpreadDescriptor"));
-        removed.placement_pref_rm.contains(&spread)
-    });
-    for network in &removed.network_rm {
-        let id = network_id(client, network).await?;
-        remove_matching(spec, "TaskTemplate.Networks", |attachment| attachment.text("Target") == id);
+}
+
+fn remove_keys(map: &mut Option<HashMap<String, String>>, keys: &[String]) {
+    if let Some(map) = map {
+        map.retain(|key, _| !keys.contains(key));
     }
-    Ok(())
 }

@@ -4,21 +4,22 @@ use std::io::IsTerminal;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
+use http::Method;
 use serde_json::{Value, json};
 use skep_common::Hinted;
 use skep_compose::{Condition, Difference, Object, Service, Stack};
+use skep_model::service::{Created, Updated};
 
 use super::ComposeFlags;
 use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
 use crate::client::{Client, Untyped, escape, is_not_found};
-use crate::commands::service::Changed;
 use crate::commands::{build, service};
 use crate::credentials;
 use crate::flags::parse;
 use crate::ui::changes::{short_digest, width};
 use crate::ui::output::{self, line, note};
-use crate::ui::progress::{self, Operation, ProgressOutput};
+use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 use crate::ui::prompt::confirmed;
 use crate::value::At;
 
@@ -235,7 +236,8 @@ async fn services(client: &Client, args: &Args, stack: &Stack, existing: &Existi
                 let rest = stack.services.iter().skip(deployed.len()).filter(|_| !deployed.is_empty());
                 for old in rest.filter_map(|service| existing.services.get(&service.name)) {
                     // Ignored: the first error is reported.
-                    let _ = service::replace(client, old, &old["Spec"], false).await;
+                    let version = old.at("Version.Index").as_u64();
+                    let _ = replace(client, old.text("ID"), version, &old["Spec"], false).await;
                 }
                 return Err(error.context(format!("the deployment has stopped at service {}", service.name)));
             }
@@ -278,22 +280,29 @@ async fn put_service(
     };
     let Some(old) = old else {
         line(format!("Creating service {name}"))?;
-        let answer = sender.post("/services/create", &[], Some(&spec)).await?;
-        service::warn(&answer);
-        return Ok(Changed { id: answer.text("ID").to_owned(), revision: 1 });
+        let created: Created = sender.request(Method::POST, "/services/create").body(&spec).json().await?;
+        service::warn(created.warnings);
+        return Ok(Changed { id: created.id, revision: Some(1) });
     };
     let resolve = args.resolve_image == "always" || service.build.is_some();
-    let changed = service::update_with_retry(&sender, name, async |old: &Value| {
+    let changed = service::update_with_retry(&sender, name, async |old| {
         let mut spec = spec.clone();
         // Keep the `ForceUpdate` counter: another value would replace the tasks.
-        spec.set("TaskTemplate.ForceUpdate", old.at("Spec.TaskTemplate.ForceUpdate").clone());
-        service::replace(&sender, old, &spec, resolve).await
+        let count = old.spec.task_template.as_ref().and_then(|task| task.force_update);
+        spec.set("TaskTemplate.ForceUpdate", count.into());
+        replace(&sender, &old.id, old.version.index, &spec, resolve).await
     });
     let changed = changed.await?;
-    if service::has_changed(client, old).await? {
+    if super::has_changed(client, old).await? {
         line(format!("Updating service {name}"))?;
     }
     Ok(changed)
+}
+
+/// Sends a specification as JSON, so that the node sees every field of it.
+async fn replace(client: &Client, id: &str, version: Option<u64>, spec: &Value, resolve: bool) -> Result<Updated> {
+    let request = client.request(Method::POST, format!("/services/{}/update", escape(id)));
+    Ok(request.query_each("version", version).query("resolveImage", resolve).body(spec).json().await?)
 }
 
 /// Removes an object that the stack does not have any more.

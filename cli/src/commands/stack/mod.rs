@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use futures::future::join_all;
 use serde_json::Value;
+use skep_client::Filters;
 use skep_compose::{NAMESPACE_LABEL, Sources, Stack};
 
 use crate::client::{Client, Untyped, escape, filters, is_not_found};
-use crate::commands::{service, task};
+use crate::commands::service;
 use crate::flags::input;
 use crate::ui::changes::width;
-use crate::ui::logs;
 use crate::ui::output::{self, ListArgs, error_text, line, note};
 use crate::ui::progress::{self, Operation};
 use crate::ui::table::{Column, Table};
+use crate::ui::{logs, tasks};
 use crate::value::At;
 
 /// The names that Compose files have if the user names none, in the order of precedence.
@@ -50,7 +50,7 @@ pub(crate) enum Command {
     /// List the tasks of a stack
     Ps {
         #[command(flatten)]
-        args: task::PsArgs,
+        args: tasks::PsArgs,
         /// Stack
         stack: String,
     },
@@ -162,7 +162,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             services(client, &stack).await?;
             let mut chosen = args.list.filters.clone();
             chosen.push(of_stack(&stack));
-            task::print(client, &args, &chosen).await
+            tasks::print(client, &args, &Filters::parse(&chosen)?).await
         }
         Command::Services { mut args, stack } => {
             services(client, &stack).await?;
@@ -170,13 +170,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             service::ls(client, args).await
         }
         Command::Logs { flags, stack } => {
-            let printed = services(client, &stack).await?;
-            let printed = printed.iter().map(async |service| {
-                logs::print(client, logs::LogSource::service(client, service.text("ID")).await?, &flags).await
-            });
-            output::join_errors(
-                join_all(printed).await.into_iter().filter_map(Result::err).map(|e| error_text(&e)).collect(),
-            )
+            services(client, &stack).await?;
+            let services = client.services().list(&Filters::parse(&[of_stack(&stack)])?).await?;
+            logs::print(client, &services.iter().map(logs::LogSource::Service).collect::<Vec<_>>(), &flags).await
         }
         Command::Rollback { stack } => rollback(client, &stack).await,
         Command::Rm { stacks } => {
@@ -199,7 +195,7 @@ async fn rollback(client: &Client, stack: &str) -> Result<()> {
     for found in services(client, stack).await?.iter().filter(|service| !service["PreviousSpec"].is_null()) {
         let name = found.text("Spec.Name");
         match service::start_rollback(client, None, name).await {
-            Ok(changed) if service::has_changed(client, found).await? => {
+            Ok(changed) if has_changed(client, found).await? => {
                 line(format!("Rolling back service {name}"))?;
                 started.push((name.to_owned(), changed));
             }
@@ -215,6 +211,11 @@ async fn rollback(client: &Client, stack: &str) -> Result<()> {
     }
     let result = progress::wait_for_all(client, &started, Operation::Rollback).await;
     output::join_errors(failed).and(result)
+}
+
+/// Whether a service has got another specification since it was read.
+async fn has_changed(client: &Client, read: &Value) -> Result<bool> {
+    Ok(client.services().get(read.text("ID")).await?.version.index != read.at("Version.Index").as_u64())
 }
 
 /// The filter for the objects of a stack.

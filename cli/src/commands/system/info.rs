@@ -73,7 +73,7 @@ pub(crate) async fn info(client: &Client, args: FormatArgs) -> Result<()> {
 }
 
 fn show_swarm(swarm: SwarmInfo) -> Result<()> {
-    field(" Swarm", swarm.local_node_state.map(|state| Tone::of_state(state.as_ref()).paint(state)))?;
+    field(" Swarm", swarm.local_node_state.map(|state| Tone::of_state(&state.to_string()).paint(state)))?;
     if let Some(error) = swarm.error.filter(|error| !error.is_empty()) {
         line(format!("  Error: {}", rename_commands(&error)))?;
     }

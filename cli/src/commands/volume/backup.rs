@@ -177,7 +177,7 @@ pub(crate) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     request["From"] = json!(args.from);
     request["Force"] = json!(args.force);
     let done = follow(client, repository, "restore", &request).await?;
-    let (host, ago, size) = (done.text("Host"), human::ago(done.at("Time")), size(done.number("Size")));
+    let (host, ago, size) = (done.text("Host"), human::ago(done.text("Time")), size(done.number("Size")));
     line(format!("Volume {}: {size} restored from snapshot {} of {host}, {ago}", repository.volume, short(&done)))
 }
 
@@ -190,7 +190,7 @@ pub(crate) async fn list(client: &Client, repository: Repository) -> Result<()> 
     let rows = rows.map(|row| {
         vec![
             short(row).to_owned(),
-            human::ago(row.at("Time")),
+            human::ago(row.text("Time")),
             row.text("Time").to_owned(),
             row.text("Host").to_owned(),
         ]
@@ -206,7 +206,7 @@ pub(crate) fn age(volume: &Value) -> String {
         return String::new();
     }
     let good = backup.at("LastGood");
-    let age = if good.is_null() { "never".to_owned() } else { human::ago(good.at("Time")) };
+    let age = if good.is_null() { "never".to_owned() } else { human::ago(good.text("Time")) };
     let has_failed = backup.list("Runs").last().is_some_and(|run| run.text("Snapshot").is_empty());
     if has_failed || !backup.text("Error").is_empty() { format!("{age}, then failed") } else { age }
 }

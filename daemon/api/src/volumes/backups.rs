@@ -167,7 +167,7 @@ fn respond<T: Send + 'static>(work: Work<T>, result: fn(T) -> Value) -> Response
                 Err(error) => json!({ "error": format!("a background task panicked or was cancelled: {error}") }),
             }, None),
             () = tokio::time::sleep(PROGRESS_PERIOD) => {
-                let BackupProgress { summary: Summary { files, size, added }, waiting } = work.progress.borrow().clone();
+                let BackupProgress { summary: Summary { files, size, added }, waiting, .. } = work.progress.borrow().clone();
                 (json!({ "Progress": { "Files": files, "Size": size, "Added": added, "Waiting": waiting } }), Some(work))
             }
         };
