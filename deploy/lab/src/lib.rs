@@ -17,6 +17,7 @@ mod nat;
 pub mod probe;
 mod progress;
 mod repair;
+mod status;
 mod switch;
 mod teardown;
 mod throttle;
@@ -25,6 +26,7 @@ mod vm;
 pub use containers::ContainerProcess;
 pub use link::Impairment;
 pub use repair::MissingPart;
+pub use status::{MachineState, NodeStatus, SwarmRole};
 pub use teardown::leftovers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +43,6 @@ use lock::LabLock;
 use machine::Init;
 use progress::Progress;
 
-/// How long a daemon may take to tell its role.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one command may take.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
 /// Clients of the Engine API that virtual machines do not have.
@@ -105,21 +105,6 @@ struct Record {
 pub struct Lab {
     layout: Layout,
     record: Record,
-}
-
-/// One line of `lab status`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct NodeStatus {
-    /// `n1` …
-    pub name: String,
-    /// Address on the lab's network.
-    pub address: String,
-    /// `manager`, `worker`, or `-` outside a swarm.
-    pub role: String,
-    /// `up`, `no network` (not connected to the switch), `daemon down` or `off`.
-    pub state: String,
-    /// Engine API.
-    pub socket: PathBuf,
 }
 
 impl Lab {
@@ -431,46 +416,6 @@ impl Lab {
         switch::drop_nothing(&self.init(SWITCH)?)?;
         switch::partition(&self.init(SWITCH)?, std::slice::from_ref(&all))?;
         Ok(all)
-    }
-
-    /// Every node as it is now.
-    pub fn status(&self) -> Result<Vec<NodeStatus>> {
-        std::thread::scope(|scope| {
-            // Asks in parallel, because daemons may be slow.
-            let asked: Vec<_> = self.nodes().into_iter().map(|node| scope.spawn(|| self.node_status(node))).collect();
-            asked.into_iter().map(|node| node.join().unwrap_or_else(|_| bail!("a node's status panicked"))).collect()
-        })
-    }
-
-    fn node_status(&self, name: String) -> Result<NodeStatus> {
-        let state = match (self.init(&name).is_ok(), self.cable(&name), self.daemon_pid(&name)) {
-            (false, _, _) => "off",
-            (true, _, None) => "daemon down",
-            (true, false, Some(_)) => "no network",
-            (true, true, Some(_)) => "up",
-        };
-        Ok(NodeStatus {
-            address: self.address(&name)?,
-            role: if state == "up" { self.role(&name) } else { "-".to_owned() },
-            state: state.to_owned(),
-            socket: self.socket(&name),
-            name,
-        })
-    }
-
-    /// The node's role in its swarm. `?`: its daemon did not say in time, as when the managers have no quorum.
-    fn role(&self, node: &str) -> String {
-        let mut command = Command::new(&self.record.exe);
-        command.args(["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"]);
-        command.env("SKEP_HOST", format!("unix://{}", self.socket(node).display()));
-        let answer = output(command, STATUS_TIMEOUT).map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
-        match answer.as_deref() {
-            Ok("active true") => "manager",
-            Ok("active false") => "worker",
-            Ok("") | Err(_) => "?",
-            Ok(_) => "-",
-        }
-        .to_owned()
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::layout::{OUTSIDE, SWITCH};
-use skep_lab::{Lab, Plan, Stage, leftovers, machine};
+use skep_lab::{Lab, MachineState, Plan, Stage, leftovers, machine};
 use skep_net_kernel::nft;
 use skep_tests::{Cluster, ClusterPermit, eventually, lab_name, program};
 
@@ -338,7 +338,7 @@ fn a_crashed_lab_is_replaced_and_removed() -> Result<()> {
     std::fs::write(format!("/run/skep-lab/{name}/lab.json"), "{")?;
     assert!(Lab::open(&name).is_err());
     let again = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
-    assert_eq!(again.status()?.iter().filter(|n| n.state == "up").count(), 2);
+    assert_eq!(again.status()?.iter().filter(|n| n.state == MachineState::Up).count(), 2);
     Lab::down(&name)?;
     Lab::down(&name)?;
     assert_eq!(leftovers(&name), Vec::<String>::new());
@@ -441,7 +441,7 @@ fn lab_up_repairs_an_interrupted_creation_and_a_dead_switch() -> Result<()> {
     let daemons: Vec<_> = lab.nodes().iter().map(|n| lab.daemon_pid(n)).collect();
     lab.kill("switch").expect_err("the switch is no machine of the user's");
     lab.init("switch")?.kill()?;
-    assert!(lab.status()?.iter().all(|n| n.state == "no network"), "{:?}", lab.status());
+    assert!(lab.status()?.iter().all(|n| n.state == MachineState::NoNetwork), "{:?}", lab.status());
     // Without its link to the switch, n1 reaches only its own manager.
     ready(&lab, 1)?;
     let mut said = Vec::new();
