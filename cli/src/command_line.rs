@@ -10,6 +10,7 @@ use clap::error::ErrorKind;
 use clap::{ColorChoice, CommandFactory, FromArgMatches, Parser, Subcommand};
 use skep_client::{Certificates, NodeAddress};
 
+use crate::flags::daemon::DaemonFlags;
 use crate::ui::{help, missing, output, style};
 use crate::{commands, user_config};
 
@@ -135,7 +136,7 @@ pub(crate) enum Command {
     /// Take over Docker's swarm, images, volumes and containers
     Migrate(Box<commands::migrate::Args>),
     /// Run a node
-    Daemon(commands::daemon::Args),
+    Daemon(DaemonFlags),
     /// Check whether this machine can be a node
     Doctor(commands::doctor::Args),
     /// Run test clusters with several nodes on this machine
@@ -156,7 +157,7 @@ pub(crate) enum Command {
     },
     /// End the containers and networks that a stopped daemon has left; used when Skep is removed
     #[command(hide = true)]
-    Halt(commands::daemon::Args),
+    Halt(DaemonFlags),
     /// List containers
     Ps(commands::container::LsArgs),
     #[command(flatten)]

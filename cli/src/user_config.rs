@@ -3,7 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+/// The member with the name of the current context.
+const CURRENT_CONTEXT: &str = "currentContext";
 
 /// The content of `config.json`.
 pub(crate) struct UserConfig {
@@ -28,6 +33,16 @@ impl UserConfig {
         Ok(Self { path, config })
     }
 
+    /// The context that the user has selected; empty for the default one.
+    pub(crate) fn current_context(&self) -> &str {
+        self.config[CURRENT_CONTEXT].as_str().unwrap_or_default()
+    }
+
+    /// Selects a context.
+    pub(crate) fn set_current_context(&mut self, name: &str) {
+        self.config[CURRENT_CONTEXT] = name.into();
+    }
+
     /// Writes the file atomically.
     pub(crate) fn write(&self) -> Result<()> {
         write_json(&self.path, &self.config)
@@ -35,7 +50,7 @@ impl UserConfig {
 }
 
 /// Reads a JSON file; `None` if it does not exist.
-pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     match std::fs::read(path) {
         Ok(bytes) => {
             serde_json::from_slice(&bytes).map(Some).with_context(|| format!("{} is not valid JSON", path.display()))
@@ -46,8 +61,8 @@ pub(crate) fn read_json(path: &Path) -> Result<Option<Value>> {
 }
 
 /// Replaces a file atomically. Only the owner can read it.
-pub(crate) fn write_json(path: &Path, value: &Value) -> Result<()> {
-    write(path, format!("{value:#}\n").as_bytes())
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
+    write(path, format!("{}\n", serde_json::to_string_pretty(value)?).as_bytes())
 }
 
 /// Like [`write_json`], for any content.

@@ -122,6 +122,12 @@ impl<'a> Containers<'a> {
         self.0.post("/containers/create").query("name", name).body(body).json().await
     }
 
+    /// Creates a container with the settings that another engine has stored. They are sent unchanged, so that the node can
+    /// report those that it does not know.
+    pub async fn recreate(self, name: &str, stored: &Value) -> Result<ContainerCreateResponse> {
+        self.0.post("/containers/create").query("name", name).body(stored).json().await
+    }
+
     /// Starts a container. One that already runs is not an error.
     pub async fn start(self, container: &str) -> Result<()> {
         unless_unchanged(self.change(container, "start").done().await)

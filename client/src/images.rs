@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_model::docker::{
-    AuthConfig, BuildInfo, CreateImageInfo, ErrorDetail, ImageDeleteResponseItem, ImageHistoryResponseItem,
+    AuthConfig, BuildInfo, CreateImageInfo, ErrorDetail, IdResponse, ImageDeleteResponseItem, ImageHistoryResponseItem,
     ImagePruneResponse, ImageSearchResponseItem, ImageSummary,
 };
 
@@ -56,6 +56,11 @@ impl Images<'_> {
     /// Lists images, the newest first.
     pub async fn list(self, filters: &Filters) -> Result<Vec<ImageSummary>> {
         self.0.get("/images/json").filters(filters).json().await
+    }
+
+    /// The id of the image that a name refers to.
+    pub async fn id(self, image: &str) -> Result<String> {
+        Ok(self.0.get(path(image, "/json")).json::<IdResponse>().await?.id)
     }
 
     /// Reads an image as the node sends it.

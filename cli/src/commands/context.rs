@@ -4,18 +4,27 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use skep_client::{Certificates, DEFAULT_HOST, NodeAddress};
 use skep_common::Hinted;
 
-use crate::client::DEFAULT_HOST;
-use crate::ui::output::{self, List, ListArgs, line};
+use crate::flags::input;
+use crate::ui::output::{self, ListArgs, line};
+use crate::ui::style::Tone;
+use crate::ui::table::{Column, Priority, Table};
 use crate::user_config::{self, UserConfig};
-use crate::value::At;
-use skep_client::{Certificates, NodeAddress};
 
 /// The context that is used if the user has selected none.
 const DEFAULT: &str = "default";
+
+const COLUMNS: [Column; 4] = [
+    Column::new("Name", "NAME").priority(Priority::Essential),
+    Column::new("Current", "CURRENT").priority(Priority::Essential).tone(|_| Tone::Good),
+    Column::new("Description", "DESCRIPTION").priority(Priority::Low),
+    Column::new("DockerEndpoint", "DOCKER ENDPOINT").shortens_to(24),
+];
 
 /// Manage contexts: names for nodes
 #[derive(Debug, Subcommand)]
@@ -61,20 +70,69 @@ pub(crate) enum Command {
     },
 }
 
-/// Directories of a context: metadata and TLS certificates.
-fn directories(name: &str) -> Result<[PathBuf; 2]> {
-    let id = format!("{:x}", Sha256::digest(name));
-    let contexts = user_config::directory()?.join("contexts");
-    Ok(["meta", "tls"].map(|kind| contexts.join(kind).join(&id)))
+/// The content of a context's `meta.json`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContextFile {
+    name: String,
+    metadata: Option<Metadata>,
+    endpoints: Endpoints,
 }
 
-fn read(name: &str) -> Result<Value> {
-    if name == DEFAULT {
+#[derive(Default, Serialize, Deserialize)]
+struct Metadata {
+    #[serde(rename = "Description", skip_serializing_if = "Option::is_none")]
+    description: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Endpoints {
+    docker: DockerEndpoint,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct DockerEndpoint {
+    #[serde(rename = "Host", default)]
+    host: String,
+    /// Only for `docker`: Skep always verifies the node.
+    #[serde(rename = "SkipTLSVerify", skip_serializing_if = "Option::is_none")]
+    skip_tls_verify: Option<bool>,
+}
+
+impl ContextFile {
+    /// The default context, which has no file.
+    fn of_environment() -> Self {
         let host = host_of_environment().unwrap_or_else(|| DEFAULT_HOST.to_owned());
-        return Ok(json!({ "Name": DEFAULT, "Metadata": {}, "Endpoints": { "docker": { "Host": host } } }));
+        let endpoints = Endpoints { docker: DockerEndpoint { host, skip_tls_verify: None } };
+        Self { name: DEFAULT.to_owned(), metadata: Some(Metadata::default()), endpoints }
     }
-    let [meta, _] = directories(name)?;
-    user_config::read_json(&meta.join("meta.json"))?.with_context(|| {
+}
+
+/// The directories of a context.
+struct Directories {
+    meta: PathBuf,
+    tls: PathBuf,
+}
+
+impl Directories {
+    fn of(name: &str) -> Result<Self> {
+        let id = format!("{:x}", Sha256::digest(name));
+        let contexts = user_config::directory()?.join("contexts");
+        Ok(Self { meta: contexts.join("meta").join(&id), tls: contexts.join("tls").join(&id) })
+    }
+
+    fn certificates(&self) -> Certificates {
+        Certificates::in_directory(&self.tls.join("docker"))
+    }
+}
+
+/// Reads a context: as a [`ContextFile`], or with all fields for `inspect`.
+fn read<T: DeserializeOwned>(name: &str) -> Result<T> {
+    if name == DEFAULT {
+        return Ok(serde_json::from_value(serde_json::to_value(ContextFile::of_environment())?)?);
+    }
+    user_config::read_json(&Directories::of(name)?.meta.join("meta.json"))?.with_context(|| {
         Hinted::new(format!("context {name:?} does not exist"), "`skep context ls` lists the contexts")
     })
 }
@@ -92,7 +150,7 @@ fn current() -> Result<String> {
     }
     let chosen = match std::env::var("DOCKER_CONTEXT") {
         Ok(name) => name,
-        Err(_) => UserConfig::read()?.config.text("currentContext").to_owned(),
+        Err(_) => UserConfig::read()?.current_context().to_owned(),
     };
     Ok(if chosen.is_empty() { DEFAULT.to_owned() } else { chosen })
 }
@@ -100,29 +158,16 @@ fn current() -> Result<String> {
 /// The address of a context; `None`: of the current one.
 pub(crate) fn address(name: Option<&str>) -> Result<NodeAddress> {
     let name = name.map_or_else(current, |name| Ok(name.to_owned()))?;
-    let context = read(&name)?;
-    let certificates = Certificates::in_directory(&directories(&name)?[1].join("docker"));
-    let certificates = certificates.authority.exists().then_some(certificates);
-    NodeAddress::parse(context.text("Endpoints.docker.Host"), certificates).with_context(|| format!("context {name}"))
+    let context: ContextFile = read(&name)?;
+    let certificates = Some(Directories::of(&name)?.certificates()).filter(|files| files.authority.exists());
+    NodeAddress::parse(&context.endpoints.docker.host, certificates).with_context(|| format!("context {name}"))
 }
 
 /// Runs a command.
 pub(crate) fn run(command: Command) -> Result<()> {
     match command {
         Command::Create { name, description, docker } => create(&name, &description, &docker),
-        Command::Ls(args) => {
-            let list = List {
-                headers: &[
-                    ("Name", "NAME"),
-                    ("Current", "CURRENT"),
-                    ("Description", "DESCRIPTION"),
-                    ("DockerEndpoint", "DOCKER ENDPOINT"),
-                ],
-                table: &["Name", "Current", "Description", "DockerEndpoint"],
-                rows: all()?,
-            };
-            list.print(&args, "Name")
-        }
+        Command::Ls(args) => Table::new(&COLUMNS, &rows()?).print(&args),
         Command::Inspect { format, mut names } => {
             if names.is_empty() {
                 names.push(current()?);
@@ -132,7 +177,7 @@ pub(crate) fn run(command: Command) -> Result<()> {
         }
         Command::Show => line(current()?),
         Command::Use { name } => {
-            read(&name)?;
+            read::<ContextFile>(&name)?;
             choose(&name)?;
             line(name)
         }
@@ -142,28 +187,33 @@ pub(crate) fn run(command: Command) -> Result<()> {
 
 fn choose(name: &str) -> Result<()> {
     let mut settings = UserConfig::read()?;
-    settings.config["currentContext"] = json!(if name == DEFAULT { "" } else { name });
+    settings.set_current_context(if name == DEFAULT { "" } else { name });
     settings.write()
 }
 
-fn all() -> Result<Vec<Value>> {
-    let directory = user_config::directory()?.join("contexts/meta");
-    let mut found = vec![read(DEFAULT)?];
-    for entry in std::fs::read_dir(directory).into_iter().flatten() {
-        found.extend(user_config::read_json(&entry?.path().join("meta.json"))?);
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    name: String,
+    current: &'static str,
+    description: String,
+    docker_endpoint: String,
+}
+
+fn rows() -> Result<Vec<Row>> {
+    let mut contexts = vec![ContextFile::of_environment()];
+    for entry in std::fs::read_dir(user_config::directory()?.join("contexts/meta")).into_iter().flatten() {
+        contexts.extend(user_config::read_json::<ContextFile>(&entry?.path().join("meta.json"))?);
     }
-    found.sort_by(|a, b| a.text("Name").cmp(b.text("Name")));
+    contexts.sort_by(|a, b| a.name.cmp(&b.name));
     let current = current()?;
-    Ok(found
-        .iter()
-        .map(|context| {
-            json!({
-                "Name": context.text("Name"), "Current": if context.text("Name") == current { "*" } else { "" },
-                "Description": context.text("Metadata.Description"),
-                "DockerEndpoint": context.text("Endpoints.docker.Host"),
-            })
-        })
-        .collect())
+    let row = |ContextFile { name, metadata, endpoints }| Row {
+        current: if name == current { "*" } else { "" },
+        name,
+        description: metadata.and_then(|metadata| metadata.description).unwrap_or_default(),
+        docker_endpoint: endpoints.docker.host,
+    };
+    Ok(contexts.into_iter().map(row).collect())
 }
 
 fn create(name: &str, description: &str, docker: &str) -> Result<()> {
@@ -172,48 +222,48 @@ fn create(name: &str, description: &str, docker: &str) -> Result<()> {
         name.len() > 1 && name.bytes().all(valid) && name.as_bytes()[0].is_ascii_alphanumeric() && name != DEFAULT,
         "invalid name {name:?}: use letters, digits, and after the first one also _ . + -"
     );
-    let [meta, tls] = directories(name)?;
-    ensure!(!meta.exists(), "context {name:?} already exists\nHint: remove it first");
-    let (mut host, mut files) = ("", [None; 3]);
+    let directories = Directories::of(name)?;
+    ensure!(!directories.meta.exists(), Hinted::new(format!("context {name:?} already exists"), "remove it first"));
+    let (mut host, mut ca, mut cert, mut key) = ("", None, None, None);
     for option in docker.split(',') {
         match option.split_once('=') {
             Some(("host", value)) => host = value,
-            Some(("ca", file)) => files[0] = Some(file),
-            Some(("cert", file)) => files[1] = Some(file),
-            Some(("key", file)) => files[2] = Some(file),
+            Some(("ca", file)) => ca = Some(file),
+            Some(("cert", file)) => cert = Some(file),
+            Some(("key", file)) => key = Some(file),
             _ => bail!("unknown option {option:?}: use host=, ca=, cert= and key="),
         }
     }
     NodeAddress::parse(host, None)?;
-    let files = match files {
-        [None, None, None] => None,
-        [Some(ca), Some(cert), Some(key)] => {
-            let read = |path: &str| crate::flags::input::read(path).with_context(|| format!("{path} can't be read"));
-            Some([("ca.pem", read(ca)?), ("cert.pem", read(cert)?), ("key.pem", read(key)?)])
+    match (ca, cert, key) {
+        (None, None, None) => {}
+        (Some(ca), Some(cert), Some(key)) => {
+            let read = |path: &str| input::read(path).with_context(|| format!("{path} can't be read"));
+            let to = directories.certificates();
+            for (path, content) in [(to.authority, read(ca)?), (to.certificate, read(cert)?), (to.key, read(key)?)] {
+                user_config::write(&path, &content)?;
+            }
         }
         _ => bail!("TLS needs all three options: ca=, cert= and key="),
-    };
-    if let Some(files) = files {
-        for (name, content) in files {
-            user_config::write(&tls.join("docker").join(name), &content)?;
-        }
     }
-    let context = json!({
-        "Name": name, "Metadata": { "Description": description },
-        "Endpoints": { "docker": { "Host": host, "SkipTLSVerify": false } },
-    });
-    user_config::write_json(&meta.join("meta.json"), &context)?;
+    let context = ContextFile {
+        name: name.to_owned(),
+        metadata: Some(Metadata { description: Some(description.to_owned()) }),
+        endpoints: Endpoints { docker: DockerEndpoint { host: host.to_owned(), skip_tls_verify: Some(false) } },
+    };
+    user_config::write_json(&directories.meta.join("meta.json"), &context)?;
     line(name)
 }
 
 fn remove(name: &str, force: bool) -> Result<()> {
     ensure!(name != DEFAULT, "context \"default\" cannot be removed");
-    read(name)?;
+    read::<ContextFile>(name)?;
     if current()? == name {
         ensure!(force, "context {name:?} is in use: select another one with skep context use, or give --force");
         choose(DEFAULT)?;
     }
-    for directory in directories(name)? {
+    let Directories { meta, tls } = Directories::of(name)?;
+    for directory in [meta, tls] {
         match std::fs::remove_dir_all(&directory) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("{} can't be removed", directory.display()));

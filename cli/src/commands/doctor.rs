@@ -5,15 +5,16 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use skep_daemon::{Finding, Severity, doctor};
 
-use crate::commands::daemon;
+use crate::flags::daemon::DaemonFlags;
 use crate::ui::output::line;
+use crate::ui::style::Tone;
 
 /// Flags of `doctor`. Those of the daemon decide which ports, addresses and directories are checked.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct Args {
     #[command(flatten)]
-    daemon: daemon::Args,
+    daemon: DaemonFlags,
     /// Format output: 'json' prints one object per line
     #[arg(long)]
     format: Option<String>,
@@ -21,7 +22,7 @@ pub(crate) struct Args {
 
 /// Prints the findings. Fails if one of them prevents the node from working.
 pub(crate) fn run(args: Args) -> Result<ExitCode> {
-    let findings = doctor::examine(&daemon::options(args.daemon))?;
+    let findings = doctor::examine(&args.daemon.into())?;
     match args.format.as_deref() {
         None | Some("") => findings.iter().try_for_each(|finding| line(describe(finding)))?,
         Some("json") => findings.iter().try_for_each(|finding| line(serde_json::to_string(finding)?))?,
@@ -32,13 +33,13 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
 }
 
 /// The finding in one line, and what to do in another one.
-pub(crate) fn describe(finding: &Finding) -> String {
-    let severity = match finding.severity {
-        Severity::Ok => "ok",
-        Severity::Note => "note",
-        Severity::Warning => "warning",
-        Severity::Error => "error",
+fn describe(finding: &Finding) -> String {
+    let (severity, tone) = match finding.severity {
+        Severity::Ok => ("ok", Tone::Good),
+        Severity::Note => ("note", Tone::Plain),
+        Severity::Warning => ("warning", Tone::Warning),
+        Severity::Error => ("error", Tone::Bad),
     };
-    let text = format!("{severity:8} {:10} {}", finding.check, finding.message);
+    let text = format!("{} {:10} {}", tone.paint(format_args!("{severity:8}")), finding.check, finding.message);
     if finding.advice.is_empty() { text } else { format!("{text}\n{:20}{}", "", finding.advice) }
 }

@@ -5,10 +5,22 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use skep_lab::{Impairment, Lab, NodeStatus, Plan, Stage, demo, guest, layout, leftovers, machine};
+use skep_lab::{
+    Impairment, Lab, MachineState, NodeStatus, Plan, Stage, SwarmRole, demo, guest, layout, leftovers, machine,
+};
 
 use crate::flags::parse;
 use crate::ui::output;
+use crate::ui::style::Tone;
+use crate::ui::table::{Column, Priority, Table};
+
+const COLUMNS: [Column; 5] = [
+    Column::new("name", "NAME").priority(Priority::Essential),
+    Column::new("address", "ADDRESS"),
+    Column::new("role", "ROLE"),
+    Column::new("state", "STATE").priority(Priority::Essential).tone(state_tone),
+    Column::new("socket", "SOCKET").priority(Priority::Low),
+];
 
 /// The subcommands of `skep lab`.
 #[derive(Debug, clap::Subcommand)]
@@ -249,7 +261,7 @@ fn up(plan: &Plan, behind_nat: &BTreeSet<String>) -> Result<()> {
     show(&lab)?;
     let in_swarm = matches!(plan.stage, Stage::Swarm);
     // Nodes that have left the swarm on purpose are not joined again.
-    let is_out = |node: &NodeStatus| in_swarm && node.state == "up" && node.role == "-";
+    let is_out = |node: &NodeStatus| in_swarm && node.state == MachineState::Up && node.role == SwarmRole::None;
     let out: Vec<String> = lab.status()?.into_iter().filter(is_out).map(|node| node.name).collect();
     if !out.is_empty() {
         output::note(format!(
@@ -304,11 +316,19 @@ fn exec(name: &str, node: &str, command: &[String]) -> Result<ExitCode> {
 }
 
 fn show(lab: &Lab) -> Result<()> {
+    let nodes = lab.status()?;
+    if output::terminal_width().is_some() {
+        return Table::new(&COLUMNS, &nodes).print_as(None);
+    }
+    // Scripts rely on these fixed widths.
     output::line(format!("{:<6} {:<16} {:<9} {:<12} SOCKET", "NAME", "ADDRESS", "ROLE", "STATE"))?;
-    lab.status()?.into_iter().try_for_each(|node| {
-        let socket = node.socket.display();
-        output::line(format!("{:<6} {:<16} {:<9} {:<12} {socket}", node.name, node.address, node.role, node.state))
+    nodes.iter().try_for_each(|NodeStatus { name, address, role, state, socket }| {
+        output::line(format!("{name:<6} {address:<16} {role:<9} {state:<12} {}", socket.display()))
     })
+}
+
+fn state_tone(state: &str) -> Tone {
+    if state == MachineState::Up.to_string() { Tone::Good } else { Tone::Bad }
 }
 
 /// Runs a helper process of a lab; `None` if the arguments are for no helper. Called while the process has one thread.

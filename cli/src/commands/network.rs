@@ -1,18 +1,30 @@
 //! `skep network`.
 
-use std::io::IsTerminal;
 use std::net::IpAddr;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use ipnet::IpNet;
-use serde_json::{Value, json};
+use serde::Serialize;
+use skep_client::networks::{NetworkExt as _, Networks};
+use skep_client::{Client, Filters};
+use skep_model::docker::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::flags::parse;
-use crate::ui::human;
-use crate::ui::output::{self, List, ListArgs, error_text, line};
-use crate::value::At;
+use crate::ui::batch::{self, Batch};
+use crate::ui::output::{ListArgs, line, warning};
+use crate::ui::table::{Column, Priority, Table};
+use crate::ui::{human, prompt};
+
+const COLUMNS: [Column; 7] = [
+    Column::new("ID", "NETWORK ID").priority(Priority::Low),
+    Column::new("Name", "NAME").priority(Priority::Essential),
+    Column::new("Driver", "DRIVER"),
+    Column::new("Scope", "SCOPE"),
+    Column::new("Internal", "INTERNAL").hidden(),
+    Column::new("IPv6", "IPV6").hidden(),
+    Column::new("CreatedAt", "CREATED AT").hidden(),
+];
 
 /// Manage networks
 #[derive(Debug, Subcommand)]
@@ -59,7 +71,7 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Create {
     #[command(flatten)]
-    ipam: Ipam,
+    ipam: IpamFlags,
     #[command(flatten)]
     access: AccessFlags,
     /// The network from which to copy the configuration
@@ -106,7 +118,7 @@ struct AccessFlags {
 
 /// Flags for the addresses of a network.
 #[derive(Debug, clap::Args)]
-struct Ipam {
+struct IpamFlags {
     /// A reserved address, name=address: router=10.1.0.254
     #[arg(long = "aux-address")]
     aux_addresses: Vec<String>,
@@ -123,152 +135,139 @@ struct Ipam {
 
 /// Runs a command.
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    let api = client.networks();
     match command {
-        Command::Create(args) => create(client, &args).await,
-        Command::Ls(args) => ls(client, args).await,
+        Command::Create(args) => create(api, *args).await,
+        Command::Ls(args) => ls(api, &args).await,
         Command::Inspect { format, verbose, networks } => {
-            let query: &[(&str, &str)] = if verbose { &[("verbose", "true")] } else { &[] };
-            let (mut found, mut failed) = (Vec::new(), Vec::new());
-            for network in networks {
-                match client.get(&format!("/networks/{}", escape(&network)), query).await {
-                    Ok(value) => found.push(value),
-                    Err(error) => failed.push(error_text(&error)),
-                }
-            }
-            output::inspect(&found, format.as_deref())?;
-            output::join_errors(failed)
+            Batch::read(&networks, async |network| api.inspect(network, verbose).await).await.print(format.as_deref())
         }
-        Command::Rm { force, networks } => remove(client, force, networks).await,
-        Command::Prune { filters: filter_args, force } => {
-            if !force && !confirmed("WARNING! This will remove all networks not used by at least one service.")? {
+        Command::Rm { force, networks } => {
+            batch::remove(&networks, async |network| remove(api, network, force).await).await
+        }
+        Command::Prune { filters, force } => {
+            if !force && !prompt::confirmed("WARNING! This will remove all networks not used by at least one service.")?
+            {
                 return Ok(());
             }
-            let filter_args = filters(&filter_args)?;
-            let answer = client.post("/networks/prune", &[("filters", &filter_args)], None).await?;
-            let deleted = answer.list("NetworksDeleted");
-            if deleted.is_empty() {
-                return Ok(());
+            let deleted = api.prune(&Filters::parse(&filters)?).await?;
+            if !deleted.is_empty() {
+                line("Deleted Networks:")?;
             }
-            line("Deleted Networks:")?;
-            deleted.iter().try_for_each(|name| line(name.as_str().unwrap_or_default()))
+            deleted.iter().try_for_each(line)
         }
     }
 }
 
-async fn remove(client: &Client, force: bool, networks: Vec<String>) -> Result<()> {
-    let mut failed = Vec::new();
-    for network in networks {
-        match remove_one(client, force, &network).await {
-            Ok(true) => line(&network)?,
-            Ok(false) => {}
-            Err(error) if force && is_not_found(&error) => {}
-            Err(error) => failed.push(error_text(&error)),
-        }
-    }
-    output::join_errors(failed)
-}
-
-/// Removes a network. Returns `false` if the user did not confirm.
-async fn remove_one(client: &Client, force: bool, network: &str) -> Result<bool> {
-    let path = format!("/networks/{}", escape(network));
-    if !force && client.get(&path, &[]).await?["Ingress"] == true {
-        if !std::io::stdin().is_terminal() {
-            bail!(
-                "network {network} is the routing mesh of the swarm: without it, no service can publish a port on every node. \
-                 To remove it anyway, use --force"
-            );
-        }
+/// Removes a network. Returns `false` if the user did not confirm, or if `force` has excused a missing network.
+async fn remove(api: Networks<'_>, network: &str, force: bool) -> Result<bool> {
+    if !force && api.get(network).await?.ingress == Some(true) {
+        ensure!(
+            prompt::is_interactive(),
+            "network {network} is the routing mesh of the swarm: without it, no service can publish a port on every node. \
+             To remove it anyway, use --force"
+        );
         let warning = "WARNING! Without this network, the routing mesh, no service can publish a port on every node.";
-        if !confirmed(warning)? {
+        if !prompt::confirmed(warning)? {
             return Ok(false);
         }
     }
-    client.delete(&path, &[]).await?;
-    Ok(true)
-}
-
-/// Asks the user for confirmation. Any answer but yes means no.
-pub(crate) fn confirmed(warning: &str) -> Result<bool> {
-    output::raw(format!("{warning}\nAre you sure you want to continue? [y/N] ").as_bytes())?;
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
-}
-
-async fn create(client: &Client, args: &Create) -> Result<()> {
-    // Configuration-only networks are local to a node.
-    let driver = if args.config_only { "bridge" } else { &args.driver };
-    let mut body = json!({
-        "ConfigOnly": args.config_only, "ConfigFrom": { "Network": args.config_from },
-        "Name": args.name, "Driver": driver, "Attachable": args.access.attachable, "Internal": args.access.internal,
-        "Ingress": args.access.ingress, "EnableIPv6": args.ipv6, "EnableIPv4": args.ipv4, "Options": parse::pairs(&args.options),
-        "Labels": parse::pairs(&args.labels), "Scope": args.scope,
-    });
-    let configs = ipam(&args.ipam)?;
-    if !configs.is_empty() {
-        body.set("IPAM.Config", json!(configs));
+    match api.remove(network).await {
+        Ok(()) => Ok(true),
+        Err(error) if force && error.is_not_found() => Ok(false),
+        Err(error) => Err(error.into()),
     }
-    let answer = client.post("/networks/create", &[], Some(&body)).await?;
-    if !answer.text("Warning").is_empty() {
-        output::note(format!("WARNING: {}", answer.text("Warning")));
-    }
-    line(answer.text("Id"))
 }
 
-/// One entry for each subnet, with the range, the gateway and the reserved addresses that it contains.
-fn ipam(args: &Ipam) -> Result<Vec<Value>> {
-    let position = |flag: &str, value: &str| {
+async fn create(api: Networks<'_>, args: Create) -> Result<()> {
+    let configs = args.ipam.configs()?;
+    let request = NetworkCreateRequest {
+        name: args.name,
+        // Configuration-only networks are local to a node.
+        driver: Some(if args.config_only { "bridge".to_owned() } else { args.driver }),
+        scope: Some(args.scope),
+        internal: Some(args.access.internal),
+        attachable: Some(args.access.attachable),
+        ingress: Some(args.access.ingress),
+        config_only: Some(args.config_only),
+        config_from: Some(ConfigReference { network: Some(args.config_from) }),
+        ipam: (!configs.is_empty()).then(|| Ipam { config: Some(configs), ..Ipam::default() }),
+        enable_ipv4: Some(args.ipv4),
+        enable_ipv6: Some(args.ipv6),
+        options: Some(parse::pairs(&args.options)),
+        labels: Some(parse::pairs(&args.labels)),
+    };
+    let created = api.create(&request).await?;
+    if !created.warning.is_empty() {
+        warning(&created.warning);
+    }
+    line(created.id)
+}
+
+impl IpamFlags {
+    /// One entry for each subnet, with the range, the gateway and the reserved addresses that it contains.
+    fn configs(&self) -> Result<Vec<IpamConfig>> {
+        let config = |subnet: &String| IpamConfig { subnet: Some(subnet.clone()), ..IpamConfig::default() };
+        let mut configs: Vec<IpamConfig> = self.subnets.iter().map(config).collect();
+        let mut set = |flag: &str, value: &String, member: fn(&mut IpamConfig) -> &mut Option<String>| {
+            let index = self.subnet_of(flag, value)?;
+            if member(&mut configs[index]).replace(value.clone()).is_some() {
+                bail!("subnet {} has more than one {flag}", self.subnets[index]);
+            }
+            Ok(())
+        };
+        self.ranges.iter().try_for_each(|range| set("--ip-range", range, |config| &mut config.ip_range))?;
+        self.gateways.iter().try_for_each(|gateway| set("--gateway", gateway, |config| &mut config.gateway))?;
+        for (name, address) in parse::pairs(&self.aux_addresses) {
+            let config = &mut configs[self.subnet_of("--aux-address", &address)?];
+            config.auxiliary_addresses.get_or_insert_default().insert(name, address);
+        }
+        Ok(configs)
+    }
+
+    /// The index of the subnet that contains an address or range.
+    fn subnet_of(&self, flag: &str, value: &str) -> Result<usize> {
         let address = value.split('/').next().and_then(|address| address.parse::<IpAddr>().ok());
         let contains =
             |subnet: &String| subnet.parse::<IpNet>().ok().zip(address).is_some_and(|(net, ip)| net.contains(&ip));
         // With one subnet, the node explains what is wrong.
-        let found = args.subnets.iter().position(contains).or((args.subnets.len() == 1).then_some(0));
+        let found = self.subnets.iter().position(contains).or((self.subnets.len() == 1).then_some(0));
         found.with_context(|| format!("{flag} {value} needs a --subnet that contains it"))
-    };
-    let mut configs: Vec<Value> = args.subnets.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
-    for (flag, member, values) in [("--ip-range", "IPRange", &args.ranges), ("--gateway", "Gateway", &args.gateways)] {
-        for value in values {
-            let config = &mut configs[position(flag, value)?];
-            if config.get(member).is_some() {
-                bail!("subnet {} has more than one {flag}", config.text("Subnet"));
-            }
-            config[member] = json!(value);
-        }
     }
-    for (name, address) in parse::pairs(&args.aux_addresses) {
-        let at = position("--aux-address", &address)?;
-        configs[at]["AuxiliaryAddresses"][name] = address.into();
-    }
-    Ok(configs)
 }
 
-async fn ls(client: &Client, args: ListArgs) -> Result<()> {
-    let filter_args = filters(&args.filters)?;
-    let networks = client.get("/networks", &[("filters", &filter_args)]).await?;
-    let mut networks: Vec<Value> = networks.as_array().cloned().unwrap_or_default();
-    networks.sort_by(|a, b| a.text("Name").cmp(b.text("Name")));
-    let row = |network: &Value| {
-        let id = network.text("Id");
-        json!({
-            "ID": if args.no_trunc { id } else { human::short_id(id) }, "Name": network.text("Name"),
-            "Driver": network.text("Driver"), "Scope": network.text("Scope"),
-            "Internal": network["Internal"].as_bool().unwrap_or(false).to_string(),
-            "IPv6": network["EnableIPv6"].as_bool().unwrap_or(false).to_string(),
-            "CreatedAt": network.text("Created"),
-        })
-    };
-    let list = List {
-        headers: &[
-            ("ID", "NETWORK ID"),
-            ("Name", "NAME"),
-            ("Driver", "DRIVER"),
-            ("Scope", "SCOPE"),
-            ("Internal", "INTERNAL"),
-            ("IPv6", "IPV6"),
-            ("CreatedAt", "CREATED AT"),
-        ],
-        table: &["ID", "Name", "Driver", "Scope"],
-        rows: networks.iter().map(row).collect(),
-    };
-    list.print(&args, "ID")
+/// A line of `ls`. The flags are texts, as in Docker's JSON.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    name: &'a str,
+    driver: &'a str,
+    scope: &'a str,
+    internal: String,
+    #[serde(rename = "IPv6")]
+    ipv6: String,
+    created_at: &'a str,
+}
+
+impl<'a> Row<'a> {
+    fn new(network: &'a Network, no_trunc: bool) -> Self {
+        Self {
+            id: if no_trunc { network.id() } else { human::short_id(network.id()) },
+            name: network.name(),
+            driver: network.driver.as_deref().unwrap_or_default(),
+            scope: network.scope.as_deref().unwrap_or_default(),
+            internal: network.internal.unwrap_or(false).to_string(),
+            ipv6: network.enable_ipv6.unwrap_or(false).to_string(),
+            created_at: network.created.as_deref().unwrap_or_default(),
+        }
+    }
+}
+
+async fn ls(api: Networks<'_>, args: &ListArgs) -> Result<()> {
+    let networks = api.list(&Filters::parse(&args.filters)?).await?;
+    let mut rows: Vec<Row<'_>> = networks.iter().map(|network| Row::new(network, args.no_trunc)).collect();
+    rows.sort_by_key(|row| row.name);
+    Table::new(&COLUMNS, &rows).print(args)
 }

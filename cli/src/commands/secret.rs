@@ -6,13 +6,16 @@ use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
+use skep_client::secrets::{SecretExt as _, SecretKind, Secrets};
+use skep_client::{Filters, OrNone as _};
+use skep_model::docker::{Secret, SecretSpec};
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::flags::parse;
+use crate::ui::batch::{self, Batch};
 use crate::ui::human;
-use crate::ui::output::{self, List, ListArgs, error_text, line};
-use crate::value::At;
+use crate::ui::output::{ListArgs, line};
+use crate::ui::table::{Column, Labels, Priority, Table};
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
@@ -58,97 +61,79 @@ pub(crate) enum Command {
     },
 }
 
-/// Runs a command. `kind` is `secret` or `config`.
-pub(crate) async fn run(client: &Client, kind: &str, command: Command) -> Result<()> {
+/// Runs a command for secrets or for configs.
+pub(crate) async fn run(api: Secrets<'_>, command: Command) -> Result<()> {
     match command {
         Command::Create { labels, name, file } => {
-            let body = body(&labels, &name, &file)?;
-            line(client.post(&format!("/{kind}s/create"), &[], Some(&body)).await?.text("ID"))
+            let (labels, data) = (Some(parse::pairs(&labels)), Some(data(&file)?));
+            line(api.create(&SecretSpec { name: Some(name), labels, data, ..SecretSpec::default() }).await?)
         }
         Command::Update { name, file } => {
-            let path = format!("/{kind}s/{}", escape(&name));
-            let found = client.get(&path, &[]).await?;
-            let mut spec = found["Spec"].clone();
-            spec["Data"] = body(&[], &name, &file)?["Data"].take();
-            let version = found.number("Version.Index").to_string();
-            client.post(&format!("{path}/update"), &[("version", &version)], Some(&spec)).await?;
+            let current = api.get(&name).await?;
+            let spec = SecretSpec { data: Some(data(&file)?), ..current.spec.clone().unwrap_or_default() };
+            api.update(&current, &spec).await?;
             line(name)
         }
-        Command::Ls(args) => ls(client, kind, &args).await,
-        Command::Inspect { format, names } => inspect(client, kind, &names, format.as_deref()).await,
-        Command::Rm { names } => rm(client, kind, &names).await,
+        Command::Ls(args) => ls(api, &args).await,
+        Command::Inspect { format, names } => {
+            let inspect = async |name: &str| {
+                api.inspect(name).await.or_none()?.with_context(|| format!("no such {}: {name}", api.kind()))
+            };
+            Batch::read(&names, inspect).await.print(format.as_deref())
+        }
+        Command::Rm { names } => batch::remove(&names, async |name| Ok(api.remove(name).await.map(|()| true)?)).await,
     }
 }
 
-/// The body of a create request.
-fn body(labels: &[String], name: &str, file: &str) -> Result<Value> {
+/// The content of a file or of standard input, in Base64.
+fn data(file: &str) -> Result<String> {
     let mut data = Vec::new();
     if file == "-" {
         std::io::stdin().lock().take(MAX_BYTES).read_to_end(&mut data).context("standard input can't be read")?;
     } else {
-        let file_in = std::fs::File::open(file).with_context(|| format!("{file} can't be read"))?;
-        file_in.take(MAX_BYTES).read_to_end(&mut data).with_context(|| format!("{file} can't be read"))?;
+        let read = std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut data));
+        read.with_context(|| format!("{file} can't be read"))?;
     }
-    Ok(json!({ "Name": name, "Labels": parse::pairs(labels), "Data": STANDARD.encode(data) }))
+    Ok(STANDARD.encode(data))
 }
 
-async fn ls(client: &Client, kind: &str, args: &ListArgs) -> Result<()> {
-    let filter_args = filters(&args.filters)?;
-    let objects = client.get(&format!("/{kind}s"), &[("filters", &filter_args)]).await?;
-    let mut objects: Vec<Value> = objects.as_array().cloned().unwrap_or_default();
-    objects.sort_by(|a, b| a.text("Spec.Name").cmp(b.text("Spec.Name")));
-    let labels = |object: &Value| {
-        let labels = object.at("Spec.Labels").as_object().cloned().unwrap_or_default();
-        let labels: Vec<String> =
-            labels.iter().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
-        labels.join(",")
-    };
-    let row = |object: &Value| {
-        json!({
-            "ID": object.text("ID"), "Name": object.text("Spec.Name"), "Driver": "",
-            "CreatedAt": human::ago(object.text("CreatedAt")), "UpdatedAt": human::ago(object.text("UpdatedAt")),
-            "Labels": labels(object),
-        })
-    };
-    let list = List {
-        headers: &[
-            ("ID", "ID"),
-            ("Name", "NAME"),
-            ("Driver", "DRIVER"),
-            ("CreatedAt", "CREATED"),
-            ("UpdatedAt", "UPDATED"),
-            ("Labels", "LABELS"),
-        ],
-        table: if kind == "secret" {
-            &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"]
-        } else {
-            &["ID", "Name", "CreatedAt", "UpdatedAt"]
-        },
-        rows: objects.iter().map(row).collect(),
-    };
-    list.print(args, "ID")
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    name: &'a str,
+    /// Always empty: Skep has no drivers for secrets, but scripts expect Docker's columns.
+    driver: &'a str,
+    created_at: String,
+    updated_at: String,
+    labels: Labels,
 }
 
-async fn inspect(client: &Client, kind: &str, names: &[String], format: Option<&str>) -> Result<()> {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    for name in names {
-        match client.get(&format!("/{kind}s/{}", escape(name)), &[]).await {
-            Ok(value) => found.push(value),
-            Err(error) if is_not_found(&error) => failed.push(format!("no such {kind}: {name}")),
-            Err(error) => failed.push(error_text(&error)),
+impl<'a> Row<'a> {
+    fn new(secret: &'a Secret) -> Self {
+        Self {
+            id: secret.id(),
+            name: secret.name(),
+            driver: "",
+            created_at: human::ago(secret.created_at.as_deref().unwrap_or_default()),
+            updated_at: human::ago(secret.updated_at.as_deref().unwrap_or_default()),
+            labels: secret.spec.iter().flat_map(|spec| &spec.labels).flatten().collect(),
         }
     }
-    output::inspect(&found, format)?;
-    output::join_errors(failed)
 }
 
-async fn rm(client: &Client, kind: &str, names: &[String]) -> Result<()> {
-    let mut failed = Vec::new();
-    for name in names {
-        match client.delete(&format!("/{kind}s/{}", escape(name)), &[]).await {
-            Ok(_) => line(name)?,
-            Err(error) => failed.push(error_text(&error)),
-        }
-    }
-    output::join_errors(failed)
+async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
+    let secrets = api.list(&Filters::parse(&args.filters)?).await?;
+    let mut rows: Vec<Row<'_>> = secrets.iter().map(Row::new).collect();
+    rows.sort_by_key(|row| row.name);
+    let columns = [
+        Column::new("ID", "ID").priority(Priority::Low),
+        Column::new("Name", "NAME").priority(Priority::Essential),
+        Column::new("Driver", "DRIVER").priority(Priority::Low).shown_if(api.kind() == SecretKind::Secret),
+        Column::new("CreatedAt", "CREATED"),
+        Column::new("UpdatedAt", "UPDATED"),
+        Column::new("Labels", "LABELS").hidden(),
+    ];
+    Table::new(&columns, &rows).labels(|row| &row.labels).print(args)
 }

@@ -1,5 +1,6 @@
 //! Flags that several commands share, and parsers for the values of flags.
 
+pub(crate) mod daemon;
 pub(crate) mod health;
 pub(crate) mod input;
 pub(crate) mod parse;

@@ -1,6 +1,7 @@
 //! What commands show and ask: tables, templates, progress and prompts.
 
 pub(crate) mod bars;
+pub(crate) mod batch;
 pub(crate) mod changes;
 pub(crate) mod download;
 pub(crate) mod failure;

@@ -12,7 +12,7 @@ mod read;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub use machine::{
     CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, Kernel, Machine, Memory, Protocol, Route, Uplink,
@@ -35,7 +35,7 @@ pub struct Settings {
 }
 
 /// The severity of a finding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// The check has found no problem.

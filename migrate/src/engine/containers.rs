@@ -35,10 +35,23 @@ pub struct Container {
     pub is_task: bool,
     /// Whether it ran when the engine stopped, or was to be started with it.
     pub is_started: bool,
-    /// The body of the request that creates it.
+    /// The body of the request that creates it, with all fields that Docker has stored: the node reports those that it lacks.
     pub request: Value,
     /// The other networks that the container joins, with its settings in each.
     pub networks: Vec<(String, Value)>,
+}
+
+impl Container {
+    /// The image as the user has named it.
+    #[must_use]
+    pub fn image_name(&self) -> &str {
+        self.request["Image"].as_str().unwrap_or_default()
+    }
+
+    /// Makes the request name the image by its id.
+    pub fn pin_image(&mut self) {
+        self.request["Image"] = json!(self.image);
+    }
 }
 
 #[derive(Deserialize)]

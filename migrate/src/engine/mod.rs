@@ -117,8 +117,8 @@ mod tests {
     fn volumes_have_their_labels_and_options() {
         let volumes = sample().volumes().unwrap();
         let find = |name: &str| volumes.iter().find(|volume| volume.name == name).unwrap();
-        assert_eq!(find("data").request()["Labels"], json!({ "v": "1" }));
-        assert_eq!(find("tmp").request()["DriverOpts"]["type"], "tmpfs");
+        assert_eq!(json!(find("data").request().labels), json!({ "v": "1" }));
+        assert_eq!(find("tmp").request().driver_opts.unwrap()["type"], "tmpfs");
         assert!(find("data").content.is_some() && find("tmp").content.is_none());
         // Docker has stored no metadata for this volume.
         assert!(find("plain").is_local());
@@ -130,7 +130,7 @@ mod tests {
         let networks = sample().networks().unwrap();
         let own: Vec<&Network> = networks.iter().filter(|network| !network.is_predefined()).collect();
         assert_eq!((own.len(), own[0].name.as_str(), own[0].bridge().as_str()), (1, "app", "br-98f580f1113a"));
-        let request = own[0].request();
+        let request = json!(own[0].request());
         assert_eq!(
             (&request["IPAM"]["Config"][0]["Subnet"], &request["Labels"]["q"]),
             (&json!("172.31.5.0/24"), &json!("1"))

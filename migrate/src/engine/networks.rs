@@ -1,9 +1,10 @@
 //! The networks that exist on this machine only.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use skep_model::docker::{ConfigReference, Ipam, IpamConfig, NetworkCreateRequest};
 
 use super::Engine;
 use super::bolt::Database;
@@ -34,7 +35,7 @@ pub struct Network {
     ipv6: bool,
     config_only: bool,
     config_from: String,
-    labels: Option<BTreeMap<String, String>>,
+    labels: Option<HashMap<String, String>>,
     generic: BTreeMap<String, Value>,
     /// JSON text: a list of [`Pool`].
     #[serde(rename = "ipamV4Config")]
@@ -50,7 +51,7 @@ struct Pool {
     preferred_pool: String,
     sub_pool: String,
     gateway: String,
-    aux_addresses: Option<BTreeMap<String, String>>,
+    aux_addresses: Option<HashMap<String, String>>,
 }
 
 impl Network {
@@ -69,21 +70,29 @@ impl Network {
 
     /// The body of the request that creates the network.
     #[must_use]
-    pub fn request(&self) -> Value {
+    pub fn request(&self) -> NetworkCreateRequest {
         let pools = [&self.ipv4_pools, &self.ipv6_pools].into_iter();
         let pools = pools.flat_map(|text| serde_json::from_str::<Vec<Pool>>(text).unwrap_or_default());
-        let configs = pools.filter(|pool| !pool.preferred_pool.is_empty()).map(|pool| {
-            json!({
-                "Subnet": pool.preferred_pool, "IPRange": pool.sub_pool,
-                "Gateway": Some(pool.gateway).filter(|gateway| !gateway.is_empty()), "AuxiliaryAddresses": pool.aux_addresses,
-            })
+        let configs = pools.filter(|pool| !pool.preferred_pool.is_empty()).map(|pool| IpamConfig {
+            subnet: Some(pool.preferred_pool),
+            ip_range: Some(pool.sub_pool),
+            gateway: Some(pool.gateway).filter(|gateway| !gateway.is_empty()),
+            auxiliary_addresses: pool.aux_addresses,
         });
-        json!({
-            "Name": self.name, "Driver": self.driver, "Internal": self.internal, "EnableIPv6": self.ipv6,
-            "ConfigOnly": self.config_only, "ConfigFrom": { "Network": self.config_from },
-            "Labels": self.labels, "Options": self.generic.get(OPTIONS),
-            "IPAM": { "Config": configs.collect::<Vec<_>>() },
-        })
+        let options = self.generic.get(OPTIONS).and_then(Value::as_object).into_iter().flatten();
+        let options = options.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+        NetworkCreateRequest {
+            name: self.name.clone(),
+            driver: Some(self.driver.clone()),
+            internal: Some(self.internal),
+            enable_ipv6: Some(self.ipv6),
+            config_only: Some(self.config_only),
+            config_from: Some(ConfigReference { network: Some(self.config_from.clone()) }),
+            labels: self.labels.clone(),
+            options: Some(options.collect()),
+            ipam: Some(Ipam { config: Some(configs.collect()), ..Ipam::default() }),
+            ..NetworkCreateRequest::default()
+        }
     }
 }
 

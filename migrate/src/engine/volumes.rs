@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use skep_model::docker::VolumeCreateRequest;
 
 use super::Engine;
 use super::bolt::Database;
@@ -47,8 +47,14 @@ impl Volume {
 
     /// The body of the request that creates the volume.
     #[must_use]
-    pub fn request(&self) -> Value {
-        json!({ "Name": self.name, "Driver": LOCAL, "Labels": self.labels, "DriverOpts": self.options })
+    pub fn request(&self) -> VolumeCreateRequest {
+        VolumeCreateRequest {
+            name: Some(self.name.clone()),
+            driver: Some(LOCAL.to_owned()),
+            driver_opts: Some(self.options.clone().into_iter().collect()),
+            labels: Some(self.labels.clone().into_iter().collect()),
+            cluster_volume_spec: None,
+        }
     }
 }
 

@@ -9,8 +9,8 @@ mod objects;
 mod request;
 mod spec;
 
-pub use objects::Store;
-pub use request::{Hold, ImportRequest, Note, NoteKind, request, started};
+pub use objects::{ObjectCounts, Store};
+pub use request::{Hold, Import, Note, NoteKind, request, started};
 
 #[cfg(test)]
 mod tests;

@@ -43,6 +43,19 @@ struct ManagerIdentity {
     node_id: String,
 }
 
+/// The numbers of the objects of a swarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObjectCounts {
+    /// Services.
+    pub services: usize,
+    /// Networks, without those that exist on each node.
+    pub networks: usize,
+    /// Configs.
+    pub configs: usize,
+    /// Secrets.
+    pub secrets: usize,
+}
+
 impl Store {
     /// Reads the directory `swarm` of a manager. The manager may be running. `unlock_key`: for a locked swarm, `SWMKEY-1-…`.
     ///
@@ -78,11 +91,16 @@ impl Store {
         Ok(store)
     }
 
-    /// The number of services, networks, configs and secrets.
+    /// Counts the objects that are taken over.
     #[must_use]
-    pub fn counts(&self) -> [usize; 4] {
+    pub fn counts(&self) -> ObjectCounts {
         let networks = self.networks.values().filter(|network| super::request::predefined(network).is_none()).count();
-        [self.services.len(), networks, self.configs.len(), self.secrets.len()]
+        ObjectCounts {
+            services: self.services.len(),
+            networks,
+            configs: self.configs.len(),
+            secrets: self.secrets.len(),
+        }
     }
 
     /// The join token for managers.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use skep_model::docker::ServiceSpec;
+use skep_model::import::{ImportRequest, ImportedObject, ImportedSwarm, JoinTokens, RootCa};
 
 use super::key::unlock_key_text;
 use super::objects::Store;
@@ -62,16 +64,16 @@ pub struct Note {
 }
 
 /// The request for a new swarm, and what will be different in it. The body contains secrets.
-pub struct ImportRequest {
+pub struct Import {
     /// The body of `POST /swarm/import`, without addresses.
-    pub body: Value,
+    pub body: ImportRequest,
     /// What will be different in the new swarm.
     pub notes: Vec<Note>,
 }
 
-impl std::fmt::Debug for ImportRequest {
+impl std::fmt::Debug for Import {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Request").field("notes", &self.notes).finish_non_exhaustive()
+        f.debug_struct("Import").field("notes", &self.notes).finish_non_exhaustive()
     }
 }
 
@@ -92,7 +94,7 @@ impl Notes {
 /// Creates the request. `hostname`: of the machine that becomes the first manager. Without it, this is the manager whose files
 /// `store` was read from.
 #[must_use]
-pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> ImportRequest {
+pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> Import {
     let mut notes = Notes::default();
     let spec = store.cluster.spec.clone().unwrap_or_default();
     let log_driver = spec.task_defaults.and_then(|defaults| defaults.log_driver);
@@ -103,30 +105,41 @@ pub fn request(store: &Store, hostname: Option<&str>, hold: Hold) -> ImportReque
     let secrets = store.secrets.values().filter(|secret| !secret.internal).map(|secret| {
         let spec = secret.spec.clone().unwrap_or_default();
         let Annotations { name, labels } = spec.annotations.unwrap_or_default();
-        json!({ "ID": secret.id, "Spec": {
-            "Name": name, "Labels": labels, "Data": STANDARD.encode(&spec.data),
-            "Templating": spec::driver(spec.templating.as_ref()), "Driver": spec::driver(spec.driver.as_ref()),
-        } })
+        object(
+            &secret.id,
+            json!({
+                "Name": name, "Labels": labels, "Data": STANDARD.encode(&spec.data),
+                "Templating": spec::driver(spec.templating.as_ref()), "Driver": spec::driver(spec.driver.as_ref()),
+            }),
+        )
     });
     let configs = store.configs.values().map(|config| {
         let spec = config.spec.clone().unwrap_or_default();
         let Annotations { name, labels } = spec.annotations.unwrap_or_default();
-        json!({ "ID": config.id, "Spec": {
-            "Name": name, "Labels": labels, "Data": STANDARD.encode(&spec.data),
-            "Templating": spec::driver(spec.templating.as_ref()),
-        } })
+        object(
+            &config.id,
+            json!({
+                "Name": name, "Labels": labels, "Data": STANDARD.encode(&spec.data),
+                "Templating": spec::driver(spec.templating.as_ref()),
+            }),
+        )
     });
     let networks = store.networks.values().filter(|network| predefined(network).is_none());
-    let body = json!({
-        "NodeID": first_manager(store, hostname),
-        "Swarm": cluster(&store.cluster, &mut notes),
-        "Nodes": store.nodes.values().map(|node| node_in(node, &mut notes)).collect::<Vec<_>>(),
-        "Networks": networks.map(network_in).collect::<Vec<_>>(),
-        "Secrets": secrets.collect::<Vec<_>>(),
-        "Configs": configs.collect::<Vec<_>>(),
-        "Services": services,
-    });
-    ImportRequest { body, notes: notes.0 }
+    let body = ImportRequest {
+        node_id: first_manager(store, hostname),
+        swarm: cluster(&store.cluster, &mut notes),
+        nodes: store.nodes.values().map(|node| node_in(node, &mut notes)).collect(),
+        networks: networks.map(network_in).collect(),
+        secrets: secrets.collect(),
+        configs: configs.collect(),
+        services,
+        ..ImportRequest::default()
+    };
+    Import { body, notes: notes.0 }
+}
+
+fn object(id: &str, spec: Value) -> ImportedObject {
+    ImportedObject { id: id.to_owned(), spec, ..ImportedObject::default() }
 }
 
 /// The node of the Docker Swarm that this machine is.
@@ -140,7 +153,7 @@ fn first_manager(store: &Store, hostname: Option<&str>) -> String {
     }
 }
 
-fn cluster(cluster: &Cluster, notes: &mut Notes) -> Value {
+fn cluster(cluster: &Cluster, notes: &mut Notes) -> ImportedSwarm {
     let spec = cluster.spec.clone().unwrap_or_default();
     let labels = spec.annotations.map(|annotations| annotations.labels);
     let ca = spec.ca.unwrap_or_default();
@@ -164,28 +177,29 @@ fn cluster(cluster: &Cluster, notes: &mut Notes) -> Value {
         cluster.unlock_keys.iter().find(|key| key.subsystem == UNLOCK_SUBSYSTEM).map(|key| key.key.as_slice());
     let auto_lock = spec.encryption.is_some_and(|encryption| encryption.auto_lock);
     let history = spec.orchestration.map(|orchestration| orchestration.task_history_limit);
-    json!({
-        "ID": cluster.id,
-        "Spec": {
+    ImportedSwarm {
+        id: cluster.id.clone(),
+        spec: json!({
             "Labels": labels,
             // A negative limit means "keep all".
             "Orchestration": { "TaskHistoryRetentionLimit": history.filter(|limit| *limit >= 0) },
             "Dispatcher": { "HeartbeatPeriod": heartbeat.filter(|period| *period != DOCKER_HEARTBEAT) },
             "CAConfig": { "NodeCertExpiry": nanoseconds(ca.node_certificate_expiry.as_ref()) },
             "EncryptionConfig": { "AutoLockManagers": auto_lock },
+        }),
+        data_path_port: cluster.data_path_port,
+        default_addr_pool: cluster.address_pools.clone(),
+        subnet_size: cluster.subnet_size,
+        unlock_key: if auto_lock { unlock_key_text(unlock_key.unwrap_or_default()) } else { String::new() },
+        root_ca: RootCa {
+            certificate: String::from_utf8_lossy(&root.certificate).into_owned(),
+            key: key.unwrap_or_default().into_owned(),
         },
-        "DataPathPort": cluster.data_path_port,
-        "DefaultAddrPool": cluster.address_pools,
-        "SubnetSize": cluster.subnet_size,
-        "UnlockKey": if auto_lock { unlock_key_text(unlock_key.unwrap_or_default()) } else { String::new() },
-        "RootCA": {
-            "Certificate": String::from_utf8_lossy(&root.certificate), "Key": key.unwrap_or_default(),
-        },
-        "JoinTokens": { "Worker": tokens.worker, "Manager": tokens.manager },
-    })
+        join_tokens: JoinTokens { worker: tokens.worker, manager: tokens.manager },
+    }
 }
 
-fn node_in(node: &Node, notes: &mut Notes) -> Value {
+fn node_in(node: &Node, notes: &mut Notes) -> ImportedObject {
     let spec = node.spec.clone().unwrap_or_default();
     let Annotations { name, labels } = spec.annotations.unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
@@ -200,15 +214,12 @@ fn node_in(node: &Node, notes: &mut Notes) -> Value {
         2 => "drain",
         _ => "active",
     };
-    json!({
-        "ID": node.id,
-        "Hostname": description.hostname,
-        "Address": node.status.clone().unwrap_or_default().address,
-        "Spec": {
-            "Name": name, "Labels": labels, "Availability": availability,
-            "Role": if spec.desired_role == MANAGER { "manager" } else { "worker" },
-        },
-    })
+    let role = if spec.desired_role == MANAGER { "manager" } else { "worker" };
+    ImportedObject {
+        hostname: description.hostname,
+        address: node.status.clone().unwrap_or_default().address,
+        ..object(&node.id, json!({ "Name": name, "Labels": labels, "Availability": availability, "Role": role }))
+    }
 }
 
 /// The name of a network that exists on each node.
@@ -217,7 +228,7 @@ pub(super) fn predefined(network: &Network) -> Option<&str> {
     annotations.labels.contains_key(PREDEFINED_LABEL).then_some(annotations.name.as_str())
 }
 
-fn network_in(network: &Network) -> Value {
+fn network_in(network: &Network) -> ImportedObject {
     let spec = network.spec.clone().unwrap_or_default();
     let Annotations { name, labels } = spec.annotations.unwrap_or_default();
     let driver = spec.driver.unwrap_or_default();
@@ -231,19 +242,22 @@ fn network_in(network: &Network) -> Value {
         })
     });
     let ipam_driver = ipam_driver.map(|driver| driver.name).filter(|name| !name.is_empty());
-    json!({ "ID": network.id, "Spec": {
-        "Name": name,
-        "Labels": labels,
-        "Scope": "swarm",
-        "Driver": if driver.name.is_empty() { "overlay".to_owned() } else { driver.name },
-        "Options": driver.options,
-        "Internal": spec.internal,
-        "Attachable": spec.attachable,
-        "Ingress": spec.ingress,
-        "EnableIPv6": spec.ipv6,
-        "ConfigFrom": { "Network": spec.config_from },
-        "IPAM": { "Driver": ipam_driver, "Config": configs.collect::<Vec<_>>() },
-    } })
+    object(
+        &network.id,
+        json!({
+            "Name": name,
+            "Labels": labels,
+            "Scope": "swarm",
+            "Driver": if driver.name.is_empty() { "overlay".to_owned() } else { driver.name },
+            "Options": driver.options,
+            "Internal": spec.internal,
+            "Attachable": spec.attachable,
+            "Ingress": spec.ingress,
+            "EnableIPv6": spec.ipv6,
+            "ConfigFrom": { "Network": spec.config_from },
+            "IPAM": { "Driver": ipam_driver, "Config": configs.collect::<Vec<_>>() },
+        }),
+    )
 }
 
 fn service_in(
@@ -252,10 +266,10 @@ fn service_in(
     log_driver: Option<&crate::docker::Driver>,
     hold: Hold,
     notes: &mut Notes,
-) -> Option<Value> {
+) -> Option<ImportedObject> {
     let mut spec = service.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.get_or_insert_default();
-    let object = format!("service {}", annotations.name);
+    let subject = format!("service {}", annotations.name);
     let task = spec.task.get_or_insert_default();
     if matches!(task.runtime, Some(Runtime::Attachment(_))) {
         // A container of `docker run` on an attachable network. The network's driver creates the service again.
@@ -289,7 +303,7 @@ fn service_in(
     if is_completed {
         annotations.labels.insert(COMPLETED_LABEL.to_owned(), "true".to_owned());
         let text = "Docker has completed this job, so it does not run again; `skep migrate --start NAME` runs it";
-        notes.differs(&object, text);
+        notes.differs(&subject, text);
     }
     let container = match &task.runtime {
         Some(Runtime::Container(container)) => container.clone(),
@@ -298,13 +312,12 @@ fn service_in(
     let auth = container.pull_options.map(|options| options.registry_auth).unwrap_or_default();
     let volume_nodes = volume_nodes(store, service, task);
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    Some(json!({
-        "ID": service.id,
-        "Spec": spec::service(&spec),
-        "Ports": ports.map(spec::port).collect::<Vec<_>>(),
-        "RegistryAuth": auth,
-        "VolumeNodes": volume_nodes,
-    }))
+    Some(ImportedObject {
+        ports: ports.map(spec::port).collect(),
+        registry_auth: auth,
+        volume_nodes,
+        ..object(&service.id, spec::service(&spec))
+    })
 }
 
 /// The node of each volume of the service, by `SLOT/NAME`: that of the task which uses it.
@@ -341,28 +354,22 @@ fn is_completed(store: &Store, service: &Service) -> bool {
 }
 
 /// Starts a service that was created with [`Hold::All`] or after its job was completed: removes the label and the constraint from
-/// its specification, in the format of the Engine API. `None`: the service was not held, or it is a completed job that the user
-/// has not named.
+/// its specification. `None`: the service was not held, or it is a completed job that the user has not named.
 #[must_use]
-pub fn started(spec: &Value, is_named: bool) -> Option<Value> {
+pub fn started(spec: &ServiceSpec, is_named: bool) -> Option<ServiceSpec> {
     let mut started = spec.clone();
-    let labels = started.get_mut("Labels").and_then(Value::as_object_mut);
-    if labels.and_then(|labels| labels.remove(COMPLETED_LABEL)).is_some() && !is_named {
+    let mut take_label = |name: &str| started.labels.as_mut()?.remove(name);
+    if take_label(COMPLETED_LABEL).is_some() && !is_named {
         return None;
     }
-    let replicas =
-        started.get_mut("Labels").and_then(Value::as_object_mut).and_then(|labels| labels.remove(REPLICAS_LABEL));
-    let replicas: Option<u64> = replicas.as_ref().and_then(Value::as_str).and_then(|text| text.parse().ok());
-    if let (Some(replicas), Some(mode)) = (replicas, started.get_mut("Mode").and_then(Value::as_object_mut)) {
-        let set = |mode: &mut Map<String, Value>, name: &str, field: &str| {
-            if let Some(members) = mode.get_mut(name).and_then(Value::as_object_mut) {
-                members.insert(field.to_owned(), json!(replicas));
-            }
-        };
-        set(mode, "Replicated", "Replicas");
-        set(mode, "ReplicatedJob", "MaxConcurrent");
+    if let Some(replicas) = take_label(REPLICAS_LABEL).and_then(|text| text.parse().ok())
+        && let Some(mode) = &mut started.mode
+    {
+        mode.replicated.iter_mut().for_each(|replicated| replicated.replicas = Some(replicas));
+        mode.replicated_job.iter_mut().for_each(|job| job.max_concurrent = Some(replicas));
     }
-    if let Some(constraints) = started.pointer_mut("/TaskTemplate/Placement/Constraints").and_then(Value::as_array_mut)
+    if let Some(constraints) =
+        started.task_template.as_mut().and_then(|task| task.placement.as_mut()?.constraints.as_mut())
     {
         constraints.retain(|constraint| constraint != START_CONSTRAINT);
     }

@@ -6,7 +6,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use skep_model::docker::ServiceSpec;
 
 use super::*;
 use crate::Error;
@@ -18,7 +19,7 @@ fn sample(name: &str) -> PathBuf {
 }
 
 fn names(store: &Store, kind: &str) -> Vec<String> {
-    let body = request(store, None, Hold::CompletedJobs).body;
+    let body = json!(request(store, None, Hold::CompletedJobs).body);
     let mut names: Vec<String> = body[kind]
         .as_array()
         .unwrap()
@@ -27,6 +28,10 @@ fn names(store: &Store, kind: &str) -> Vec<String> {
         .collect();
     names.sort_unstable();
     names
+}
+
+fn typed(spec: &Value) -> ServiceSpec {
+    serde_json::from_value(spec.clone()).unwrap()
 }
 
 /// Fails if a value that Docker's API shows is missing or different.
@@ -49,7 +54,8 @@ fn compare(path: &str, docker: &Value, ours: &Value) {
 #[test]
 fn services_are_those_that_docker_shows() {
     let store = Store::read(&sample("swarm"), None).unwrap();
-    let ImportRequest { body, notes } = request(&store, None, Hold::CompletedJobs);
+    let Import { body, notes } = request(&store, None, Hold::CompletedJobs);
+    let body = json!(body);
     let expected: Value = serde_json::from_slice(&fs::read(sample("services.json")).unwrap()).unwrap();
     let services = body["Services"].as_array().unwrap();
     assert_eq!(expected.as_array().unwrap().len(), services.len());
@@ -58,9 +64,9 @@ fn services_are_those_that_docker_shows() {
         let name = docker["Spec"]["Name"].as_str().unwrap();
         let mut spec = ours["Spec"].clone();
         // Completed jobs are held.
-        if let Some(started) = started(&spec, true) {
+        if let Some(started) = started(&typed(&spec), true) {
             assert!(["once", "every"].contains(&name), "{name}");
-            spec = started;
+            spec = json!(started);
         }
         compare(name, &docker["Spec"], &spec);
         compare(name, &docker["Ports"], &ours["Ports"]);
@@ -87,22 +93,22 @@ fn a_locked_swarm_is_read_with_its_key_only() {
     assert_eq!((names(&store, "Configs"), names(&store, "Secrets")), (expected, vec!["locked".into(), "pw".into()]));
     assert!(!names(&store, "Services").contains(&"plain".to_owned()), "it was removed");
     let body = request(&store, None, Hold::CompletedJobs).body;
-    assert_eq!(body["Swarm"]["UnlockKey"], KEY);
+    assert_eq!(body.swarm.unlock_key, KEY);
 }
 
 #[test]
 fn held_services_start_with_their_former_replicas() {
     let store = Store::read(&sample("swarm"), None).unwrap();
-    let body = |hold| request(&store, Some("vm"), hold).body["Services"].as_array().unwrap().clone();
-    for (held, running) in body(Hold::All).iter().zip(body(Hold::CompletedJobs)) {
-        let name = held["Spec"]["Name"].as_str().unwrap();
-        let spec = started(&held["Spec"], true).unwrap();
+    let specs = |hold| request(&store, Some("vm"), hold).body.services.into_iter().map(|service| typed(&service.spec));
+    for (held, running) in specs(Hold::All).zip(specs(Hold::CompletedJobs)) {
+        let name = held.name.as_deref().unwrap();
+        let spec = started(&held, true).unwrap();
         assert_eq!(started(&spec, true), None, "{name}");
-        let is_job = spec["Mode"].to_string().contains("Job");
-        assert_eq!(started(&held["Spec"], false).is_none(), is_job, "{name}: only completed jobs need their names");
-        let expected = started(&running["Spec"], true).unwrap_or_else(|| running["Spec"].clone());
-        assert_eq!(spec["Mode"], expected["Mode"], "{name}");
-        assert_ne!(held["Spec"], expected, "{name}");
+        let is_job = json!(spec.mode).to_string().contains("Job");
+        assert_eq!(started(&held, false).is_none(), is_job, "{name}: only completed jobs need their names");
+        let expected = started(&running, true).unwrap_or(running);
+        assert_eq!(spec.mode, expected.mode, "{name}");
+        assert_ne!(held, expected, "{name}");
     }
 }
 
@@ -130,7 +136,7 @@ fn damage_is_found() {
     // The machine stopped while it wrote the last record: the entries before it count.
     let half = whole.len() / 2;
     let torn: Vec<u8> = whole[..half].iter().copied().chain(std::iter::repeat_n(0, 100_000)).collect();
-    assert!(read(&torn).unwrap().counts()[0] > 0);
+    assert!(read(&torn).unwrap().counts().services > 0);
     assert!(read(&whole).is_ok());
     fs::write(directory.path().join("certificates/swarm-node.key"), "-----BEGIN PRIVATE KEY-----\n\n").unwrap();
     assert!(read(&whole).unwrap_err().to_string().contains("no key for the swarm's state"));

@@ -3,13 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use skep_client::containers::{ListOptions, RemoveOptions};
+use skep_client::{Client, Filters};
 use skep_migrate::engine::{Container, Engine, Image};
 use skep_migrate::takeover::{self, Journal, MovedVolume};
 
-use crate::client::{Client, Untyped, container_path, escape, is_not_found};
-use crate::ui::output::{self, error_text, line};
-use crate::value::At;
+use crate::ui::output::{error_text, line, warning};
 
 /// The advice for images that are not found.
 pub(super) const UNKNOWN_IMAGE_STORE: &str = "Docker's images were not found. Those in a registry are pulled when a task needs them; for \
@@ -18,7 +17,7 @@ pub(super) const UNKNOWN_IMAGE_STORE: &str = "Docker's images were not found. Th
 /// Gives the images to Skep. An image that can't be taken over is reported, and pulled or copied when a task needs it.
 pub(super) fn images(engine: &Engine, data_dir: &Path) -> Result<()> {
     if engine.has_unknown_image_store() {
-        output::note(format!("WARNING: {UNKNOWN_IMAGE_STORE}"));
+        warning(UNKNOWN_IMAGE_STORE);
     }
     let store = takeover::open_store(data_dir)?;
     let mut adoption = store.adoption()?;
@@ -32,7 +31,7 @@ pub(super) fn images(engine: &Engine, data_dir: &Path) -> Result<()> {
             Ok(()) => count += 1,
             Err(error) => {
                 failed += 1;
-                output::note(format!("WARNING: {}", error_text(&error.into())));
+                warning(&error_text(&error.into()));
             }
         }
     }
@@ -78,21 +77,17 @@ pub(super) async fn volumes(
     let mut count = 0;
     for volume in engine.volumes()? {
         if !volume.is_local() {
-            output::note(format!(
-                "WARNING: volume {} has the driver {}, which Skep does not have",
-                volume.name, volume.driver
-            ));
+            warning(&format!("volume {} has the driver {}, which Skep does not have", volume.name, volume.driver));
             continue;
         }
         if journal.volumes.iter().any(|moved| moved.name == volume.name) {
             continue;
         }
-        let path = format!("/volumes/{}", escape(&volume.name));
-        let is_new = client.get(&path, &[]).await.is_err_and(|error| is_not_found(&error));
-        let created = client.post("/volumes/create", &[], Some(&volume.request())).await?;
+        let is_new = client.volumes().get(&volume.name).await.is_err_and(|error| error.is_not_found());
+        let created = client.volumes().create(&volume.request()).await?;
         count += 1;
         let Some(original) = volume.content.filter(|_| volume.options.is_empty()) else { continue };
-        let current = created.text("Mountpoint").into();
+        let current = created.mountpoint.into();
         let moved = MovedVolume { name: volume.name, original, current, pending: false };
         journal.volumes.push(MovedVolume { pending: true, ..moved.clone() });
         journal.write(data_dir)?;
@@ -100,7 +95,7 @@ pub(super) async fn volumes(
             // Remove the new volume, or `--undo` would leave it empty. The error of the move is reported, even if the
             // removal fails too.
             if is_new {
-                let _ = client.delete(&path, &[]).await;
+                let _ = client.volumes().remove(&moved.name, false).await;
             }
             return Err(error).with_context(|| format!("the volume {} can't be taken over", moved.name));
         }
@@ -120,11 +115,11 @@ pub(super) async fn clean_up(engine: &Engine, exec_root: &Path) -> Result<()> {
     let links = takeover::remove_links(engine, &networks, exec_root).await?;
     line(format!("Removed {} firewall rules and {} bridges of Docker.", firewall.removed, links.len()))?;
     for rule in &firewall.kept {
-        output::note(format!("WARNING: your own firewall rule stays, and applies to the containers of Skep: {rule}"));
+        warning(&format!("your own firewall rule stays, and applies to the containers of Skep: {rule}"));
     }
     if firewall.drops_forwarded {
-        output::note(
-            "WARNING: the firewall drops forwarded packets unless a rule allows them. Docker has set this, and your own rules may rely \
+        warning(
+            "the firewall drops forwarded packets unless a rule allows them. Docker has set this, and your own rules may rely \
              on it. If containers have no connection: iptables -P FORWARD ACCEPT",
         );
     }
@@ -143,24 +138,24 @@ pub(super) async fn networks_and_containers(
         if journal.networks.contains(&network.name) {
             continue;
         }
-        match client.post("/networks/create", &[], Some(&network.request())).await {
+        match client.networks().create(&network.request()).await {
             Ok(_) => journal.networks.push(network.name),
-            Err(error) => failed.push(format!("network {}: {}", network.name, error_text(&error))),
+            Err(error) => failed.push(format!("network {}: {}", network.name, error_text(&error.into()))),
         }
         journal.write(data_dir)?;
     }
-    let existing = client.get("/containers/json", &[("all", "1"), ("filters", r#"{"scope":["local"]}"#)]).await;
-    let existing = existing.unwrap_or_default();
+    let local = ListOptions { filters: Filters::by("scope", "local"), all: true, limit: None };
+    let existing = client.containers().list(&local).await.unwrap_or_default();
     let exists = |name: &str| {
-        let names = existing.as_array().into_iter().flatten().flat_map(|container| container.list("Names"));
-        names.filter_map(Value::as_str).any(|other| other.trim_start_matches('/') == name)
+        let mut names = existing.iter().flat_map(|container| &container.names).flatten();
+        names.any(|other| other.trim_start_matches('/') == name)
     };
     let mut count = 0;
-    for container in engine.containers()?.into_iter().filter(|container| !container.is_task) {
+    for mut container in engine.containers()?.into_iter().filter(|container| !container.is_task) {
         if exists(&container.name) {
             continue;
         }
-        match create(client, &container).await {
+        match create(client, &mut container).await {
             Ok(id) => {
                 count += 1;
                 journal.containers.push(id);
@@ -176,30 +171,24 @@ pub(super) async fn networks_and_containers(
 }
 
 /// Creates a container with the same settings, and starts it if it ran. Removes it if that fails. Returns its id.
-async fn create(client: &Client, container: &Container) -> Result<String> {
-    let mut request = container.request.clone();
+async fn create(client: &Client, container: &mut Container) -> Result<String> {
     // The name may belong to a newer image by now, such as the next major version of a database.
-    let id_of = async |image: &str| Some(client.get(&format!("/images/{image}/json"), &[]).await.ok()?["Id"].take());
+    let id_of = async |image: &str| client.images().id(image).await.ok();
     let own = id_of(&container.image).await;
-    if own.is_some() && own != id_of(request.text("Image")).await {
-        request.set("Image", json!(container.image));
+    if own.is_some() && own != id_of(container.image_name()).await {
+        container.pin_image();
     }
-    let created = client.post("/containers/create", &[("name", &container.name)], Some(&request)).await?;
-    let id = created.text("Id").to_owned();
+    let id = client.containers().recreate(&container.name, &container.request).await?.id;
     let complete = async {
         for (network, settings) in &container.networks {
-            let body = json!({ "Container": id, "EndpointConfig": settings });
-            client.post(&format!("/networks/{}/connect", escape(network)), &[], Some(&body)).await?;
+            client.networks().connect(network, &id, settings).await?;
         }
-        if container.is_started {
-            client.post(&container_path(&id, "start"), &[], None).await?;
-        }
-        Ok::<(), anyhow::Error>(())
+        if container.is_started { client.containers().start(&id).await } else { Ok(()) }
     };
     if let Err(error) = complete.await {
         // The first error is more useful than an error of the removal.
-        let _ = client.delete(&format!("/containers/{id}"), &[("force", "1")]).await;
-        return Err(error);
+        let _ = client.containers().remove(&id, RemoveOptions { force: true, volumes: false }).await;
+        return Err(error.into());
     }
     Ok(id)
 }

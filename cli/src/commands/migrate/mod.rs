@@ -3,28 +3,30 @@
 //! `skep-migrate` reads Docker's files and changes the machine. This module decides the order of the steps, asks the user, and creates
 //! the objects through the node's API.
 
+mod consent;
 mod engine;
 mod report;
 mod start;
+mod swarm;
 mod undo;
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use skep_client::Client;
+use skep_client::swarm::MembershipExt as _;
+use skep_common::Hinted;
 use skep_migrate::engine::Engine;
-use skep_migrate::swarm::{Hold, ImportRequest, Store, request};
+use skep_migrate::swarm::{Hold, Store, request};
 use skep_migrate::takeover::Journal;
+use skep_model::swarm::JoinRequest;
 
-use crate::client::{Client, Untyped};
-use crate::commands::network::confirmed;
-use crate::ui::output::{self, line};
-use crate::value::At;
+use crate::ui::output::line;
+use crate::ui::prompt;
+use swarm::DockerSwarm;
 
 /// The port of managers.
 const PORT: u16 = 2377;
-/// The error if the user declines, so that a script does not continue as if the migration had succeeded.
-const DECLINED: &str = "nothing was changed; in a script, confirm with --yes";
 
 /// Flags of `skep migrate`.
 #[derive(Debug, clap::Args)]
@@ -96,8 +98,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     if args.check {
         return report::print(engine.as_ref(), swarm.as_ref());
     }
-    let info = client.get("/info", &[]).await.context("the daemon of Skep must run: systemctl start skep")?;
-    let data_dir = PathBuf::from(info.text("DockerRootDir"));
+    let info = client.system().info().await.context("the daemon of Skep must run: systemctl start skep")?;
+    let data_dir = PathBuf::from(info.docker_root_dir.unwrap_or_default());
     if !data_dir.is_dir() {
         bail!("{} is not on this machine: run this command on the node itself, as root", data_dir.display());
     }
@@ -108,28 +110,23 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     if let Some(engine) = &engine
         && engine.is_running()?
     {
-        bail!(
-            "Docker is running with {}\nHint: stop it first: systemctl stop docker.socket docker",
-            engine.root().display()
-        );
+        let message = format!("Docker is running with {}", engine.root().display());
+        bail!(Hinted::new(message, "stop it first: systemctl stop docker.socket docker"));
     }
-    let in_swarm = info.text("Swarm.LocalNodeState") != "inactive";
+    let in_swarm = info.swarm.is_some_and(|swarm| swarm.is_member());
     let manager = args.join.as_deref().filter(|_| !in_swarm);
     let join = manager.map(|manager| join_request(&args, swarm.as_ref(), manager)).transpose()?;
     let swarm = swarm.filter(|_| args.join.is_none() && !in_swarm);
     if let Some(swarm) = &swarm {
-        let refused = skep_daemon::review_import(swarm.request.body.clone())?;
+        let refused: Vec<String> = swarm.refused()?.iter().map(ToString::to_string).collect();
         if !refused.is_empty() && !args.skip_refused {
-            let refused: Vec<String> = refused.iter().map(ToString::to_string).collect();
-            bail!(
-                "Skep does not support these objects of the swarm:\n{}\nHint: change them in Docker first, or leave them out with \
-                 --skip-refused; nothing was changed",
-                refused.join("\n")
-            );
+            let message = format!("Skep does not support these objects of the swarm:\n{}", refused.join("\n"));
+            let hint = "change them in Docker first, or leave them out with --skip-refused; nothing was changed";
+            bail!(Hinted::new(message, hint));
         }
     }
-    if !args.yes && !confirmed(&plan(&args, engine.as_ref(), swarm.as_ref())?)? {
-        bail!(DECLINED);
+    if !args.yes {
+        consent::require(&plan(&args, engine.as_ref(), swarm.as_ref()))?;
     }
     let mut journal = Journal::read(&data_dir)?.unwrap_or_default();
     if let Some(engine) = &engine {
@@ -143,11 +140,14 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     if let Some(swarm) = swarm {
         journal.swarm = true;
         journal.write(&data_dir)?;
-        create_swarm(client, &args, swarm).await?;
+        swarm.create(client, &args.advertise_addr, args.skip_refused).await?;
+        if args.replicas.is_some() {
+            line("No task runs yet. Once the other nodes have joined: skep migrate --start")?;
+        }
     } else if let Some(request) = &join {
         journal.swarm = true;
         journal.write(&data_dir)?;
-        client.post("/swarm/join", &[], Some(request)).await?;
+        client.swarm().join(request).await?;
         line("Joined the swarm.")?;
     }
     if let Some(engine) = &engine {
@@ -170,21 +170,11 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     )
 }
 
-/// The swarm of a manager, and the request that creates it in Skep.
-struct DockerSwarm {
-    store: Store,
-    request: ImportRequest,
-}
-
 fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<DockerSwarm>> {
     let own = engine.and_then(Engine::manager);
     let Some(directory) = args.store.clone().or(own) else { return Ok(None) };
     let key = match args.unlock_key.as_deref() {
-        Some("-") => {
-            let mut key = String::new();
-            std::io::stdin().read_line(&mut key)?;
-            Some(key.trim().to_owned())
-        }
+        Some("-") => Some(prompt::ask("")?),
         key => key.map(str::to_owned),
     };
     let store = Store::read(&directory, key.as_deref())?;
@@ -192,12 +182,12 @@ fn read_swarm(args: &Args, engine: Option<&Engine>) -> Result<Option<DockerSwarm
     // A copy can be from another machine.
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let hostname = args.store.as_ref().map(|_| hostname.as_str());
-    let request = request(&store, hostname, hold);
-    Ok(Some(DockerSwarm { store, request }))
+    let import = request(&store, hostname, hold);
+    Ok(Some(DockerSwarm { store, import }))
 }
 
 /// Says what the command is about to do.
-fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Result<String> {
+fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> String {
     let mut lines = Vec::new();
     if let Some(engine) = engine {
         let running = skep_migrate::takeover::running(engine).len();
@@ -208,45 +198,16 @@ fn plan(args: &Args, engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Re
         lines.push("- remove Docker's firewall rules and network interfaces".to_owned());
     }
     if let Some(swarm) = swarm {
-        let [services, ..] = swarm.store.counts();
-        lines.push(format!("- create a swarm with {services} services"));
+        lines.push(format!("- create a swarm with {} services", swarm.store.counts().services));
     }
     if let Some(manager) = &args.join {
         lines.push(format!("- join the swarm at {manager}"));
     }
-    Ok(format!("This will:\n{}", lines.join("\n")))
-}
-
-async fn create_swarm(client: &Client, args: &Args, swarm: DockerSwarm) -> Result<()> {
-    let mut body = swarm.request.body;
-    body.set("AdvertiseAddr", json!(args.advertise_addr));
-    body.set("SkipRefused", json!(args.skip_refused));
-    let answer = client.post("/swarm/import", &[], Some(&body)).await?;
-    for refused in answer.list("Refused") {
-        output::note(format!(
-            "left out: {} {}: {}",
-            refused.text("Kind"),
-            refused.text("Name"),
-            refused.text("Reason")
-        ));
-    }
-    let [services, networks, configs, secrets] = swarm.store.counts();
-    line(format!(
-        "Created the swarm with {services} services, {networks} networks, {configs} configs and {secrets} secrets."
-    ))?;
-    if body.list("Nodes").len() > 1 {
-        let own = client.get("/info", &[]).await?;
-        let address = own.text("Swarm.NodeAddr").to_owned();
-        line(format!("On the other nodes: skep migrate --join {address} (workers also need --token)"))?;
-    }
-    if args.replicas.is_some() {
-        line("No task runs yet. Once the other nodes have joined: skep migrate --start")?;
-    }
-    Ok(())
+    format!("This will:\n{}", lines.join("\n"))
 }
 
 /// The body of the request that joins the swarm. A former manager has the token in its own store.
-fn join_request(args: &Args, swarm: Option<&DockerSwarm>, manager: &str) -> Result<Value> {
+fn join_request(args: &Args, swarm: Option<&DockerSwarm>, manager: &str) -> Result<JoinRequest> {
     let own = swarm.filter(|_| args.store.is_none()).map(|swarm| swarm.store.manager_token());
     let Some(token) = args.token.clone().or(own) else {
         bail!("a worker needs a join token: `skep swarm join-token worker` on a manager shows it; use --token")
@@ -256,5 +217,10 @@ fn join_request(args: &Args, swarm: Option<&DockerSwarm>, manager: &str) -> Resu
         Err(_) if manager.contains(':') => manager.to_owned(),
         Err(_) => format!("{manager}:{PORT}"),
     };
-    Ok(json!({ "RemoteAddrs": [address], "JoinToken": token, "AdvertiseAddr": args.advertise_addr }))
+    Ok(JoinRequest {
+        remote_addrs: Some(vec![address]),
+        join_token: Some(token),
+        advertise_addr: Some(args.advertise_addr.clone()),
+        ..JoinRequest::default()
+    })
 }

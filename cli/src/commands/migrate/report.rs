@@ -1,10 +1,13 @@
 //! `skep migrate --check`: what carries over, and what will be different.
 
-use anyhow::Result;
-use skep_migrate::engine::Engine;
-use skep_migrate::swarm::{Note, NoteKind};
+use std::collections::BTreeMap;
 
-use super::DockerSwarm;
+use anyhow::Result;
+use serde::de::IgnoredAny;
+use skep_migrate::engine::Engine;
+use skep_migrate::swarm::{Note, NoteKind, ObjectCounts};
+
+use super::swarm::DockerSwarm;
 use crate::ui::output::line;
 
 /// Settings of Docker's engine.
@@ -17,12 +20,11 @@ pub(super) fn print(engine: Option<&Engine>, swarm: Option<&DockerSwarm>) -> Res
     let mut notes = Vec::new();
     line("CARRIES OVER")?;
     if let Some(swarm) = swarm {
-        let [services, networks, configs, secrets] = swarm.store.counts();
+        let ObjectCounts { services, networks, configs, secrets } = swarm.store.counts();
         line(format!("  swarm: {services} services, {networks} networks, {configs} configs, {secrets} secrets"))?;
         line("         with ids, labels, join tokens, and the labels and ids of nodes")?;
-        notes.extend(swarm.request.notes.iter().cloned());
-        let refused = skep_daemon::review_import(swarm.request.body.clone())?;
-        notes.extend(refused.into_iter().map(|refused| Note {
+        notes.extend(swarm.import.notes.iter().cloned());
+        notes.extend(swarm.refused()?.into_iter().map(|refused| Note {
             kind: NoteKind::Missing,
             object: format!("{} {}", refused.kind, refused.name),
             text: refused.reason,
@@ -56,7 +58,7 @@ fn of_machine(engine: &Engine, notes: &mut Vec<Note>) -> Result<()> {
     }
     differs("tasks", "new containers; logs and the history of tasks stay at Docker".to_owned());
     if let Ok(settings) = std::fs::read(SETTINGS)
-        && let Ok(serde_json::Value::Object(settings)) = serde_json::from_slice(&settings)
+        && let Ok(settings) = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(&settings)
         && !settings.is_empty()
     {
         let names: Vec<&str> = settings.keys().map(String::as_str).collect();

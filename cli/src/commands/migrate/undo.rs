@@ -4,12 +4,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use skep_client::containers::{ListOptions, RemoveOptions};
+use skep_client::swarm::MembershipExt as _;
+use skep_client::{Client, Filters, OrNone as _};
+use skep_common::Hinted;
 use skep_migrate::takeover::{Journal, move_back};
 
-use crate::client::{Client, Untyped, escape, is_not_found};
-use crate::commands::network::confirmed;
+use super::consent;
 use crate::ui::output::line;
-use crate::value::At;
 
 /// How long the tasks of the swarm may take to stop: longer than most stop grace periods.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -17,30 +19,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Undoes the last migration of this machine.
 pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
-    let info = client.get("/info", &[]).await?;
-    let data_dir = PathBuf::from(info.text("DockerRootDir"));
+    let info = client.system().info().await?;
+    let data_dir = PathBuf::from(info.docker_root_dir.unwrap_or_default());
     let Some(mut journal) = Journal::read(&data_dir)? else {
         bail!("nothing of Docker was taken over on this machine")
     };
-    let warning =
-        "This node will leave its swarm of Skep, its containers will be stopped, and the volumes return to Docker.";
-    if !yes && !confirmed(warning)? {
-        bail!(super::DECLINED);
+    if !yes {
+        consent::require(
+            "This node will leave its swarm of Skep, its containers will be stopped, and the volumes return to Docker.",
+        )?;
     }
-    if journal.swarm && info.text("Swarm.LocalNodeState") != "inactive" {
-        client.post("/swarm/leave", &[("force", "1")], None).await?;
+    if journal.swarm && info.swarm.is_some_and(|swarm| swarm.is_member()) {
+        client.swarm().leave(true).await?;
     }
     for id in std::mem::take(&mut journal.containers) {
-        match client.delete(&format!("/containers/{id}"), &[("force", "1")]).await {
-            Err(error) if !is_not_found(&error) => return Err(error),
-            _ => {}
-        }
+        client.containers().remove(&id, RemoveOptions { force: true, volumes: false }).await.or_none()?;
     }
     for network in std::mem::take(&mut journal.networks) {
-        match client.delete(&format!("/networks/{}", escape(&network)), &[]).await {
-            Err(error) if !is_not_found(&error) => return Err(error),
-            _ => {}
-        }
+        client.networks().remove(&network).await.or_none()?;
     }
     let count = journal.volumes.len();
     while let Some(volume) = journal.volumes.last() {
@@ -48,10 +44,7 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
         if let Some(kept) = move_back(&volume.current, &volume.original)? {
             line(format!("Copied the volume {} back. Its old content is in {}.", volume.name, kept.display()))?;
         }
-        match client.delete(&format!("/volumes/{}", escape(&volume.name)), &[]).await {
-            Err(error) if !is_not_found(&error) => return Err(error),
-            _ => {}
-        }
+        client.volumes().remove(&volume.name, false).await.or_none()?;
         journal.volumes.pop();
         journal.write(&data_dir)?;
     }
@@ -64,15 +57,15 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
 /// Waits until no container has the volume.
 async fn wait_until_unused(client: &Client, volume: &str) -> Result<()> {
     let until = Instant::now() + STOP_TIMEOUT;
-    let filters = serde_json::json!({ "volume": [volume] }).to_string();
+    let options = ListOptions { filters: Filters::by("volume", volume), all: true, limit: None };
     loop {
-        let users = client.get("/containers/json", &[("all", "1"), ("filters", &filters)]).await?;
-        let users = users.as_array().map_or(0, Vec::len);
+        let users = client.containers().list(&options).await?.len();
         if users == 0 {
             return Ok(());
         }
         if Instant::now() > until {
-            bail!("{users} containers still have the volume {volume}\nHint: remove them, and repeat the command");
+            let message = format!("{users} containers still have the volume {volume}");
+            bail!(Hinted::new(message, "remove them, and repeat the command"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

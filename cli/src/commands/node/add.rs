@@ -7,14 +7,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use skep_client::nodes::NodeExt as _;
+use skep_client::swarm::{MembershipExt as _, SwarmExt as _};
+use skep_client::{Client, Filters};
 use skep_common::Hinted;
+use skep_daemon::Severity;
+use skep_model::docker::{Node, NodeSpecRoleEnum as Role, NodeState};
+use skep_model::swarm::JoinRequest;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::ssh::Ssh;
-use crate::client::{Client, Untyped, escape, is_not_found};
-use crate::ui::output::{error_text, join_errors, line};
-use crate::value::At;
+use crate::ui::output::{error_text, join_errors, line, warning};
 
 /// Where the program and its unit are installed, as by the installation script.
 const PROGRAM: &str = "/usr/local/bin/skep";
@@ -45,6 +49,12 @@ pub(crate) struct Args {
     /// Machines, as for ssh: root@203.0.113.5
     #[arg(required = true, value_name = "USER@HOST")]
     machines: Vec<String>,
+}
+
+impl Args {
+    fn role(&self) -> Role {
+        if self.manager { Role::MANAGER } else { Role::WORKER }
+    }
 }
 
 /// This node's swarm, as the new nodes need it.
@@ -156,7 +166,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
 
 /// Adds all machines. A failure on one machine does not affect the others.
 async fn add_all(client: &Client, args: &Args) -> Result<()> {
-    let swarm = JoinDetails::read(client, args.manager).await?;
+    let swarm = JoinDetails::read(client, args.role()).await?;
     let mut failed = Vec::new();
     for machine in &args.machines {
         if let Err(error) = add(client, &swarm, args, machine).await {
@@ -167,15 +177,12 @@ async fn add_all(client: &Client, args: &Args) -> Result<()> {
 }
 
 impl JoinDetails {
-    async fn read(client: &Client, manager: bool) -> Result<Self> {
-        let swarm = client.get("/swarm", &[]).await?;
-        let token = swarm.text(if manager { "JoinTokens.Manager" } else { "JoinTokens.Worker" }).to_owned();
-        let info = client.get("/info", &[]).await?;
-        let nodes = client.get("/nodes", &[]).await?;
-        let mut managers: Vec<&Value> = nodes.as_array().into_iter().flatten().collect();
-        managers.sort_by_key(|node| node.text("ID") != info.text("Swarm.NodeID"));
-        let addresses = managers.iter().map(|node| node.text("ManagerStatus.Addr"));
-        Ok(Self { token, managers: addresses.filter(|address| !address.is_empty()).map(str::to_owned).collect() })
+    async fn read(client: &Client, role: Role) -> Result<Self> {
+        let token = client.swarm().get().await?.join_token(role).to_owned();
+        let own = client.swarm().membership().await?;
+        let mut nodes = client.nodes().list(&Filters::default()).await?;
+        nodes.sort_by_key(|node| Some(node.id()) != own.node_id());
+        Ok(Self { token, managers: nodes.iter().filter_map(Node::manager_address).map(str::to_owned).collect() })
     }
 }
 
@@ -198,40 +205,38 @@ async fn add(client: &Client, swarm: &JoinDetails, args: &Args, machine: &str) -
         }
     }
     let program = if facts.program.is_empty() { PROGRAM } else { &facts.program };
-    let there = Client::new(ssh.api(program)).on_warning(crate::ui::output::warning);
-    let info = there.get("/info", &[]).await?;
-    if matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
+    let there = Client::new(ssh.api(program)).on_warning(warning);
+    let before = there.swarm().membership().await?;
+    if !before.is_member() {
         let advertised = args.advertise_addr.as_ref().unwrap_or(&facts.address);
         if !steps.contains(&SetupStep::Install) {
             check(&ssh, program, &say).await?;
         }
-        say(format!("joining the swarm as a {} with the address {advertised}", role(args.manager)))?;
-        let request = json!({
-            "RemoteAddrs": swarm.managers, "JoinToken": swarm.token, "AdvertiseAddr": advertised,
-        });
-        there.post("/swarm/join", &[], Some(&request)).await?;
+        say(format!("joining the swarm as a {} with the address {advertised}", args.role()))?;
+        let request = JoinRequest {
+            remote_addrs: Some(swarm.managers.clone()),
+            join_token: Some(swarm.token.clone()),
+            advertise_addr: Some(advertised.clone()),
+            ..JoinRequest::default()
+        };
+        there.swarm().join(&request).await?;
     } else if !steps.is_empty() {
         say("is in a swarm already".to_owned())?;
     }
-    let now = there.get("/info", &[]).await?;
+    let now = there.swarm().membership().await?;
     // For example, a node that was removed from the swarm has to leave it first.
-    let (id, problem) = (now.text("Swarm.NodeID").to_owned(), now.text("Swarm.Error"));
-    ensure!(!id.is_empty(), "the machine is not part of the swarm: {problem}");
-    let node = ready(client, &id, !info.text("Swarm.NodeID").is_empty()).await?;
-    let (name, is_manager) = (node.text("Description.Hostname"), node.text("Spec.Role") == "manager");
-    let version = node.text("Description.Engine.EngineVersion");
-    let unchanged = steps.is_empty() && !info.text("Swarm.NodeID").is_empty();
-    let what = if unchanged { "is a node already, nothing was changed" } else { "is ready" };
-    say(format!("{name} ({}, Skep {version}) {what}", role(is_manager)))?;
-    if is_manager != args.manager && unchanged {
+    let problem = now.error.as_deref().unwrap_or_default();
+    let id = now.node_id().with_context(|| format!("the machine is not part of the swarm: {problem}"))?;
+    let was_member = before.node_id().is_some();
+    let node = ready(client, id, was_member).await?;
+    let is_unchanged = steps.is_empty() && was_member;
+    let what = if is_unchanged { "is a node already, nothing was changed" } else { "is ready" };
+    say(format!("{} ({}, Skep {}) {what}", node.hostname(), node.role(), node.engine_version()))?;
+    if is_unchanged && node.role() != args.role() {
         let verb = if args.manager { "promote" } else { "demote" };
-        say(format!("to make it a {}: skep node {verb} {name}", role(args.manager)))?;
+        say(format!("to make it a {}: skep node {verb} {}", args.role(), node.hostname()))?;
     }
     Ok(())
-}
-
-fn role(manager: bool) -> &'static str {
-    if manager { "manager" } else { "worker" }
 }
 
 /// Copies the program, checks the machine with it, and installs it only if the machine can be a node.
@@ -249,20 +254,29 @@ async fn install(ssh: &Ssh, args: &Args, say: &impl Fn(String) -> Result<()>) ->
     ssh.run(&format!("mv -f {CANDIDATE} {PROGRAM}")).await.map(drop)
 }
 
+/// A line of `skep doctor --format json`.
+#[derive(Deserialize)]
+struct RemoteFinding {
+    check: String,
+    severity: Severity,
+    message: String,
+    advice: String,
+}
+
 /// Checks the machine with a program that is there. Fails if it can't be a node.
 async fn check(ssh: &Ssh, program: &str, say: &impl Fn(String) -> Result<()>) -> Result<()> {
-    let (succeeds, findings) = ssh.output(&format!("{program} doctor --format json")).await?;
+    let doctor = ssh.output(&format!("{program} doctor --format json")).await?;
     let mut errors = Vec::new();
-    for found in findings.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
-        let text = format!("{}: {}; {}", found.text("check"), found.text("message"), found.text("advice"));
-        match found.text("severity") {
-            "error" => errors.push(text),
-            "warning" => say(format!("warning: {text}"))?,
-            _ => {}
+    for finding in doctor.text.lines().filter_map(|line| serde_json::from_str::<RemoteFinding>(line).ok()) {
+        let text = format!("{}: {}; {}", finding.check, finding.message, finding.advice);
+        match finding.severity {
+            Severity::Error => errors.push(text),
+            Severity::Warning => say(format!("warning: {text}"))?,
+            Severity::Ok | Severity::Note => {}
         }
     }
-    let reason = if errors.is_empty() { findings } else { errors.join("\n") };
-    ensure!(succeeds, "the machine can't be a node: {reason}");
+    let reason = if errors.is_empty() { doctor.text } else { errors.join("\n") };
+    ensure!(doctor.is_success, "the machine can't be a node: {reason}");
     Ok(())
 }
 
@@ -278,18 +292,17 @@ async fn start(ssh: &Ssh) -> Result<()> {
 }
 
 /// Waits until the managers list the node as ready. `was_member`: it was in a swarm before, which may be another one.
-async fn ready(client: &Client, id: &str, was_member: bool) -> Result<Value> {
+async fn ready(client: &Client, id: &str, was_member: bool) -> Result<Node> {
     let until = tokio::time::Instant::now() + READY_TIMEOUT;
     loop {
-        let found = client.get(&format!("/nodes/{}", escape(id)), &[]).await;
-        let state = match &found {
-            Ok(node) if node.text("Status.State") == "ready" => return found,
-            Ok(node) => node.text("Status.State").to_owned(),
-            Err(error) if was_member && is_not_found(error) => {
+        let state = match client.nodes().get(id).await {
+            Ok(node) if node.state() == NodeState::READY => return Ok(node),
+            Ok(node) => node.state().to_string(),
+            Err(error) if was_member && error.is_not_found() => {
                 let hint = "let it leave that swarm first, there: skep swarm leave --force";
                 return Err(Hinted::new("the machine is a node of another swarm", hint).into());
             }
-            Err(error) => error_text(error),
+            Err(error) => error_text(&error.into()),
         };
         if tokio::time::Instant::now() > until {
             bail!("the node is not ready after {} s: {state}", READY_TIMEOUT.as_secs());

@@ -1,17 +1,17 @@
 //! Runs commands on another machine with the system's `ssh` program. All commands to one machine share a connection, so that a
 //! password is asked for only once.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use skep_client::{NodeAddress, Secret};
 use skep_common::Hinted;
 use tokio::io::{AsyncWriteExt, copy};
 use tokio::process::{Child, Command};
 
-use skep_client::{NodeAddress, Secret};
+use crate::ui::prompt;
 
 /// How long a connection may take. Long, because ssh may ask for a password meanwhile.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -34,6 +34,13 @@ pub(super) struct Ssh {
     master: Child,
     directory: tempfile::TempDir,
     root: Root,
+}
+
+/// The result of a script.
+pub(super) struct ScriptOutput {
+    pub(super) is_success: bool,
+    /// Standard output; standard error if the script has failed without output.
+    pub(super) text: String,
 }
 
 /// How commands get the rights of root.
@@ -109,16 +116,12 @@ impl Ssh {
         match self.run(FIND_ROOT).await?.as_str() {
             "user" => {}
             "sudo" => self.root = Root::Sudo,
-            "password" if std::io::stdin().is_terminal() => {
-                let password = rpassword::prompt_password(format!("{}: password for sudo: ", self.target))?;
-                self.root = Root::SudoWithPassword(Secret(
-                    password
-                        + "
-",
-                ));
-                let (accepted, said) = self.output("true").await?;
-                if !accepted {
-                    let said = said.lines().last().unwrap_or_default();
+            "password" if prompt::is_interactive() => {
+                let password = prompt::password(&format!("{}: password for sudo: ", self.target))?;
+                self.root = Root::SudoWithPassword(Secret(password + "\n"));
+                let sudo = self.output("true").await?;
+                if !sudo.is_success {
+                    let said = sudo.text.lines().last().unwrap_or_default();
                     return Err(Hinted::new(format!("sudo refuses this user or password: {said}"), advice).into());
                 }
             }
@@ -145,14 +148,13 @@ impl Ssh {
 
     /// Runs a shell script. Returns what it prints; fails with its standard error.
     pub(super) async fn run(&self, script: &str) -> Result<String> {
-        let (succeeds, output) = self.output(script).await?;
-        ensure!(succeeds, "{output}");
-        Ok(output)
+        let ScriptOutput { is_success, text } = self.output(script).await?;
+        ensure!(is_success, "{text}");
+        Ok(text)
     }
 
-    /// Runs a shell script. Returns whether it succeeded, and its standard output. If it failed without output, returns
-    /// its standard error instead.
-    pub(super) async fn output(&self, script: &str) -> Result<(bool, String)> {
+    /// Runs a shell script, which may fail.
+    pub(super) async fn output(&self, script: &str) -> Result<ScriptOutput> {
         let mut command = Command::new("ssh");
         command.args(self.arguments(script)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
@@ -163,9 +165,9 @@ impl Ssh {
         let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
         let output = output.with_context(|| format!("no answer within {} s", COMMAND_TIMEOUT.as_secs()))??;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (printed, errors) = (text(&output.stdout), text(&output.stderr));
-        let is_only_error = !output.status.success() && printed.is_empty();
-        Ok((output.status.success(), if is_only_error { errors } else { printed }))
+        let (is_success, printed) = (output.status.success(), text(&output.stdout));
+        let text = if !is_success && printed.is_empty() { text(&output.stderr) } else { printed };
+        Ok(ScriptOutput { is_success, text })
     }
 
     /// Copies a file, and makes it executable. Another program at that path continues to run.

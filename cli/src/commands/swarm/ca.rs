@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use skep_client::nodes::NodeExt as _;
+use skep_client::swarm::SwarmExt as _;
+use skep_client::{Client, Filters};
+use skep_common::Hinted;
+use skep_model::docker::{Node, NodeState, Swarm};
 
-use crate::client::{Client, Untyped};
-use crate::flags::parse;
+use crate::flags::{input, parse};
 use crate::ui::output::{line, note};
-use crate::value::At;
 
 /// Interval between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,28 +48,26 @@ pub(crate) struct Ca {
 /// Runs the command.
 pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
     if args.external_ca.is_some() {
-        bail!(
-            "--external-ca is not supported: managers sign the certificates of nodes\nHint: use --ca-cert and --ca-key"
-        );
+        let message = "--external-ca is not supported: managers sign the certificates of nodes";
+        bail!(Hinted::new(message, "use --ca-cert and --ca-key"));
     }
-    let swarm = client.get("/swarm", &[]).await?;
+    let swarm = client.swarm().get().await?;
     if !args.rotate {
-        return line(swarm.text("TLSInfo.TrustRoot").trim_end());
+        return line(swarm.trust_root().trim_end());
     }
-    let mut spec = swarm["Spec"].clone();
+    let mut spec = swarm.spec.clone().unwrap_or_default();
+    let ca = spec.ca_config.get_or_insert_default();
     if let Some(expiry) = &args.cert_expiry {
-        spec.set("CAConfig.NodeCertExpiry", json!(parse::nanoseconds(expiry)?));
+        ca.node_cert_expiry = Some(parse::nanoseconds(expiry)?);
     }
     match &args.ca_cert {
         Some(certificate) => {
-            spec.set("CAConfig.SigningCACert", json!(read(certificate)?));
-            let key = args.ca_key.as_deref().map(read).transpose()?.unwrap_or_default();
-            spec.set("CAConfig.SigningCAKey", json!(key));
+            ca.signing_ca_cert = Some(read(certificate)?);
+            ca.signing_ca_key = args.ca_key.as_deref().map(read).transpose()?;
         }
-        None => spec.set("CAConfig.ForceRotate", json!(swarm.number("Spec.CAConfig.ForceRotate") + 1)),
+        None => *ca.force_rotate.get_or_insert(0) += 1,
     }
-    let version = swarm.number("Version.Index").to_string();
-    client.post("/swarm/update", &[("version", version.as_str())], Some(&spec)).await?;
+    client.swarm().update(&swarm, &spec).await?;
     if args.detach {
         return Ok(());
     }
@@ -80,17 +80,15 @@ pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    crate::flags::input::read_text(path).with_context(|| format!("{} can't be read", path.display()))
+    input::read_text(path).with_context(|| format!("{} can't be read", path.display()))
 }
 
 /// Waits until the rotation has ended, and prints the new root certificate.
 async fn wait(client: &Client, quiet: bool) -> Result<()> {
     let mut shown = String::new();
     loop {
-        let (swarm, nodes) = (client.get("/swarm", &[]).await?, client.get("/nodes", &[]).await?);
-        let Some(waits_for) = remaining(&swarm, nodes.as_array().map_or(&[], Vec::as_slice)) else {
-            return line(swarm.text("TLSInfo.TrustRoot").trim_end());
-        };
+        let (swarm, nodes) = (client.swarm().get().await?, client.nodes().list(&Filters::default()).await?);
+        let Some(waits_for) = remaining(&swarm, &nodes) else { return line(swarm.trust_root().trim_end()) };
         if !quiet && waits_for != shown {
             note(&waits_for);
             shown = waits_for;
@@ -100,19 +98,15 @@ async fn wait(client: &Client, quiet: bool) -> Result<()> {
 }
 
 /// What the rotation waits for. `None` if it has ended. Nodes that are down then get the new root certificate when they are back.
-fn remaining(swarm: &Value, nodes: &[Value]) -> Option<String> {
-    let rotating = swarm.at("RootRotationInProgress") == &json!(true);
-    let is_down = |node: &&Value| node.text("Status.State") != "ready";
-    let is_outdated = |node: &&Value| {
-        let (own, wanted) = (node.at("Description.TLSInfo"), swarm.at("TLSInfo"));
-        let has = |field: &str| own.text(field) == wanted.text(field);
-        !has("CertIssuerPublicKey") || !has("CertIssuerSubject") || !has("TrustRoot")
-    };
-    let outdated: Vec<&Value> = nodes.iter().filter(is_outdated).filter(|node| rotating || !is_down(node)).collect();
+fn remaining(swarm: &Swarm, nodes: &[Node]) -> Option<String> {
+    let rotating = swarm.root_rotation_in_progress == Some(true);
+    let is_awaited =
+        |node: &&Node| node.tls() != swarm.tls_info.as_ref() && (rotating || node.state() == NodeState::READY);
+    let outdated: Vec<&Node> = nodes.iter().filter(is_awaited).collect();
     if !rotating && outdated.is_empty() {
         return None;
     }
-    let mut names: Vec<String> = outdated.iter().take(MAX_NAMES).map(|node| name(node, is_down(node))).collect();
+    let mut names: Vec<String> = outdated.iter().take(MAX_NAMES).map(|node| name(node)).collect();
     if outdated.len() > MAX_NAMES {
         names.push(format!("{} more", outdated.len() - MAX_NAMES));
     }
@@ -124,31 +118,41 @@ fn remaining(swarm: &Value, nodes: &[Value]) -> Option<String> {
     Some(text)
 }
 
-fn name(node: &Value, is_down: bool) -> String {
-    let name = match node.text("Description.Hostname") {
-        "" => node.text("ID"),
-        name => name,
-    };
-    if is_down {
-        format!("{name} (down: start it, or remove it with \"skep node rm --force\")")
-    } else {
-        name.to_owned()
+fn name(node: &Node) -> String {
+    let name = if node.hostname().is_empty() { node.id() } else { node.hostname() };
+    match node.state() {
+        NodeState::READY => name.to_owned(),
+        _ => format!("{name} (down: start it, or remove it with \"skep node rm --force\")"),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_model::docker::{NodeDescription, NodeStatus, TlsInfo};
+
     use super::*;
 
     #[test]
     fn the_progress_names_the_nodes_without_a_new_certificate() {
-        let tls = |issuer: &str, root: &str| json!({ "TrustRoot": root, "CertIssuerPublicKey": issuer });
-        let node = |name: &str, state: &str, tls: Value| json!({ "Description": { "Hostname": name, "TLSInfo": tls }, "Status": { "State": state } });
-        let swarm = |rotating: bool, tls: Value| json!({ "RootRotationInProgress": rotating, "TLSInfo": tls });
+        let tls = |issuer: &str, root: &str| {
+            let (trust_root, cert_issuer_public_key) = (Some(root.to_owned()), Some(issuer.to_owned()));
+            Some(TlsInfo { trust_root, cert_issuer_public_key, ..TlsInfo::default() })
+        };
+        let node = |name: &str, state, tls_info| Node {
+            description: Some(NodeDescription {
+                hostname: Some(name.to_owned()),
+                tls_info,
+                ..NodeDescription::default()
+            }),
+            status: Some(NodeStatus { state: Some(state), ..NodeStatus::default() }),
+            ..Node::default()
+        };
+        let swarm =
+            |rotating, tls_info| Swarm { root_rotation_in_progress: Some(rotating), tls_info, ..Swarm::default() };
         let nodes = [
-            node("a", "ready", tls("new", "old")),
-            node("b", "ready", tls("old", "old")),
-            node("c", "down", tls("old", "old")),
+            node("a", NodeState::READY, tls("new", "old")),
+            node("b", NodeState::READY, tls("old", "old")),
+            node("c", NodeState::DOWN, tls("old", "old")),
         ];
         let down = "c (down: start it, or remove it with \"skep node rm --force\")";
         let rotating = swarm(true, tls("new", "old"));
@@ -157,7 +161,7 @@ mod tests {
         assert_eq!(remaining(&rotating, &nodes[..1]).as_deref(), Some("rotated certificates: 1/1 nodes"));
         let ended = swarm(false, tls("new", "new"));
         let expected = "rotated root certificates: 1/2 nodes; waiting for a";
-        let after = [node("a", "ready", tls("new", "old")), node("c", "down", tls("new", "old"))];
+        let after = [node("a", NodeState::READY, tls("new", "old")), node("c", NodeState::DOWN, tls("new", "old"))];
         assert_eq!(remaining(&ended, &after).as_deref(), Some(expected));
         assert_eq!(remaining(&ended, &after[1..]), None);
     }

@@ -38,8 +38,7 @@ fn program(path: &Path) -> Result<NewProgram> {
     }
     let architecture =
         architecture(&bytes).context("it is neither a skep program for Linux nor a .tar.gz of a release")?;
-    let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    Ok(NewProgram { architecture, digest: format!("sha256:{digest}"), bytes: bytes.into() })
+    Ok(NewProgram { architecture, digest: format!("sha256:{:x}", Sha256::digest(&bytes)), bytes: bytes.into() })
 }
 
 fn unpack(archive: &[u8]) -> Result<Vec<u8>> {

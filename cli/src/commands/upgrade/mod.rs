@@ -5,38 +5,38 @@
 
 mod file;
 mod next;
+mod replace;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
-use futures::stream;
-use serde_json::{Value, json};
-use skep_api::ProgramFacts;
+use serde::Serialize;
+use skep_client::nodes::NodeExt as _;
+use skep_client::swarm::MembershipExt as _;
+use skep_client::{Client, Filters};
 use skep_common::Hinted;
+use skep_model::docker::NodeSpecRoleEnum;
 use tokio::time::Instant;
 
-use crate::client::{Client, Untyped, escape, is_not_found};
 use crate::flags::parse;
-use crate::ui::output::{error_text, line, raw, table};
-use crate::value::At;
-use file::NewProgram;
+use crate::ui::output::{error_text, line};
+use crate::ui::style::Tone;
+use crate::ui::table::{Column, Priority, Table};
 use next::{Next, ProgramReport, Role, Targets, UpgradeNode, UpgradeState};
+use replace::{POLL_INTERVAL, REPEAT};
 
-/// The size of the parts in which the program is sent, in bytes.
-const PART: usize = 1 << 20;
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long managers may take to become ready for the next step.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for uploading the program to one node, long enough for a slow connection.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(900);
-/// A daemon that got a new program stops within this time. If it answers later, a broken upload has not reached it.
-const RESTART_TIME: Duration = Duration::from_secs(30);
-const REPEAT: &str = "run `skep upgrade` again afterwards: it continues with the nodes that are left";
-/// States of a task that has ended.
-const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
+
+const PLAN_COLUMNS: [Column; 4] = [
+    Column::new("Node", "NODE").priority(Priority::Essential),
+    Column::new("Role", "ROLE"),
+    Column::new("Version", "VERSION").shortens_to(12),
+    Column::new("Program", "PROGRAM").priority(Priority::Essential).shortens_to(48).tone(step_tone),
+];
 
 /// Flags of `upgrade`.
 #[derive(Debug, clap::Args)]
@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// Only show which nodes have another program
     #[arg(long)]
     plan: bool,
+    /// Format of the plan: table, json, or a template: '{{.Node}}'
+    #[arg(long, requires = "plan")]
+    format: Option<String>,
     /// How long a node may take to come back
     #[arg(long, value_name = "DURATION", default_value = "5m")]
     timeout: String,
@@ -62,10 +65,12 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let targets: Targets =
         programs.iter().map(|program| (program.architecture.to_owned(), program.digest.clone())).collect();
     let mut members = read(client).await?;
-    let ids = args.nodes.iter().map(|name| id_of(&members, name)).collect::<Result<Vec<_>>>()?;
+    let ids = args.nodes.iter().map(|name| Ok(find(&members, name)?.id.clone())).collect::<Result<Vec<_>>>()?;
     let chosen = |member: &UpgradeNode| ids.is_empty() || ids.contains(&member.id);
     if args.plan {
-        return show(&members, &targets, chosen);
+        let rows: Vec<_> =
+            next::in_order(&members, chosen).into_iter().map(|member| PlanRow::new(member, &targets)).collect();
+        return Table::new(&PLAN_COLUMNS, &rows).print_as(args.format.as_deref());
     }
     let mut until = Instant::now() + SETTLE_TIMEOUT;
     let mut replaced = BTreeSet::new();
@@ -80,7 +85,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
                     "the upgrade has stopped: {} got the program, and has another one again: is there a second upgrade?",
                     member.name
                 );
-                replace(client, &member, &programs, timeout).await?;
+                replace::run(client, &member, &programs, timeout).await?;
                 until = Instant::now() + SETTLE_TIMEOUT;
             }
             Next::Wait(_) if Instant::now() < until => tokio::time::sleep(POLL_INTERVAL).await,
@@ -109,41 +114,35 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     line(format!("{current} of {} nodes have the program; {} got it now", members.len(), replaced.len()))
 }
 
-/// The id of the node with this id or host name.
-fn id_of(members: &[UpgradeNode], name: &str) -> Result<String> {
-    if members.iter().any(|member| member.id == name) {
-        return Ok(name.to_owned());
+/// The node with this id or host name.
+fn find<'a>(members: &'a [UpgradeNode], name: &str) -> Result<&'a UpgradeNode> {
+    if let Some(member) = members.iter().find(|member| member.id.as_deref() == Some(name)) {
+        return Ok(member);
     }
-    let named: Vec<&str> =
-        members.iter().filter(|member| member.name == name).map(|member| member.id.as_str()).collect();
-    ensure!(
-        named.len() <= 1,
-        Hinted::new(format!("node {name} is ambiguous: it matches {}", named.join(", ")), "use the node's id")
-    );
-    named.first().map(|id| (*id).to_owned()).with_context(|| format!("No such node: {name}"))
+    let named: Vec<&UpgradeNode> = members.iter().filter(|member| member.name == name).collect();
+    if named.len() > 1 {
+        let ids: Vec<&str> = named.iter().filter_map(|member| member.id.as_deref()).collect();
+        bail!(Hinted::new(format!("node {name} is ambiguous: it matches {}", ids.join(", ")), "use the node's id"));
+    }
+    named.first().copied().with_context(|| format!("No such node: {name}"))
 }
 
 /// Reads the nodes of the swarm and their programs.
 async fn read(client: &Client) -> Result<Vec<UpgradeNode>> {
-    let info = client.get("/info", &[]).await?;
-    if matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
-        let answer = answer(client, "").await;
-        return Ok(vec![UpgradeNode {
-            id: String::new(),
-            name: info.text("Name").to_owned(),
-            role: Role::Worker,
-            answer,
-        }]);
+    let info = client.system().info().await?;
+    if !info.swarm.is_some_and(|swarm| swarm.is_member()) {
+        let (name, answer) = (info.name.unwrap_or_default(), report(client, None).await);
+        return Ok(vec![UpgradeNode { id: None, name, role: Role::Worker, answer }]);
     }
-    let nodes = client.get("/nodes", &[]).await?;
-    let members = nodes.as_array().into_iter().flatten().map(async |node| {
-        let role = match (node.text("Spec.Role"), node.at("ManagerStatus.Leader") == &Value::Bool(true)) {
-            (_, true) => Role::Leader,
-            ("manager", _) => Role::Manager,
+    let nodes = client.nodes().list(&Filters::default()).await?;
+    let members = nodes.iter().map(async |node| {
+        let role = match node.role() {
+            _ if node.is_leader() => Role::Leader,
+            NodeSpecRoleEnum::MANAGER => Role::Manager,
             _ => Role::Worker,
         };
-        let id = node.text("ID").to_owned();
-        UpgradeNode { name: node.text("Description.Hostname").to_owned(), role, answer: answer(client, &id).await, id }
+        let answer = report(client, Some(node.id())).await;
+        UpgradeNode { id: node.id.clone(), name: node.hostname().to_owned(), role, answer }
     });
     Ok(join_all(members).await)
 }
@@ -158,151 +157,46 @@ async fn read_again(client: &Client, until: Instant) -> Result<Vec<UpgradeNode>>
     }
 }
 
-/// The filter that names a node. Outside of a swarm, the id is empty and nothing is filtered.
-fn of_node(id: &str) -> String {
-    if id.is_empty() { "{}".to_owned() } else { json!({ "node": [id] }).to_string() }
-}
-
-async fn answer(client: &Client, id: &str) -> ProgramReport {
-    match facts(client, id).await {
+async fn report(client: &Client, node: Option<&str>) -> ProgramReport {
+    match client.program(node).get().await {
         Ok(facts) => ProgramReport::Facts(facts),
-        Err(error) if is_not_found(&error) => ProgramReport::Unsupported,
-        Err(error) => ProgramReport::None(error_text(&error)),
+        Err(error) if error.is_not_found() => ProgramReport::Unsupported,
+        Err(error) => ProgramReport::None(error_text(&error.into())),
     }
 }
 
-async fn facts(client: &Client, id: &str) -> Result<ProgramFacts> {
-    let found = client.get("/program", &[("filters", &of_node(id))]).await?;
-    serde_json::from_value(found).context("the node describes its program in another format")
+/// A line of `--plan`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PlanRow<'a> {
+    node: &'a str,
+    role: Role,
+    version: String,
+    program: String,
 }
 
-/// Prints the nodes in the order of the upgrade.
-fn show(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&UpgradeNode) -> bool) -> Result<()> {
-    let mut members: Vec<&UpgradeNode> = members.iter().filter(|member| chosen(member)).collect();
-    members.sort_by_key(|member| (member.role, &member.name));
-    let rows = members.into_iter().map(|member| {
-        let (version, packaged) = match &member.answer {
-            ProgramReport::Facts(facts) => (facts.version.to_string(), facts.packaged),
-            _ => ("unknown".to_owned(), false),
-        };
-        let role = match member.role {
-            Role::Worker => "worker",
-            Role::Manager => "manager",
-            Role::Leader => "leader",
-        };
-        let step = match member.state(targets) {
-            UpgradeState::Current => "has the program".to_owned(),
-            UpgradeState::Outdated if packaged => {
-                "to be replaced (it is from a package, which will list the old version)".to_owned()
+const CURRENT: &str = "has the program";
+const OUTDATED: &str = "to be replaced";
+const BLOCKED: &str = "stops the upgrade";
+
+impl<'a> PlanRow<'a> {
+    fn new(member: &'a UpgradeNode, targets: &Targets) -> Self {
+        let facts = member.facts();
+        let program = match member.state(targets) {
+            UpgradeState::Current => CURRENT.to_owned(),
+            UpgradeState::Outdated if facts.is_some_and(|facts| facts.packaged) => {
+                format!("{OUTDATED} (it is from a package, which will list the old version)")
             }
-            UpgradeState::Outdated => "to be replaced".to_owned(),
+            UpgradeState::Outdated => OUTDATED.to_owned(),
             UpgradeState::Skipped(reason) => format!("skipped: {reason}"),
-            UpgradeState::Blocked(reason) => format!("stops the upgrade: {reason}"),
+            UpgradeState::Blocked(reason) => format!("{BLOCKED}: {reason}"),
         };
-        vec![member.name.clone(), role.to_owned(), version, step]
-    });
-    raw(table(["NODE", "ROLE", "VERSION", "PROGRAM"].map(str::to_owned).to_vec(), rows.collect()).as_bytes())
+        let version = facts.map_or_else(|| "unknown".to_owned(), |facts| facts.version.to_string());
+        Self { node: &member.name, role: member.role, version, program }
+    }
 }
 
-/// Replaces the program of a node, and waits until the node is back.
-async fn replace(client: &Client, member: &UpgradeNode, programs: &[NewProgram], timeout: Duration) -> Result<()> {
-    let ProgramReport::Facts(before) = &member.answer else { return Ok(()) };
-    let program = programs.iter().find(|program| program.architecture == before.architecture);
-    let program = program.context("there is no program for the architecture of the node")?;
-    let tasks = running_tasks(client, &member.id).await?;
-    line(format!("{}: replacing Skep {}", member.name, before.version))?;
-    let begun = Instant::now();
-    let parts = (0..program.bytes.len()).step_by(PART);
-    let bytes = program.bytes.clone();
-    let parts = parts.map(move |at| Ok(bytes.slice(at..bytes.len().min(at + PART))));
-    let query = [("digest", program.digest.as_str()), ("filters", &of_node(&member.id))];
-    let upload = tokio::time::timeout(UPLOAD_TIMEOUT, client.upload("/program", &query, stream::iter(parts))).await;
-    let broken = match upload.context("the upload took too long").flatten() {
-        Err(error) if error.downcast_ref().and_then(skep_client::Error::status).is_some() => {
-            let message = format!("the upgrade has stopped at {}: {}", member.name, error_text(&error));
-            return Err(Hinted::new(message, REPEAT).into());
-        }
-        // The node may have restarted before the response arrived.
-        upload => upload.err(),
-    };
-    let sent = Instant::now();
-    let mut missing;
-    loop {
-        match returned(client, member, &program.digest, &tasks).await {
-            Ok(now) => {
-                let seconds = begun.elapsed().as_secs_f64();
-                return line(format!("{}: back after {seconds:.1} s with Skep {}", member.name, now.version));
-            }
-            Err(error) => missing = error_text(&error),
-        }
-        // The advice below would be wrong: `.previous` is still the program from before the last upgrade.
-        if let Some(error) = &broken
-            && sent.elapsed() > RESTART_TIME.min(timeout)
-            && facts(client, &member.id).await.is_ok_and(|now| now.digest == before.digest)
-        {
-            let message =
-                format!("the upgrade has stopped: {} did not get the program: {}", member.name, error_text(error));
-            return Err(Hinted::new(message, REPEAT).into());
-        }
-        if sent.elapsed() > timeout {
-            break;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let (name, path) = (&member.name, &before.path);
-    let message =
-        format!("the upgrade has stopped: {name} did not come back within {} s: {missing}", timeout.as_secs_f64());
-    let hint = format!(
-        "the log of its daemon shows why. To go back to the old program, run on {name}: mv {path}.previous {path} && \
-         systemctl reset-failed skep && systemctl restart skep"
-    );
-    Err(Hinted::new(message, hint).into())
-}
-
-/// Checks whether a node runs the new program and takes part in the swarm again.
-async fn returned(
-    client: &Client,
-    member: &UpgradeNode,
-    digest: &str,
-    tasks: &BTreeSet<String>,
-) -> Result<ProgramFacts> {
-    let now = facts(client, &member.id).await?;
-    ensure!(now.digest == digest, "its daemon still runs the old program");
-    if member.id.is_empty() {
-        return Ok(now);
-    }
-    ensure!(now.connected, "it has no session with a manager");
-    ensure!(now.manager.as_ref().is_none_or(|manager| manager.in_step), "its manager is not in step with the others");
-    ensure!(now.manager.is_some() || member.role == Role::Worker, "its manager has not started");
-    let node = client.get(&format!("/nodes/{}", escape(&member.id)), &[]).await?;
-    ensure!(node.text("Status.State") == "ready", "the managers list it as {}", node.text("Status.State"));
-    for task in tasks_of(client, &member.id).await? {
-        let state = task.text("Status.State");
-        let was_running = tasks.contains(task.text("ID"));
-        ensure!(
-            !was_running || state == "running" || ENDED.contains(&state),
-            "its task {} is {state}",
-            task.text("ID")
-        );
-    }
-    Ok(now)
-}
-
-/// The ids of the node's tasks that run.
-async fn running_tasks(client: &Client, id: &str) -> Result<BTreeSet<String>> {
-    if id.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let tasks = tasks_of(client, id).await?;
-    Ok(tasks
-        .iter()
-        .filter(|task| task.text("Status.State") == "running")
-        .map(|task| task.text("ID").to_owned())
-        .collect())
-}
-
-async fn tasks_of(client: &Client, id: &str) -> Result<Vec<Value>> {
-    let filters = json!({ "node": [id], "desired-state": ["running"] }).to_string();
-    let tasks = client.get("/tasks", &[("filters", &filters)]).await?;
-    Ok(tasks.as_array().cloned().unwrap_or_default())
+fn step_tone(step: &str) -> Tone {
+    let tones = [(CURRENT, Tone::Good), (OUTDATED, Tone::Warning), (BLOCKED, Tone::Bad)];
+    tones.into_iter().find(|(start, _)| step.starts_with(start)).map_or(Tone::Faint, |(_, tone)| tone)
 }

@@ -4,10 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use skep_api::ProgramFacts;
+use serde::Serialize;
+use skep_model::program::ProgramFacts;
 
 /// The role of a node. The variants are in the order of the upgrade.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Role {
     #[default]
     Worker,
@@ -28,7 +30,8 @@ pub(super) enum ProgramReport {
 /// A node of the swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UpgradeNode {
-    pub(super) id: String,
+    /// `None`: the node is in no swarm.
+    pub(super) id: Option<String>,
     pub(super) name: String,
     pub(super) role: Role,
     pub(super) answer: ProgramReport,
@@ -80,16 +83,29 @@ impl UpgradeNode {
         }
     }
 
-    fn is_in_step(&self) -> bool {
-        matches!(&self.answer, ProgramReport::Facts(facts) if facts.manager.as_ref().is_some_and(|manager| manager.in_step))
+    /// What the node has reported, if it has answered.
+    pub(super) fn facts(&self) -> Option<&ProgramFacts> {
+        match &self.answer {
+            ProgramReport::Facts(facts) => Some(facts),
+            ProgramReport::Unsupported | ProgramReport::None(_) => None,
+        }
     }
+
+    fn is_in_step(&self) -> bool {
+        self.facts().and_then(|facts| facts.manager.as_ref()).is_some_and(|manager| manager.in_step)
+    }
+}
+
+/// The chosen nodes in the order of the upgrade.
+pub(super) fn in_order(members: &[UpgradeNode], chosen: impl Fn(&UpgradeNode) -> bool) -> Vec<&UpgradeNode> {
+    let mut ordered: Vec<&UpgradeNode> = members.iter().filter(|member| chosen(member)).collect();
+    ordered.sort_by_key(|member| (member.role, &member.name));
+    ordered
 }
 
 /// The next step, from the current state of all nodes. `chosen`: whether the user wants to upgrade a node.
 pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&UpgradeNode) -> bool) -> Next {
-    let mut ordered: Vec<&UpgradeNode> = members.iter().filter(|member| chosen(member)).collect();
-    ordered.sort_by_key(|member| (member.role, &member.name));
-    for member in ordered {
+    for member in in_order(members, chosen) {
         match member.state(targets) {
             UpgradeState::Current | UpgradeState::Skipped(_) => {}
             // The manager may be restarting.
@@ -116,7 +132,7 @@ pub(super) fn next(members: &[UpgradeNode], targets: &Targets, chosen: impl Fn(&
 
 #[cfg(test)]
 mod tests {
-    use skep_api::ManagerFacts;
+    use skep_model::program::ManagerFacts;
 
     use super::*;
 
@@ -128,7 +144,7 @@ mod tests {
             manager,
             ..ProgramFacts::default()
         };
-        UpgradeNode { id: name.to_owned(), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
+        UpgradeNode { id: Some(name.to_owned()), name: name.to_owned(), role, answer: ProgramReport::Facts(facts) }
     }
 
     fn with(mut member: UpgradeNode, change: impl Fn(&mut ProgramFacts)) -> UpgradeNode {

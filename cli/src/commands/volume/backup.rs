@@ -1,17 +1,21 @@
 //! `skep volume backup`, `backups` and `restore`.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::StreamExt as _;
-use serde_json::{Value, json};
+use futures::TryStreamExt as _;
+use serde::Serialize;
+use skep_client::backups::Backups;
+use skep_client::{Client, Messages};
+use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
 
-use crate::client::{Client, Untyped, escape};
-use crate::ui::human;
-use crate::ui::output::{self, line};
-use crate::value::At as _;
+use crate::flags::input;
+use crate::ui::bars::Bars;
+use crate::ui::output::line;
+use crate::ui::style::Tone;
+use crate::ui::table::{Column, Priority, Table};
+use crate::ui::{human, prompt};
 
 /// Variable with the password of the repository, as restic has it.
 const PASSWORD: &str = "RESTIC_PASSWORD";
@@ -27,10 +31,21 @@ const BUCKET_SETTINGS: [&str; 7] = [
 ];
 /// Digits of a snapshot's id that are shown.
 const SHORT: usize = 8;
+/// In the list of volumes: there is no good backup.
+const NEVER: &str = "never";
+/// In the list of volumes: the last backup has failed.
+const THEN_FAILED: &str = ", then failed";
+
+const COLUMNS: [Column; 4] = [
+    Column::new("Snapshot", "SNAPSHOT").priority(Priority::Essential),
+    Column::new("Created", "CREATED").priority(Priority::Essential),
+    Column::new("Time", "TIME").priority(Priority::Low),
+    Column::new("Node", "NODE").shortens_to(16),
+];
 
 /// The volume and its repository.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Repository {
+struct Repository {
     /// Volume
     volume: String,
     /// Directory on the volume's node, or s3://BUCKET/PATH (default: that of the volume's schedule)
@@ -62,7 +77,7 @@ pub(crate) struct BackupArgs {
     container: String,
     /// Keep only this many snapshots of the volume
     #[arg(long, value_name = "NUMBER", requires = "target")]
-    keep: Option<u32>,
+    keep: Option<usize>,
     /// Repeat the backup by a cron expression, e.g. '0 3 * * *'
     #[arg(
         long,
@@ -97,155 +112,162 @@ pub(crate) struct RestoreArgs {
     force: bool,
 }
 
+/// Flags of `backups`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    repository: Repository,
+    /// Format output: table, json, or a template: '{{.Snapshot}}'
+    #[arg(long)]
+    format: Option<String>,
+}
+
+/// Why a request opens the repository.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Read,
+    /// The request may create the repository, so a prompt asks for the password twice.
+    Backup,
+    /// The node reads the password from its own file.
+    Schedule,
+}
+
 impl Repository {
-    /// The part of a request that names the repository. `is_new`: the request may create the repository, so a prompt
-    /// asks for the password twice.
-    fn request(&self, is_new: bool, has_schedule: bool) -> Result<Value> {
-        let Some(target) = &self.target else { return Ok(json!({})) };
-        let mut request = json!({ "Target": target, "EnvFile": self.env_file.clone().unwrap_or_default() });
-        if self.env_file.is_none() && !has_schedule {
-            let mut secrets = BTreeMap::from([(PASSWORD, self.password(is_new)?)]);
-            if target.starts_with("s3://") {
-                secrets.extend(BUCKET_SETTINGS.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
-            }
-            request["Secrets"] = json!(secrets);
-        }
-        Ok(request)
+    fn api<'a>(&'a self, client: &'a Client) -> Backups<'a> {
+        client.backups(&self.volume, Some(self.node.as_str()).filter(|node| !node.is_empty()))
     }
 
-    fn password(&self, is_new: bool) -> Result<String> {
+    /// The part of a request that names the repository.
+    fn request(&self, purpose: Purpose) -> Result<BackupRequest> {
+        let Some(target) = self.target.clone() else { return Ok(BackupRequest::default()) };
+        let sends_secrets = self.env_file.is_none() && purpose != Purpose::Schedule;
+        let secrets = sends_secrets.then(|| self.secrets(&target, purpose)).transpose()?;
+        Ok(BackupRequest {
+            target,
+            secrets,
+            env_file: self.env_file.clone().unwrap_or_default(),
+            ..BackupRequest::default()
+        })
+    }
+
+    fn secrets(&self, target: &str, purpose: Purpose) -> Result<BTreeMap<String, String>> {
+        let mut secrets = BTreeMap::from([(PASSWORD.to_owned(), self.password(purpose)?)]);
+        if target.starts_with("s3://") {
+            secrets.extend(
+                BUCKET_SETTINGS.into_iter().filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?))),
+            );
+        }
+        Ok(secrets)
+    }
+
+    fn password(&self, purpose: Purpose) -> Result<String> {
         if let Some(file) = &self.password_file {
-            let text =
-                crate::flags::input::read_text(file).with_context(|| format!("{} can't be read", file.display()))?;
+            let text = input::read_text(file).with_context(|| format!("{} can't be read", file.display()))?;
             return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
         }
         if let Ok(password) = std::env::var(PASSWORD) {
             return Ok(password);
         }
-        ensure!(
-            std::io::stdin().is_terminal(),
-            "the repository's password is missing: set {PASSWORD} or --password-file"
-        );
-        let password = rpassword::prompt_password("Password of the repository: ")?;
-        if is_new {
-            let repeated = rpassword::prompt_password("Repeat the password: ")?;
-            ensure!(password == repeated, "the passwords are not the same");
-        }
-        Ok(password)
-    }
-
-    fn path(&self, action: &str) -> String {
-        format!("/volumes/{}/{action}", escape(&self.volume))
-    }
-
-    fn filters(&self) -> String {
-        if self.node.is_empty() { String::new() } else { json!({ "node": [self.node] }).to_string() }
+        ensure!(prompt::is_interactive(), "the repository's password is missing: set {PASSWORD} or --password-file");
+        let ask = if purpose == Purpose::Backup { prompt::new_password } else { prompt::password };
+        ask("Password of the repository: ")
     }
 }
 
 /// Runs `skep volume backup`.
-pub(crate) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
-    let repository = &args.repository;
-    if args.no_schedule {
-        return client.delete(&repository.path("backup"), &[("filters", &repository.filters())]).await.map(drop);
+pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
+    let BackupArgs { repository, before, after, container, keep, schedule, time_zone, no_schedule } = args;
+    let (api, volume) = (repository.api(client), &repository.volume);
+    if no_schedule {
+        return Ok(api.remove_schedule().await?);
     }
-    let mut request = repository.request(true, !args.schedule.is_empty())?;
-    let BackupArgs { before, after, container, keep, schedule, time_zone, .. } = &args;
-    for (name, value) in [
-        ("Before", before),
-        ("After", after),
-        ("Container", container),
-        ("Schedule", schedule),
-        ("TimeZone", time_zone),
-    ] {
-        request[name] = json!(value);
-    }
-    request["Keep"] = json!(keep);
-    let done = follow(client, repository, "backup", &request).await?;
-    let (size, added) = (size(done.number("Size")), size(done.number("Added")));
-    line(format!("Snapshot {} of volume {}: {size}, {added} added", short(&done), repository.volume))?;
-    let error = done.text("Error");
-    ensure!(error.is_empty(), "{error}");
+    let request = repository.request(if schedule.is_empty() { Purpose::Backup } else { Purpose::Schedule })?;
+    let request = BackupRequest { before, after, container, keep, schedule, time_zone, ..request };
+    let run = follow("Backing up", volume, api.create(&request).await?).await?;
+    line(format!(
+        "Snapshot {} of volume {volume}: {}, {} added",
+        short(&run.snapshot),
+        size(run.size),
+        size(run.added)
+    ))?;
+    ensure!(run.error.is_empty(), "{}", run.error);
     Ok(())
 }
 
 /// Runs `skep volume restore`.
-pub(crate) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
-    let repository = &args.repository;
-    let mut request = repository.request(false, false)?;
-    request["Snapshot"] = json!(args.snapshot);
-    request["From"] = json!(args.from);
-    request["Force"] = json!(args.force);
-    let done = follow(client, repository, "restore", &request).await?;
-    let (host, ago, size) = (done.text("Host"), human::ago(done.text("Time")), size(done.number("Size")));
-    line(format!("Volume {}: {size} restored from snapshot {} of {host}, {ago}", repository.volume, short(&done)))
+pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
+    let RestoreArgs { repository, snapshot, from, force } = args;
+    let (api, volume) = (repository.api(client), &repository.volume);
+    let request = BackupRequest { snapshot, from, force, ..repository.request(Purpose::Read)? };
+    let restored: RestoredVolume = follow("Restoring", volume, api.restore(&request).await?).await?;
+    let Row { snapshot, created, node, .. } = Row::new(&restored.snapshot);
+    line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))
+}
+
+/// A snapshot as it is shown.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row<'a> {
+    snapshot: &'a str,
+    created: String,
+    time: &'a str,
+    node: &'a str,
+}
+
+impl<'a> Row<'a> {
+    fn new(Snapshot { id, time, host }: &'a Snapshot) -> Self {
+        Self { snapshot: short(id), created: human::ago(time), time, node: host }
+    }
 }
 
 /// Runs `skep volume backups`.
-pub(crate) async fn list(client: &Client, repository: Repository) -> Result<()> {
-    let request = repository.request(false, false)?;
-    let query = [("filters", repository.filters())];
-    let found = client.post(&repository.path("backups"), &[(query[0].0, &query[0].1)], Some(&request)).await?;
-    let rows = found.as_array().into_iter().flatten();
-    let rows = rows.map(|row| {
-        vec![
-            short(row).to_owned(),
-            human::ago(row.text("Time")),
-            row.text("Time").to_owned(),
-            row.text("Host").to_owned(),
-        ]
-    });
-    let header = ["SNAPSHOT", "CREATED", "TIME", "NODE"].map(str::to_owned).to_vec();
-    output::raw(output::table(header, rows.collect()).as_bytes())
+pub(super) async fn list(client: &Client, ListArgs { repository, format }: &ListArgs) -> Result<()> {
+    let snapshots = repository.api(client).list(&repository.request(Purpose::Read)?).await?;
+    let rows: Vec<Row<'_>> = snapshots.iter().map(Row::new).collect();
+    Table::new(&COLUMNS, &rows).print_as(format.as_deref())
 }
 
 /// The age of the last good backup of a volume, for `skep volume ls`.
-pub(crate) fn age(volume: &Value) -> String {
-    let backup = volume.at("Status.Backup");
-    if backup.is_null() {
-        return String::new();
+pub(super) fn summary(status: &BackupStatus) -> String {
+    let age = status.last_good.as_ref().map_or_else(|| NEVER.to_owned(), |run| human::ago(&run.time));
+    let has_failed = status.runs.last().is_some_and(|run| run.snapshot.is_empty()) || status.error.is_some();
+    if has_failed { age + THEN_FAILED } else { age }
+}
+
+/// The colour of a [`summary`].
+pub(super) fn summary_tone(summary: &str) -> Tone {
+    match summary {
+        NEVER => Tone::Warning,
+        _ if summary.ends_with(THEN_FAILED) => Tone::Bad,
+        _ => Tone::Good,
     }
-    let good = backup.at("LastGood");
-    let age = if good.is_null() { "never".to_owned() } else { human::ago(good.text("Time")) };
-    let has_failed = backup.list("Runs").last().is_some_and(|run| run.text("Snapshot").is_empty());
-    if has_failed || !backup.text("Error").is_empty() { format!("{age}, then failed") } else { age }
 }
 
-/// Sends a request, and shows the progress on a terminal. Returns the last message.
-async fn follow(client: &Client, repository: &Repository, action: &str, request: &Value) -> Result<Value> {
-    let filters = repository.filters();
-    let mut messages = client.post_stream(&repository.path(action), &[("filters", &filters)], request).await?;
-    let is_terminal = std::io::stderr().is_terminal();
-    let mut reported = String::new();
-    while let Some(message) = messages.next().await {
-        let message = message?;
-        let progress = message.at("Progress");
-        if let Some(reason) = progress["Waiting"].as_str().filter(|reason| *reason != reported) {
-            output::note(format!("{}Waiting: {reason}", if is_terminal { "\r\x1b[2K" } else { "" }));
-            reason.clone_into(&mut reported);
+/// Shows the progress on a terminal, and returns the result.
+async fn follow<T>(action: &str, volume: &str, mut messages: Messages<BackupMessage<T>>) -> Result<T> {
+    let bars = Bars::stderr();
+    let bar = bars.bytes(action, None);
+    let mut waits_for = None;
+    while let Some(message) = messages.try_next().await? {
+        let progress = match message {
+            BackupMessage::Progress { progress } => progress,
+            BackupMessage::Failed { error } => bail!(error),
+            BackupMessage::Done(result) => return Ok(result),
+        };
+        if let Some(reason) = progress.waiting.filter(|reason| waits_for.as_ref() != Some(reason)) {
+            bars.note(format!("Waiting: {reason}"));
+            waits_for = Some(reason);
         }
-        if is_terminal {
-            let text = format!("{} files, {}", progress.number("Files"), size(progress.number("Size")));
-            // The line is replaced by the next one, and is empty at the end.
-            let text = if progress.is_null() { "" } else { &text };
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[2K{text}");
-        }
-        if !message.text("error").is_empty() {
-            bail!("{}", message.text("error"));
-        }
-        if progress.is_null() {
-            return Ok(message);
-        }
+        bar.set_position(progress.size);
+        bar.set_message(format!("{} files", progress.files));
     }
-    bail!("the node has ended the connection; `skep volume inspect {}` shows the result", repository.volume)
+    bail!("the node has ended the connection; `skep volume inspect {volume}` shows the result")
 }
 
-fn short(snapshot: &Value) -> &str {
-    let id = snapshot.text("Snapshot");
-    id.get(..SHORT).unwrap_or(id)
+fn short(snapshot: &str) -> &str {
+    snapshot.get(..SHORT).unwrap_or(snapshot)
 }
 
-fn size(bytes: i64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
+fn size(bytes: u64) -> String {
     human::decimal_size(bytes as f64)
 }

@@ -1,18 +1,19 @@
 //! `skep volume`: manages volumes.
 
-pub(crate) mod backup;
+mod backup;
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
+use skep_client::{Client, Filters};
+use skep_model::docker::VolumeCreateRequest;
+use skep_model::volume::Volume;
 
-use crate::client::{Client, Untyped, escape, filters};
-use crate::commands::network::confirmed;
-use crate::commands::volume::backup as volume_backup;
 use crate::flags::parse;
-use crate::ui::human;
-use crate::ui::output::{self, List, ListArgs, error_text, line};
-use crate::value::At;
+use crate::ui::batch::{self, Batch};
+use crate::ui::output::{ListArgs, line};
+use crate::ui::table::{Column, Labels, Priority, Table};
+use crate::ui::{human, prompt};
 
 /// Manage volumes
 #[derive(Debug, Subcommand)]
@@ -33,11 +34,11 @@ pub(crate) enum Command {
         name: String,
     },
     /// Back up a volume: encrypted, and only what has changed. restic can read the repository, too
-    Backup(volume_backup::BackupArgs),
+    Backup(backup::BackupArgs),
     /// List the backups of a volume
-    Backups(volume_backup::Repository),
+    Backups(backup::ListArgs),
     /// Restore a backup into a new or empty volume
-    Restore(volume_backup::RestoreArgs),
+    Restore(backup::RestoreArgs),
     /// List volumes
     #[command(visible_alias = "list")]
     Ls {
@@ -82,87 +83,72 @@ pub(crate) enum Command {
 
 /// Runs a command.
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
+    let api = client.volumes();
     match command {
         Command::Create { driver, labels, options, name } => {
-            let body = json!({
-                "Name": name, "Driver": driver, "Labels": parse::pairs(&labels), "DriverOpts": parse::pairs(&options),
-            });
-            line(client.post("/volumes/create", &[], Some(&body)).await?.text("Name"))
-        }
-        Command::Backup(args) => volume_backup::back_up(client, args).await,
-        Command::Backups(repository) => volume_backup::list(client, repository).await,
-        Command::Restore(args) => volume_backup::restore(client, args).await,
-        Command::Ls { list: mut args, all } => {
-            if all {
-                args.filters.push("scope=swarm".to_owned());
-            }
-            let volumes = client.get("/volumes", &[("filters", &filters(&args.filters)?)]).await?;
-            // Docker has no such column, so it is shown only if it has a value.
-            let has_backups = volumes.list("Volumes").iter().any(|volume| !volume.at("Status.Backup").is_null());
-            let list = List {
-                headers: &[
-                    ("Driver", "DRIVER"),
-                    ("Name", "VOLUME NAME"),
-                    ("Mountpoint", "MOUNTPOINT"),
-                    ("Scope", "SCOPE"),
-                    ("Labels", "LABELS"),
-                    ("Backup", "LAST BACKUP"),
-                ],
-                table: if has_backups { &["Driver", "Name", "Backup"] } else { &["Driver", "Name"] },
-                rows: volumes.list("Volumes").iter().map(row).collect(),
+            let request = VolumeCreateRequest {
+                name: Some(name),
+                driver: Some(driver),
+                driver_opts: Some(parse::pairs(&options)),
+                labels: Some(parse::pairs(&labels)),
+                cluster_volume_spec: None,
             };
-            list.print(&args, "Name")
+            line(api.create(&request).await?.name)
         }
-        Command::Inspect { format, volumes } => inspect(client, format.as_deref(), &volumes).await,
+        Command::Backup(args) => backup::back_up(client, args).await,
+        Command::Backups(args) => backup::list(client, &args).await,
+        Command::Restore(args) => backup::restore(client, args).await,
+        Command::Ls { list, all } => ls(client, &list, all).await,
+        Command::Inspect { format, volumes } => {
+            Batch::read(&volumes, async |volume| api.inspect(volume).await).await.print(format.as_deref())
+        }
         Command::Rm { force, volumes } => {
-            let mut failed = Vec::new();
-            for volume in volumes {
-                let query = [("force", if force { "1" } else { "" })];
-                match client.delete(&format!("/volumes/{}", escape(&volume)), &query).await {
-                    Ok(_) => line(&volume)?,
-                    Err(error) => failed.push(error_text(&error)),
-                }
-            }
-            output::join_errors(failed)
+            batch::remove(&volumes, async |volume| Ok(api.remove(volume, force).await.map(|()| true)?)).await
         }
-        Command::Prune { all, filters: mut wanted, force } => {
+        Command::Prune { all, filters, force } => {
             let which = if all { "all volumes" } else { "anonymous volumes" };
-            if !force && !confirmed(&format!("WARNING! This will remove {which} that no container uses."))? {
+            if !force && !prompt::confirmed(&format!("WARNING! This will remove {which} that no container uses."))? {
                 return Ok(());
             }
-            if all {
-                wanted.push("all=true".to_owned());
-            }
-            let pruned = client.post("/volumes/prune", &[("filters", &filters(&wanted)?)], None).await?;
-            for volume in pruned.list("VolumesDeleted").iter().filter_map(Value::as_str) {
-                line(volume)?;
-            }
-            #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
-            let freed = pruned.number("SpaceReclaimed") as f64;
-            line(format!("Total reclaimed space: {}", human::decimal_size(freed)))
+            let filters = Filters::parse(&filters)?;
+            let pruned = api.prune(&if all { filters.with("all", "true") } else { filters }).await?;
+            pruned.volumes_deleted.iter().flatten().try_for_each(line)?;
+            line(format!("Total reclaimed space: {}", human::decimal_size(pruned.space_reclaimed.unwrap_or(0) as f64)))
         }
     }
 }
 
-async fn inspect(client: &Client, format: Option<&str>, volumes: &[String]) -> Result<()> {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    for volume in volumes {
-        match client.get(&format!("/volumes/{}", escape(volume)), &[]).await {
-            Ok(value) => found.push(value),
-            Err(error) => failed.push(error_text(&error)),
-        }
-    }
-    output::inspect(&found, format)?;
-    output::join_errors(failed)
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    driver: String,
+    name: String,
+    mountpoint: String,
+    scope: String,
+    labels: Labels,
+    backup: String,
 }
 
-fn row(volume: &Value) -> Value {
-    let labels = volume.at("Labels").as_object().into_iter().flatten();
-    let labels: Vec<String> =
-        labels.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
-    json!({
-        "Driver": volume.text("Driver"), "Name": volume.text("Name"), "Mountpoint": volume.text("Mountpoint"),
-        "Scope": volume.text("Scope"), "Labels": labels.join(","),
-        "Backup": volume_backup::age(volume),
-    })
+impl From<Volume> for Row {
+    fn from(Volume { driver, name, mountpoint, scope, labels, status, .. }: Volume) -> Self {
+        let backup = status.map(|status| backup::summary(&status.backup)).unwrap_or_default();
+        Self { driver, name, mountpoint, scope, labels: labels.into_iter().flatten().collect(), backup }
+    }
+}
+
+async fn ls(client: &Client, args: &ListArgs, all: bool) -> Result<()> {
+    let filters = Filters::parse(&args.filters)?;
+    let list = client.volumes().list(&if all { filters.with("scope", "swarm") } else { filters }).await?;
+    // Docker has no such column, so it is shown only if it has a value.
+    let has_backups = list.volumes.iter().any(|volume| volume.status.is_some());
+    let columns = [
+        Column::new("Driver", "DRIVER").priority(Priority::Low),
+        Column::new("Name", "VOLUME NAME").key().priority(Priority::Essential).shortens_to(32),
+        Column::new("Mountpoint", "MOUNTPOINT").hidden(),
+        Column::new("Scope", "SCOPE").hidden(),
+        Column::new("Labels", "LABELS").hidden(),
+        Column::new("Backup", "LAST BACKUP").shown_if(has_backups).tone(backup::summary_tone),
+    ];
+    let rows: Vec<Row> = list.volumes.into_iter().map(Row::from).collect();
+    Table::new(&columns, &rows).labels(|row| &row.labels).print(args)
 }

@@ -8,14 +8,17 @@ use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use skep_api::facilities::Restored;
+use futures::TryStreamExt as _;
+use skep_client::Client;
+use skep_client::swarm::MembershipExt as _;
+use skep_common::Hinted;
 use skep_daemon::backup::{Contents, read};
+use skep_model::swarm::RestoreQuery;
 
-use crate::client::{Client, Untyped};
-use crate::commands::swarm::AddressFlags;
-use crate::ui::human;
-use crate::ui::output::{line, note};
-use crate::value::At;
+use super::flags::AddressFlags;
+use crate::ui::bars::Bars;
+use crate::ui::output::{line, note, warning};
+use crate::ui::{human, prompt};
 
 /// Environment variable with the password.
 const PASSWORD: &str = "SKEP_BACKUP_PASSWORD";
@@ -84,13 +87,13 @@ fn first_line(file: &Path) -> Result<String> {
 }
 
 fn ask(is_new: bool) -> Result<String> {
-    let prompt = |text: &str| {
-        rpassword::prompt_password(text).with_context(|| {
+    let ask = |question: &str| {
+        prompt::password(question).with_context(|| {
             format!("there is no terminal to ask for the password: use --password-file, or set {PASSWORD}")
         })
     };
-    let password = prompt("Password of the backup: ")?;
-    if is_new && prompt("The same password again: ")? != password {
+    let password = ask("Password of the backup: ")?;
+    if is_new && ask("The same password again: ")? != password {
         bail!("the passwords are different");
     }
     Ok(password)
@@ -115,7 +118,7 @@ fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Contents)> {
 }
 
 /// Makes or checks a backup.
-pub(crate) async fn backup(client: &Client, args: Backup) -> Result<()> {
+pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
     let to_stream = args.file == Path::new(STREAM);
     if args.check {
         require_one_stream(&args.file, &args.password)?;
@@ -129,22 +132,38 @@ pub(crate) async fn backup(client: &Client, args: Backup) -> Result<()> {
         "a backup is not text: give a file, or redirect the output"
     );
     let password = args.password.read(true)?;
-    let state = client.post_bytes("/swarm/backup", &[], Vec::new()).await?;
+    let bars = Bars::stderr();
+    let state = download(client, &bars).await?;
+    let spinner = bars.spinner("Encrypting and checking");
     let encrypted = age::encrypt(&state, &password)?;
-    let (contents, size) = if to_stream {
+    let contents = if to_stream {
         let (_, contents) = open(&encrypted, &password)?;
         std::io::stdout().write_all(&encrypted).context("standard output")?;
-        (contents, encrypted.len())
+        contents
     } else {
-        (write(&args.file, &encrypted, &password)?, encrypted.len())
+        write(&args.file, &encrypted, &password)?
     };
+    drop(spinner);
     note(format!(
         "Saved the swarm with {} and {} ({}), and checked the backup.\nKeep it and its password outside of the swarm's nodes.",
         count(contents.nodes.len(), "node"),
         count(contents.services.len(), "service"),
-        human::decimal_size(size as f64),
+        human::decimal_size(encrypted.len() as f64),
     ));
     Ok(())
+}
+
+/// Reads the state of the swarm from the node.
+async fn download(client: &Client, bars: &Bars) -> Result<Vec<u8>> {
+    let response = client.swarm().backup().await?;
+    let bar = bars.bytes("Reading the swarm", response.size());
+    let (mut pieces, mut state) = (response.stream(), Vec::new());
+    while let Some(piece) = pieces.try_next().await? {
+        state.extend_from_slice(&piece);
+        ensure!(state.len() as u64 <= MAX_FILE, "the swarm's state is larger than {} MiB", MAX_FILE >> 20);
+        bar.inc(piece.len() as u64);
+    }
+    Ok(state)
 }
 
 /// Replaces the file once the new content was read back and checked. Only its owner can read it.
@@ -153,7 +172,7 @@ fn write(path: &Path, encrypted: &[u8], password: &str) -> Result<Contents> {
     let path = &if path.is_symlink() { link_target(path)? } else { path.to_owned() };
     if path.metadata().is_ok_and(|existing| !existing.is_file()) {
         let text = format!("{} is not a regular file, so the backup can't be read back from it", path.display());
-        anyhow::bail!(skep_common::Hinted::new(text, "give a file, or - and redirect the output"));
+        bail!(Hinted::new(text, "give a file, or - and redirect the output"));
     }
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed = || format!("{} can't be written", path.display());
@@ -170,11 +189,10 @@ fn link_target(link: &Path) -> Result<PathBuf> {
 }
 
 /// Makes a swarm from a backup.
-pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
+pub(super) async fn restore(client: &Client, args: Restore) -> Result<()> {
     require_one_stream(&args.file, &args.password)?;
     // Check the node's state before the user has to type a password.
-    let info = client.get("/info", &[]).await?;
-    if !matches!(info.text("Swarm.LocalNodeState"), "" | "inactive") {
+    if client.swarm().membership().await?.is_member() {
         bail!(
             "this node is already part of a swarm; restore on a new machine, or use `skep swarm leave --force` first"
         );
@@ -182,10 +200,17 @@ pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
     let file = read_file(&args.file)?;
     let (backup, contents) =
         open(&file, &args.password.read(false)?).with_context(|| args.file.display().to_string())?;
-    let mut query = args.addresses.query().to_vec();
-    query.extend(args.with.iter().map(|node| ("with", node.as_str())));
-    query.extend(args.without.iter().map(|node| ("without", node.as_str())));
-    let restored: Restored = serde_json::from_slice(&client.post_bytes("/swarm/restore", &query, backup).await?)?;
+    let AddressFlags { advertise_addr, availability, data_path_addr, listen_addr } = args.addresses;
+    let listen_addr = listen_addr.unwrap_or_default();
+    let query = RestoreQuery {
+        listen_addr,
+        advertise_addr,
+        data_path_addr,
+        availability,
+        with: args.with,
+        without: args.without,
+    };
+    let restored = client.swarm().restore(&query, backup).await?;
     line(format!(
         "Restored the swarm as it was at {}: current node ({}) is its only manager.\n\n\
          Nodes that still run connect within a minute; `skep node ls` shows them. To add managers, run `skep node promote` for some \
@@ -197,15 +222,13 @@ pub(crate) async fn restore(client: &Client, args: Restore) -> Result<()> {
             "\nThe swarm has autolock: after a restart, this manager needs the key that `skep swarm unlock-key` shows now.",
         )?;
     }
-    for warning in restored.warnings {
-        note(format!("WARNING: {warning}"));
-    }
+    restored.warnings.iter().for_each(|text| warning(text));
     Ok(())
 }
 
 /// Gives up this manager's swarm for the one that has replaced it.
-pub(crate) async fn follow(client: &Client) -> Result<()> {
-    client.post("/swarm/follow", &[], None).await?;
+pub(super) async fn follow(client: &Client) -> Result<()> {
+    client.swarm().follow().await?;
     line(
         "This manager stops. Run the same command on the other managers of its swarm. After that, their nodes become workers of \
          the other swarm within a minute.",

@@ -1,0 +1,86 @@
+//! Flags that several commands of `skep swarm` share.
+
+use anyhow::Result;
+use skep_model::docker::SwarmSpec;
+
+use crate::flags::parse;
+
+/// Label of the swarm with the value of `--disconnected-timeout`.
+const DISCONNECTED_LABEL: &str = "skep.node.disconnected";
+
+/// Flags for addresses and for the availability.
+#[derive(Debug, clap::Args)]
+pub(super) struct AddressFlags {
+    /// Advertised address (format: <ip|interface>[:port])
+    #[arg(long, default_value = "")]
+    pub(super) advertise_addr: String,
+    /// Availability of the node: active, pause, drain
+    #[arg(long, default_value = "active")]
+    pub(super) availability: String,
+    /// Address or interface to use for data path traffic
+    #[arg(long, default_value = "")]
+    pub(super) data_path_addr: String,
+    /// Listen address (format: <ip|interface>[:port])
+    #[arg(long)]
+    pub(super) listen_addr: Option<String>,
+}
+
+/// Flags for settings of the swarm.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SettingFlags {
+    /// Encrypt the managers' data with an unlock key that is needed after a restart
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// Validity period for node certificates, e.g. 2160h
+    #[arg(long, value_name = "DURATION")]
+    cert_expiry: Option<String>,
+    /// Dispatcher heartbeat period, e.g. 5s
+    #[arg(long, value_name = "DURATION")]
+    dispatcher_heartbeat: Option<String>,
+    /// How long tasks stay on a node whose daemon is gone while its machine is there, e.g. 5m (default 60s)
+    #[arg(long, value_name = "DURATION")]
+    disconnected_timeout: Option<String>,
+    /// Number of additional Raft snapshots to retain
+    #[arg(long)]
+    max_snapshots: Option<u64>,
+    /// Number of log entries between Raft snapshots
+    #[arg(long)]
+    snapshot_interval: Option<u64>,
+    /// Number of ended tasks to keep per slot, 1000 at most; -1 keeps 1000
+    #[arg(long, allow_negative_numbers = true)]
+    task_history_limit: Option<i64>,
+}
+
+impl SettingFlags {
+    /// Whether managers get an unlock key, which the user must see.
+    pub(super) fn locks_managers(&self) -> bool {
+        self.autolock == Some(true)
+    }
+
+    /// Changes the settings for which a flag is given.
+    pub(super) fn apply(&self, spec: &mut SwarmSpec) -> Result<()> {
+        if let Some(lock) = self.autolock {
+            spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(lock);
+        }
+        if let Some(expiry) = &self.cert_expiry {
+            spec.ca_config.get_or_insert_default().node_cert_expiry = Some(parse::nanoseconds(expiry)?);
+        }
+        if let Some(period) = &self.dispatcher_heartbeat {
+            spec.dispatcher.get_or_insert_default().heartbeat_period = Some(parse::nanoseconds(period)?);
+        }
+        if let Some(time) = &self.disconnected_timeout {
+            parse::duration(time)?;
+            spec.labels.get_or_insert_default().insert(DISCONNECTED_LABEL.to_owned(), time.clone());
+        }
+        if let Some(count) = self.max_snapshots {
+            spec.raft.get_or_insert_default().keep_old_snapshots = Some(count);
+        }
+        if let Some(count) = self.snapshot_interval {
+            spec.raft.get_or_insert_default().snapshot_interval = Some(count);
+        }
+        if let Some(limit) = self.task_history_limit {
+            spec.orchestration.get_or_insert_default().task_history_retention_limit = Some(limit);
+        }
+        Ok(())
+    }
+}
