@@ -6,7 +6,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use http::Method;
 use serde_json::Value;
-pub(crate) use skep_client::{Client, Connection, DEFAULT_HOST, escape};
+pub(crate) use skep_client::{Client, DEFAULT_HOST, escape};
 use skep_client::{Error, Filters, Request};
 
 /// Whether an error says that the object does not exist.
@@ -39,10 +39,6 @@ pub(crate) trait Untyped {
         Ok(self.start(Method::DELETE, path, query, None).json().await?)
     }
 
-    async fn stream(&self, path: &str, query: Query<'_>) -> Result<Items<Bytes>> {
-        Ok(self.start(Method::GET, path, query, None).stream().await?.err_into().boxed())
-    }
-
     async fn upload(&self, path: &str, query: Query<'_>, source: impl Source) -> Result<Vec<Value>> {
         let bytes = self.start(Method::POST, path, query, None).archive(source).bytes().await?;
         let values: Vec<Value> = serde_json::Deserializer::from_slice(&bytes).into_iter().collect::<Result<_, _>>()?;
@@ -56,39 +52,8 @@ pub(crate) trait Untyped {
         Ok(self.start(Method::POST, path, query, None).binary(body).bytes().await?)
     }
 
-    async fn put(&self, path: &str, query: Query<'_>, archive: impl Source) -> Result<()> {
-        Ok(self.start(Method::PUT, path, query, None).archive(archive).done().await?)
-    }
-
-    async fn post_deferred(
-        &self,
-        path: &str,
-        query: Query<'_>,
-    ) -> Result<futures::future::BoxFuture<'static, Result<Value>>> {
-        let response = self.start(Method::POST, path, query, None).send().await?;
-        Ok(Box::pin(async move { Ok(response.json().await?) }))
-    }
-
-    async fn open_streams(&self, path: &str, query: Query<'_>, body: Option<&Value>) -> Result<Connection> {
-        Ok(self.start(Method::POST, path, query, body).upgrade("tcp").await?)
-    }
-
-    async fn session(&self, id: &str) -> Result<Connection> {
-        let request = self.start(Method::POST, "/session", &[], None);
-        Ok(request.header("X-Docker-Expose-Session-Uuid", id).upgrade("h2c").await?)
-    }
-
-    async fn messages(&self, path: &str, query: Query<'_>, credentials: &str) -> Result<Items<Value>> {
-        let request = self.start(Method::POST, path, query, None).header("X-Registry-Auth", credentials);
-        Ok(request.messages().await?.err_into().boxed())
-    }
-
     async fn post_stream(&self, path: &str, query: Query<'_>, body: &Value) -> Result<Items<Value>> {
         Ok(self.start(Method::POST, path, query, Some(body)).messages().await?.err_into().boxed())
-    }
-
-    async fn upload_stream(&self, path: &str, query: Query<'_>, source: impl Source) -> Result<Items<Value>> {
-        Ok(self.start(Method::POST, path, query, None).archive(source).messages().await?.err_into().boxed())
     }
 }
 

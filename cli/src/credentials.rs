@@ -32,7 +32,7 @@ pub(crate) struct Login {
 /// The members of `config.json` that are about credentials.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Settings {
+struct LoginSettings {
     auths: Option<BTreeMap<String, StoredLogin>>,
     cred_helpers: Option<BTreeMap<String, String>>,
     creds_store: Option<String>,
@@ -48,14 +48,14 @@ struct StoredLogin {
 /// The stored logins of the user.
 pub(crate) struct CredentialStore {
     file: UserConfig,
-    settings: Settings,
+    settings: LoginSettings,
 }
 
 impl CredentialStore {
     pub(crate) fn read() -> Result<Self> {
         let file = UserConfig::read()?;
         // The reason is left out, because it would quote the value.
-        let settings = Settings::deserialize(&file.config).ok();
+        let settings = LoginSettings::deserialize(&file.config).ok();
         let settings = settings.with_context(|| format!("invalid credentials in {}", file.path.display()))?;
         Ok(Self { file, settings })
     }

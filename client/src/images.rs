@@ -16,7 +16,7 @@ use crate::{ByteStream, Client, Error, Filters, Messages, Request, Result, escap
 
 /// The calls for images. An `image` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
-pub struct Images<'a>(&'a Client);
+pub struct ImageCalls<'a>(&'a Client);
 
 /// The progress of a pull or push. It ends with an error if the transfer fails; dropping it cancels the transfer.
 pub type Transfer = Messages<CreateImageInfo>;
@@ -47,12 +47,12 @@ pub struct ImportOptions<'a> {
 
 impl Client {
     /// The calls for images.
-    pub fn images(&self) -> Images<'_> {
-        Images(self)
+    pub fn images(&self) -> ImageCalls<'_> {
+        ImageCalls(self)
     }
 }
 
-impl Images<'_> {
+impl ImageCalls<'_> {
     /// Lists images, the newest first.
     pub async fn list(self, filters: &Filters) -> Result<Vec<ImageSummary>> {
         self.0.get("/images/json").filters(filters).json().await

@@ -2,6 +2,7 @@
 
 use console::measure_text_width;
 use skep_compose::Difference;
+use skep_image::reference::Parts;
 
 use crate::ui::output;
 use crate::ui::style::Tone;
@@ -55,7 +56,7 @@ pub(crate) fn short_digest(digest: &str) -> &str {
 
 /// Leaves out the digests of images whose names differ as well.
 fn without_digests(difference: &Difference) -> Difference {
-    let name = |image: &str| image.split('@').next().unwrap_or_default().to_owned();
+    let name = |image: &str| Parts::of(image).name.to_owned();
     let (before, after) = (name(&difference.before), name(&difference.after));
     if !difference.path.ends_with("ContainerSpec.Image") || before == after {
         return difference.clone();

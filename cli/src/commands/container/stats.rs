@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use console::truncate_str;
 use futures::future::try_join_all;
 use serde::Serialize;
 use skep_client::Client;
@@ -58,7 +59,9 @@ pub(super) async fn processes(
     let top = client.containers().top(container, &options.join(" ")).await?;
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {
-        return output::raw(output::table(titles, rows).as_bytes());
+        // Like `ps`, cut long commands at the edge of a terminal.
+        let width = output::terminal_width().filter(|_| format.is_none()).unwrap_or(usize::MAX);
+        return output::table(titles, rows).lines().try_for_each(|row| output::line(truncate_str(row, width, "…")));
     }
     let named = |row: &Vec<String>| serde_json::to_value(titles.iter().zip(row).collect::<BTreeMap<_, _>>());
     output::inspect(&rows.iter().map(named).collect::<Result<Vec<_>, _>>()?, format)
