@@ -1,4 +1,4 @@
-//! Access to JSON values by path, such as `Spec.Name`. Pure. A missing value is empty, like Go's zero values.
+//! Access to JSON values by path, such as `Spec.Name`, for `skep stack` and `skep status`. Pure. A missing value is empty.
 
 use serde_json::{Map, Value};
 
@@ -16,8 +16,6 @@ pub(crate) trait At {
     fn set(&mut self, path: &str, value: Value);
     /// Changes the list. Creates it if it is missing.
     fn with_list(&mut self, path: &str, change: impl FnOnce(&mut Vec<Value>));
-    /// Changes the object. Creates it if it is missing.
-    fn with_map(&mut self, path: &str, change: impl FnOnce(&mut Map<String, Value>));
 }
 
 fn slot<'a>(value: &'a mut Value, path: &str) -> &'a mut Value {
@@ -59,16 +57,6 @@ impl At for Value {
             change(list);
         }
     }
-
-    fn with_map(&mut self, path: &str, change: impl FnOnce(&mut Map<String, Value>)) {
-        let slot = slot(self, path);
-        if !slot.is_object() {
-            *slot = Value::Object(Map::new());
-        }
-        if let Value::Object(map) = slot {
-            change(map);
-        }
-    }
 }
 
 #[cfg(test)]
@@ -83,7 +71,6 @@ mod tests {
         assert_eq!(value.list("l"), &[json!(1)]);
         value.set("p.q", json!(1));
         value.with_list("p.l", |list| list.push(json!(2)));
-        value.with_map("p.m", |map| drop(map.insert("k".to_owned(), json!(""))));
-        assert_eq!(value["p"], json!({ "q": 1, "l": [2], "m": { "k": "" } }));
+        assert_eq!(value["p"], json!({ "q": 1, "l": [2] }));
     }
 }

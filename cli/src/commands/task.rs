@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use skep_client::{Client, Filters, OrNone};
 
+use crate::ui::batch::Batch;
 use crate::ui::logs::{self, LogSource};
-use crate::ui::output::{self, error_text};
 use crate::ui::tasks::{self, PsArgs};
 
 /// Show the tasks of the swarm
@@ -45,14 +45,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 async fn inspect(client: &Client, format: Option<&str>, tasks: &[String]) -> Result<()> {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    for task in tasks {
-        match client.tasks().inspect(task).await {
-            Ok(value) => found.push(value),
-            Err(error) if error.is_not_found() => failed.push(format!("no such task: {task}")),
-            Err(error) => failed.push(error_text(&error.into())),
-        }
-    }
-    output::inspect(&found, format)?;
-    output::join_errors(failed)
+    let read = async |task: &str| {
+        client.tasks().inspect(task).await.or_none()?.with_context(|| format!("no such task: {task}"))
+    };
+    Batch::read(tasks, read).await.print(format)
 }

@@ -1,9 +1,8 @@
 //! Suggests alternatives for commands that exist only in Docker. Pure.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use skep_client::DEFAULT_HOST;
 use skep_common::Hinted;
-
-use crate::client::DEFAULT_HOST;
 
 /// Commands of Docker, and their alternatives.
 const ALTERNATIVES: [(&[&str], &str); 2] = [

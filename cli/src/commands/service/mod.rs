@@ -19,8 +19,9 @@ use clap::Subcommand;
 use skep_client::{Client, Filters, OrNone};
 use skep_model::service::{Service, Updated};
 
+use crate::ui::batch::{self, Batch};
 use crate::ui::logs::{self, LogSource};
-use crate::ui::output::{self, ListArgs, error_text, line};
+use crate::ui::output::{self, ListArgs, line};
 use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 use crate::ui::tasks::{self, PsArgs};
 pub(crate) use list::ls;
@@ -142,14 +143,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::History { service } => history::print(client, &service).await?,
         Command::Rollback { waiting, to, service } => rollback(client, waiting, to, &service).await?,
         Command::Rm { services } => {
-            let mut failed = Vec::new();
-            for service in services {
-                match client.services().remove(&service).await {
-                    Ok(()) => line(&service)?,
-                    Err(error) => failed.push(error_text(&error.into())),
-                }
-            }
-            output::join_errors(failed)?;
+            batch::remove(&services, async |name| Ok(client.services().remove(name).await.map(|()| true)?)).await?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -194,43 +188,32 @@ async fn wait(client: &Client, waiting: WaitFlags, service: &Changed, operation:
     progress::wait(client, service, output, operation).await
 }
 
-/// Reads several services. Also returns the errors for those that can't be read.
-async fn read_each<T>(
-    services: &[String],
-    read: impl AsyncFn(&str) -> skep_client::Result<T>,
-) -> (Vec<T>, Vec<String>) {
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    for service in services {
-        match read(service).await {
-            Ok(value) => found.push(value),
-            Err(error) if error.is_not_found() => failed.push(format!("no such service: {service}")),
-            Err(error) => failed.push(error_text(&error.into())),
-        }
-    }
-    (found, failed)
+/// Reads several services, with Docker's error for a missing one.
+async fn read_each<T>(services: &[String], read: impl AsyncFn(&str) -> skep_client::Result<T>) -> Batch<T> {
+    Batch::read(services, async |name| read(name).await.or_none()?.with_context(|| format!("no such service: {name}")))
+        .await
 }
 
 async fn ps(client: &Client, args: PsArgs, services: Vec<String>) -> Result<()> {
-    let (found, failed) = read_each(&services, async |name| client.services().get(name).await).await;
-    if !found.is_empty() {
+    let batch = read_each(&services, async |name| client.services().get(name).await).await;
+    if !batch.found.is_empty() {
         let filters = Filters::parse(&args.list.filters)?;
-        let filters = found.into_iter().fold(filters, |filters, service| filters.with("service", service.id));
+        let filters = batch.found.iter().fold(filters, |filters, service| filters.with("service", &service.id));
         tasks::print(client, &args, &filters).await?;
     }
-    output::join_errors(failed)
+    batch.finish()
 }
 
 async fn inspect(client: &Client, args: Inspect) -> Result<()> {
     if !args.pretty {
-        let (found, failed) = read_each(&args.services, async |name| client.services().inspect(name).await).await;
-        output::inspect(&found, args.format.as_deref())?;
-        return output::join_errors(failed);
+        let batch = read_each(&args.services, async |name| client.services().inspect(name).await).await;
+        return batch.print(args.format.as_deref());
     }
-    let (found, failed) = read_each(&args.services, async |name| client.services().get_with_defaults(name).await).await;
-    for service in &found {
+    let batch = read_each(&args.services, async |name| client.services().get_with_defaults(name).await).await;
+    for service in &batch.found {
         line(Pretty { service, networks: &networks_of(client, service).await }.to_string())?;
     }
-    output::join_errors(failed)
+    batch.finish()
 }
 
 /// Names of a service's networks. If a network was removed, its id is shown.
