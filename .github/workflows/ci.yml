@@ -56,5 +56,5 @@ jobs:
       - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl git make shellcheck
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$PWD"
-      - run: shellcheck deploy/release/install.sh deploy/release/release.sh deploy/release/p* tests/install/*.sh tests/migrate/*.sh
+      - run: shellcheck --external-sources scripts/*.sh deploy/release/*.sh deploy/release/post* deploy/release/prerm tests/install/*.sh tests/migrate/*.sh
       - run: make release PROFILE=dev

@@ -1,0 +1,213 @@
+#!/bin/sh
+# Installs what the targets of the Makefile need on Debian or Ubuntu, if it is missing. Packages need root; everything else is
+# unpacked below the build directory.
+#
+#   setup.sh build              a C compiler, two C libraries and Rust; RUSTUP=no leaves Rust to you
+#   setup.sh test               packages, target/test-kernel and target/test-clients
+#   setup.sh programs           the larger clients of `make test-programs`
+#   setup.sh release            tools for packages, and a compiler for the other architecture
+#   setup.sh packages NAME...   these Debian packages
+#   setup.sh run TOOL ARG...    runs a tool of crates.io; compiles it into target/tools if it is not on the PATH
+# shellcheck source=scripts/common.sh
+. "$(dirname "$0")/common.sh"
+
+python_sdk=7.1.0
+
+setup_build() {
+    packages ca-certificates curl gcc libc6-dev libseccomp-dev libzstd-dev make pkg-config
+    if ! has "$cargo"; then
+        install="curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none"
+        if [ "${RUSTUP:-}" = no ]; then
+            fail "Rust is missing. Install it with" "    $install" "the toolchain itself is fetched by the first build."
+        fi
+        echo "installing rustup (https://rustup.rs) for Rust; \`make RUSTUP=no ...\` leaves that to you"
+        eval "$install"
+    fi
+    wanted=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
+    found=$("$cargo" --version | cut -d ' ' -f 2)
+    if [ "$(printf '%s\n' "$wanted" "$found" | sort -V | head -n 1)" != "$wanted" ]; then
+        fail "$cargo is version $found and $wanted is needed: install rustup (https://rustup.rs), which fetches it"
+    fi
+}
+
+setup_test() {
+    set -- busybox-static bzip2 docker-registry e2fsprogs git iproute2 nftables openssh-client openssl procps strace tcpdump xz-utils
+    # Installing Debian's Docker package would remove another installed one.
+    has dockerd || set -- "$@" docker.io
+    has pip3 || set -- "$@" python3-pip
+    has npm || set -- "$@" npm
+    [ "$arch" != x86_64 ] || has qemu-system-x86_64 || set -- "$@" qemu-system-x86
+    packages "$@"
+    [ "$arch" != x86_64 ] || test_kernel
+
+    client python-sdk "$python_sdk" from_pypi "docker==$python_sdk"
+    dockerode=5.0.1
+    client dockerode "$dockerode" from_npm "dockerode@$dockerode"
+    client prometheus debian from_debian prometheus
+    client postgresql debian postgresql
+    client restic debian from_debian restic
+    client secilc debian from_debian secilc libsepol2
+    client apparmor debian from_debian apparmor
+    client openssh debian from_debian openssh-server libwrap0
+    buildx=0.13.1+ds1-3 compose=2.26.1-4
+    client buildx "$buildx" from_next_debian "docker-buildx=$buildx" "docker-compose=$compose"
+}
+
+setup_programs() {
+    ansible=12.3.0 for_python=4.15.0 for_node=10.28.0 buildx=0.34.1 traefik=3.7.1
+    client ansible "$ansible" from_pypi "ansible==$ansible" "docker==$python_sdk" jsondiff pyyaml
+    client testcontainers-python "$for_python" from_pypi "testcontainers==$for_python"
+    client testcontainers-node "$for_node" from_npm "testcontainers@$for_node"
+    client current-buildx "$buildx" from_conda docker-buildx "$buildx" .
+    client traefik "$traefik" from_conda traefik "$traefik" bin
+}
+
+setup_release() {
+    case $arch in
+        x86_64) packages binutils git jq rpm gcc-aarch64-linux-gnu libc6-dev-arm64-cross ;;
+        *) packages binutils git jq rpm gcc-x86-64-linux-gnu libc6-dev-amd64-cross ;;
+    esac
+}
+
+# Runs a tool that Debian has no package of. $1: the name of its crate and program.
+run() {
+    tool=$1
+    shift
+    case $tool in
+        cargo-about) version=0.9.3 options=--features=cli ;;
+        cargo-cyclonedx) version=0.5.10 options= ;;
+        cargo-deny) version=0.22.3 options= ;;
+        mdbook) version=0.5.2 options='--no-default-features --features=search' ;;
+        *) fail "setup.sh knows no tool $tool" ;;
+    esac
+    root=$out/tools/$tool-$version
+    program=$(command -v "$tool") || program=$root/bin/$tool
+    if [ ! -x "$program" ]; then
+        echo "compiling $tool $version; this takes some minutes, once" >&2
+        # Unoptimised, because that compiles faster. Without assertions, as its authors release it.
+        # shellcheck disable=SC2086
+        CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false \
+            "$cargo" install --quiet --locked --debug --root "$root" --target-dir "$root/build" $options "$tool@$version"
+        rm -rf "$root/build"
+    fi
+    CARGO=$cargo "$program" "$@"
+}
+
+# Installs those of the given packages that are missing, and says so first.
+packages() {
+    missing=
+    for package; do
+        dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing="$missing $package"
+    done
+    [ -n "$missing" ] || return 0
+    has apt-get || fail "this is neither Debian nor Ubuntu: install what these packages hold, then go on:$missing"
+    [ "$(id -u)" -eq 0 ] || fail "as root: apt-get install --no-install-recommends$missing"
+    echo "installing:$missing"
+    apt-get update -qq
+    # shellcheck disable=SC2086
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends $missing >/dev/null
+}
+
+# Features that the host's kernel lacks are tested with this kernel, in a virtual machine.
+test_kernel() {
+    if [ -e "$out/test-kernel" ] || ! has apt-get; then return 0; fi
+    kernel=$(apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/^ *Depends: \(linux-image-.*\)/\1/p' | head -n 1)
+    if [ -z "$kernel" ]; then
+        echo "no kernel package for virtual machines here: their tests will say UNTESTED"
+    else
+        echo "fetching a kernel for virtual machines: $kernel"
+        fill "$out/test-kernel" from_debian "$kernel"
+    fi
+}
+
+# Fetches a program that tests run unmodified. $1: its directory, $2: its version, then the command that fetches it.
+client() {
+    place=$out/test-clients/$1 version=$2
+    [ ! -e "$place/.$version" ] || return 0
+    echo "fetching $1 $version"
+    shift 2
+    fill "$place" "$@"
+    [ ! -e "$place" ] || touch "$place/.$version"
+}
+
+# Runs a command in a new directory, which gets the name $1 after a success. A failure does not end the set-up.
+fill() {
+    directory=$1
+    shift
+    rm -rf "$directory" "$directory.new"
+    mkdir -p "$directory.new"
+    if output=$(cd "$directory.new" && "$@" 2>&1); then
+        mv "$directory.new" "$directory"
+    else
+        printf '%s\n' "$output" | tail -n 5
+        echo "that failed: the tests that need it will say UNTESTED"
+        rm -rf "$directory.new"
+    fi
+}
+
+# The following functions unpack into the current directory, and install nothing. `fill` calls them in a condition, where the
+# shell ignores `set -e`, so they join their commands with &&.
+
+from_pypi() {
+    python3 -m pip install --target . "$@"
+}
+
+from_npm() {
+    npm install --prefix . --ignore-scripts --no-audit "$@"
+}
+
+# $1: a package of conda-forge and its program, $2: its version, $3: the directory for the program.
+from_conda() {
+    micromamba create -y -p "$PWD/all" -c conda-forge "$1=$2" && mkdir -p "$3" && cp "all/bin/$1" "$3" && rm -rf all
+}
+
+from_debian() {
+    with_current_lists apt_get download "$@" && unpack . ./*.deb && rm ./*.deb
+}
+
+# For packages that only Debian's next release has.
+from_next_debian() {
+    # shellcheck disable=SC2016
+    site=$(apt-get indextargets --format '$(SITE)' 'Created-By: Packages' | head -n 1)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $site trixie main" > sources.list &&
+        mkdir -p lists/partial && next_apt_get update && next_apt_get download "$@" && unpack . ./*.deb && rm -rf lists cache ./*.deb
+}
+
+# PostgreSQL with all libraries that it needs on a machine that has none.
+postgresql() {
+    debs=cache/archives
+    mkdir -p $debs/partial &&
+        with_current_lists apt_get -y -o Dir::State::status=/dev/null -o "Dir::Cache=$PWD/cache" -o Debug::NoLocking=1 \
+            install --download-only --no-install-recommends postgresql &&
+        rm -f $debs/libllvm* $debs/libperl* $debs/libz3* &&
+        unpack root $debs/lib*.deb $debs/postgresql-[0-9]*.deb $debs/postgresql-client-[0-9]*.deb $debs/tzdata*.deb $debs/zlib1g*.deb &&
+        rm -rf cache root/usr/share/doc root/usr/share/man root/usr/share/locale root/usr/include
+}
+
+# apt's own user can't write to the build directory.
+apt_get() {
+    apt-get -qq -o APT::Sandbox::User=root "$@"
+}
+
+next_apt_get() {
+    apt_get -o "Dir::Etc::sourcelist=$PWD/sources.list" -o Dir::Etc::sourceparts=/dev/null \
+        -o "Dir::State::lists=$PWD/lists" -o "Dir::Cache=$PWD/cache" "$@"
+}
+
+# Old package lists name files that the server no longer has.
+with_current_lists() {
+    "$@" || { apt-get update -qq && "$@"; }
+}
+
+# $1: a directory, then the files of Debian packages.
+unpack() {
+    into=$1
+    shift
+    for file; do dpkg-deb -x "$file" "$into" || return 1; done
+}
+
+case ${1:-} in
+    build | test | programs | release) "setup_$1" ;;
+    packages | run) "$@" ;;
+    *) fail "usage: scripts/setup.sh build | test | programs | release | packages NAME... | run TOOL ARG..." ;;
+esac
