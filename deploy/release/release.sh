@@ -7,6 +7,7 @@
 #   FORMATS   which of archive, deb and rpm
 #   RELEASES  address where the files of this release will be; written into install.sh
 #   PROGRAM   a program for this machine that is built already
+#   PARTS     `no` leaves out the bill of materials and the licences, whose tools take minutes to compile; only for tests
 #   DIST      another directory for the result
 set -eu
 cd "$(dirname "$0")/../.."
@@ -96,7 +97,8 @@ install_tree() {
     make --silent install PROGRAM="$1" GENERATOR="$generator" PREFIX="$2" DESTDIR="$3" \
         ZSHDIR="${4:-$2/share/zsh/site-functions}" >&2
     install -d "$3$2/share/doc/skep"
-    install -m 644 "$parts/THIRD-PARTY.txt" "$parts/sbom.cdx.json" LICENSE CHANGELOG.md README.md "$3$2/share/doc/skep"
+    install -m 644 LICENSE CHANGELOG.md README.md "$3$2/share/doc/skep"
+    [ -z "$parts" ] || install -m 644 "$parts/THIRD-PARTY.txt" "$parts/sbom.cdx.json" "$3$2/share/doc/skep"
     find "$3" -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
 }
 
@@ -114,7 +116,7 @@ pack_deb() {
     root=$work/deb-$1
     install_tree "$program" /usr "$root" /usr/share/zsh/vendor-completions
     gzip -n -9 "$root"/usr/share/man/man1/*.1 "$root/usr/share/doc/skep/CHANGELOG.md"
-    mv "$root/usr/share/doc/skep/THIRD-PARTY.txt" "$root/usr/share/doc/skep/copyright"
+    [ -z "$parts" ] || mv "$root/usr/share/doc/skep/THIRD-PARTY.txt" "$root/usr/share/doc/skep/copyright"
     install -d "$root/DEBIAN"
     sed -e "s/@VERSION@/$version/" -e "s/@ARCH@/$(debian_arch "$1")/" -e "s/@SIZE@/$(du -sk "$root" | cut -f 1)/" \
         deploy/release/control > "$root/DEBIAN/control"
@@ -156,11 +158,14 @@ for arch in $archs; do
         program=$(build "$arch")
     fi
     say "packing for $arch"
-    parts=$work/parts-$arch
-    rm -rf "$parts" "$work"/archive-* "$work"/deb-* "$work"/rpm*
-    mkdir "$parts"
-    "$cargo" xtask parts "$arch-unknown-linux-gnu" "$parts"
-    cp "$parts/sbom.cdx.json" "$dist/skep-$version-linux-$arch.cdx.json"
+    rm -rf "$work"/parts-* "$work"/archive-* "$work"/deb-* "$work"/rpm*
+    parts=
+    if [ "${PARTS:-}" != no ]; then
+        parts=$work/parts-$arch
+        mkdir "$parts"
+        deploy/release/parts.sh "$arch-unknown-linux-gnu" "$parts"
+        cp "$parts/sbom.cdx.json" "$dist/skep-$version-linux-$arch.cdx.json"
+    fi
     for format in $formats; do "pack_$format" "$arch"; done
 done
 sed "s|^releases=.*|releases=\${SKEP_RELEASES:-${RELEASES:-}}|" deploy/release/install.sh > "$dist/install.sh"

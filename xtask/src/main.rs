@@ -3,7 +3,6 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
-mod parts;
 mod source;
 mod steps;
 mod tidy;
@@ -19,8 +18,6 @@ usage: cargo xtask COMMAND
   fix      format, and apply what clippy can repair by itself
   tidy     rules that the compiler does not know: dependencies between crates, purity, unsafe code, module docs, paths, words
   doc      documentation of our crates, warnings as errors
-  parts TARGET DIRECTORY
-           writes the bill of materials of the program for TARGET, and the licences of its libraries
   untested FILE
            the lines that `make test` left in FILE: fails if one is not in .ci/untested.txt
 ";
@@ -32,7 +29,6 @@ fn main() -> ExitCode {
         ["fix"] => steps::fix(),
         ["tidy"] => steps::tidy(),
         ["doc"] => steps::doc(),
-        ["parts", target, directory] => parts::write(target, directory.as_ref()),
         ["untested", file] => untested::check(file.as_ref()),
         ["help" | "-h" | "--help"] | [] => {
             print!("{USAGE}");

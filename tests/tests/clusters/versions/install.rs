@@ -22,7 +22,7 @@ impl Release {
         let release = Self { directory: tempfile::Builder::new().prefix("skep-release").tempdir()? };
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut make = Command::new(checkout.join("deploy/release/release.sh"));
-        make.envs([("PROFILE", "dev"), ("ARCHS", std::env::consts::ARCH), ("FORMATS", "archive deb")]);
+        make.envs([("PROFILE", "dev"), ("ARCHS", std::env::consts::ARCH), ("FORMATS", "archive deb"), ("PARTS", "no")]);
         succeeds(make.env("PROGRAM", program("skep")?).env("DIST", release.path("dist")))?;
         for key in ["host", "user"] {
             let mut generate = Command::new("ssh-keygen");
