@@ -8,7 +8,7 @@
 //!
 //! The driver can't override base chains of other programs that drop forwarded packets, such as a FORWARD policy of
 //! DROP. On such hosts, an administrator must accept packets from and to links whose names start with the prefix, the
-//! gateway bridge, and bridges whose names users chose. README.md has the rules.
+//! gateway bridge, and bridges whose names users chose. docs/guides/networks.md has the rules.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What run.sh runs on the first machine, as root: the commands of docs/install.md and docs/swarm-backup.md.
+# What run.sh runs on the first machine, as root: the commands of install.md, upgrade.md and swarm-backup.md in docs/guides.
 set -eu
 cd /root/release
 

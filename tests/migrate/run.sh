@@ -1,5 +1,5 @@
 #!/bin/bash
-# Follows docs/from-docker-swarm.md in a lab: a Docker Swarm of three locked managers and two workers, with two stacks of web servers
+# Follows docs/guides/from-docker-swarm.md in a lab: a Docker Swarm of three locked managers and two workers, with two stacks of web servers
 # and one with PostgreSQL in a volume. A client of each stack counts its failed requests. `make test-migration` calls it.
 #
 # The stacks publish their ports in host mode, because Docker's routing mesh needs IPVS, which some kernels lack.
