@@ -1,5 +1,6 @@
-//! Parses durations and sizes in flags, labels and options.
+//! Parses durations, sizes and sets of processors in flags, labels and options.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use jiff::SignedDuration;
@@ -31,6 +32,16 @@ pub fn size(text: &str) -> Option<u64> {
     }
     let fraction: f64 = format!("0.{fraction}").parse().ok()?;
     whole.parse::<u64>().ok()?.checked_mul(unit)?.checked_add((fraction * unit as f64) as u64)
+}
+
+/// Parses a list of numbers and ranges such as `0-3,5`; `None` if it is malformed.
+pub fn cpu_set(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let (first, last) = (first.trim().parse::<u16>().ok()?, last.trim().parse::<u16>().ok()?);
+        (first <= last).then_some(first..=last)
+    };
+    text.split(',').filter(|_| !text.is_empty()).map(range).collect()
 }
 
 #[cfg(test)]

@@ -73,9 +73,9 @@ pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> 
     };
     let mut spec = cluster_settings.spec.clone();
     spec.annotations.get_or_insert_with(|| Annotations { name: "default".to_owned(), ..Annotations::default() });
-    let cluster = Cluster {
+    let mut cluster = Cluster {
         id: cluster_settings.cluster_id.clone(),
-        spec: Some(validate::cluster(with_defaults(spec)).map_err(invalid)?),
+        spec: None,
         root_ca: Some(stored),
         join_tokens: Some(tokens),
         data_path_port: or(cluster_settings.data_path_port, VXLAN_PORT),
@@ -93,6 +93,7 @@ pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> 
         unlock_key: cluster_settings.unlock_key.clone().into(),
         meta: None,
     };
+    cluster.spec = Some(validate::cluster(&cluster, with_defaults(spec)).map_err(invalid)?);
     validate::pools(&cluster).map_err(invalid)?;
     let objects = vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(first_node(cluster_settings)))];
     let mut state = State::default();
@@ -122,6 +123,7 @@ fn first_node(cluster_settings: &NewCluster) -> Node {
             annotations: Some(cluster_settings.node_annotations.clone()),
             role: Role::Manager.into(),
             availability: cluster_settings.availability.into(),
+            ..NodeSpec::default()
         }),
         description: Some(cluster_settings.description.clone()),
         status: Some(NodeStatus {

@@ -8,6 +8,7 @@ mod getters;
 pub mod id;
 pub mod image;
 mod job;
+mod labels;
 pub mod meta;
 pub mod network;
 mod placeholder;
@@ -18,7 +19,7 @@ pub mod volume;
 
 pub use certificate::DEFAULT_CERTIFICATE_LIFE_NS;
 pub use placeholder::placeholder;
-pub use port::set_host_ips;
+pub use port::{set_host_ips, set_sources};
 
 /// gRPC metadata key of a temporary error: the object is in use by objects that are being removed.
 pub const DRAINING: &str = "skep-draining";

@@ -1,9 +1,8 @@
 //! Published ports of services.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_common::host_ips;
+use skep_common::labels::{self, InvalidLabel, Labels};
 
 use crate::v1::{PortConfig, Protocol, ServiceAssignment, TaskAssignment};
 
@@ -50,15 +49,31 @@ impl TaskAssignment {
 ///
 /// # Errors
 /// A label is invalid, or applies to no port.
-pub fn set_host_ips(ports: &mut [PortConfig], labels: &BTreeMap<String, String>) -> Result<(), host_ips::Error> {
-    let named = |port: &PortConfig| host_ips::Port {
+pub fn set_host_ips(ports: &mut [PortConfig], labels: &Labels) -> Result<(), InvalidLabel> {
+    let all = labels::ports::addresses(labels, &numbers(ports))?;
+    for (port, addresses) in ports.iter_mut().zip(all) {
+        port.host_ips = addresses.0.iter().map(ToString::to_string).collect();
+    }
+    Ok(())
+}
+
+/// Sets the subnets of the allowed clients of ports from the labels of their service or container.
+///
+/// # Errors
+/// A label is invalid, or applies to no port.
+pub fn set_sources(ports: &mut [PortConfig], labels: &Labels) -> Result<(), InvalidLabel> {
+    let all = labels::ports::clients(labels, &numbers(ports))?;
+    for (port, subnets) in ports.iter_mut().zip(all) {
+        port.sources = subnets.0.iter().map(ToString::to_string).collect();
+    }
+    Ok(())
+}
+
+fn numbers(ports: &[PortConfig]) -> Vec<labels::ports::Port<'static>> {
+    let number = |port: &PortConfig| labels::ports::Port {
         published: port.published_port,
         target: port.target_port,
         protocol: port.protocol().word(),
     };
-    let all = host_ips::of_ports(labels, &ports.iter().map(named).collect::<Vec<_>>())?;
-    for (port, addresses) in ports.iter_mut().zip(all) {
-        port.host_ips = addresses.iter().map(ToString::to_string).collect();
-    }
-    Ok(())
+    ports.iter().map(number).collect()
 }

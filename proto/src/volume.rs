@@ -1,13 +1,11 @@
 //! Determines which volumes are on one node only, and which data only one container of a slot may use at a time.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+
+use skep_common::labels::{Labels, VOLUME_SHARED};
 
 use crate::v1::{ContainerSpec, Mount, MountType};
 
-/// Label of volumes that have the same content on all nodes, and of containers whose directories of the node may be written by
-/// several containers at a time. Its value is `true`.
-pub const SHARED_LABEL: &str = "skep.volume.shared";
 /// The volume driver that each node has.
 const LOCAL_DRIVER: &str = "local";
 /// Directories of a node that contain sockets, devices and settings, but no data.
@@ -40,8 +38,9 @@ impl Mount {
     }
 }
 
-fn is_shared(labels: &BTreeMap<String, String>) -> bool {
-    labels.get(SHARED_LABEL).is_some_and(|value| value != "false")
+fn is_shared(labels: &Labels) -> bool {
+    // Earlier versions accepted any value, and only `false` meant "not shared".
+    VOLUME_SHARED.parse(labels).unwrap_or(true)
 }
 
 impl ContainerSpec {
@@ -50,6 +49,11 @@ impl ContainerSpec {
     pub fn exclusive_mounts(&self) -> impl Iterator<Item = &Mount> {
         let directories = !is_shared(&self.labels);
         self.mounts.iter().filter(move |mount| mount.is_of_node() || directories && mount.is_writable_data())
+    }
+
+    /// The labels of the volumes that the mounts create.
+    pub fn volume_labels(&self) -> impl Iterator<Item = &Labels> {
+        self.mounts.iter().filter_map(|mount| Some(&mount.volume.as_ref()?.labels))
     }
 
     /// Whether the next container of the same slot has to run on the same node.
@@ -65,6 +69,8 @@ impl ContainerSpec {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::v1::{Driver, VolumeOptions};
 
@@ -85,8 +91,9 @@ mod tests {
         for (what, mount, of_node) in [
             ("named", mount("data", none(), none()), true),
             ("without a name", mount("", none(), none()), false),
-            ("marked", mount("data", map(SHARED_LABEL, "true"), none()), false),
-            ("marked as not shared", mount("data", map(SHARED_LABEL, "false"), none()), true),
+            ("marked", mount("data", map(VOLUME_SHARED.name, "true"), none()), false),
+            ("marked in an earlier version", mount("data", map(VOLUME_SHARED.name, "yes"), none()), false),
+            ("marked as not shared", mount("data", map(VOLUME_SHARED.name, "false"), none()), true),
             ("on a server", mount("data", none(), map("type", "nfs")), false),
             ("a directory", Mount { source: "/srv".into(), ..Mount::default() }, false),
         ] {
@@ -105,7 +112,7 @@ mod tests {
             ("/var/run/docker.sock", false, None, false),
         ] {
             let mount = Mount { r#type: MountType::Bind.into(), source: source.into(), read_only, ..Mount::default() };
-            let labels = label.map(|value| (SHARED_LABEL.to_owned(), value.to_owned())).into_iter().collect();
+            let labels = label.map(|value| (VOLUME_SHARED.name.to_owned(), value.to_owned())).into_iter().collect();
             let container = ContainerSpec { mounts: vec![mount], labels, ..ContainerSpec::default() };
             let found = container.exclusive_mounts().next().is_some();
             assert_eq!(found, exclusive, "{source}, read-only: {read_only}, label: {label:?}");

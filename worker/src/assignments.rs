@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use prost::Message;
+use skep_common::labels::TaskSettings;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKind, NetworkChange, TaskAssignment};
+use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKind, NetworkChange, Task, TaskAssignment};
 
 /// Kind, id, and the network for which the item was sent; empty for items that only this node gets.
 pub(crate) type Key = (AssignmentKind, String, String);
@@ -25,6 +26,8 @@ pub struct Assignments {
     /// removed.
     confirmed: bool,
     items: Items,
+    /// What the labels of their services mean for the tasks, by task id.
+    settings: OrdMap<String, TaskSettings>,
 }
 
 /// The most bytes of one change, in all its messages.
@@ -102,7 +105,7 @@ pub enum Refused {
 impl Assignments {
     /// The assignments of a node that leaves its swarm: empty, and with a generation that no change can exceed.
     pub(crate) fn after_leaving() -> Self {
-        Self { generation: u64::MAX, confirmed: true, items: Items::new() }
+        Self { generation: u64::MAX, confirmed: true, ..Self::default() }
     }
 
     /// The version of the cluster's CA for which this node has to renew its certificate. 0: it has a current one.
@@ -118,14 +121,18 @@ impl Assignments {
         if change.generation < self.generation {
             return Err(Refused::Older { offered: change.generation, held: self.generation });
         }
-        let mut items = if change.complete { Items::new() } else { self.items.clone() };
+        let Self { mut items, mut settings, .. } = if change.complete { Self::default() } else { self.clone() };
         for removed in change.remove {
+            if removed.kind() == AssignmentKind::Task {
+                settings.remove(&removed.id);
+            }
             if removed.kind() == AssignmentKind::Network {
                 remove_network(&mut items, &removed.id);
             } else {
                 items.remove(&(removed.kind(), removed.id, String::new()));
             }
         }
+        settings.extend(change.put.iter().filter_map(task_settings));
         insert(&mut items, "", change.put).ok_or(Refused::Empty(change.generation))?;
         for encoded in change.networks {
             let network = NetworkChange::decode(encoded).map_err(|_| Refused::Damaged(change.generation))?;
@@ -137,7 +144,7 @@ impl Assignments {
             }
             insert(&mut items, &network.network_id, network.put).ok_or(Refused::Empty(change.generation))?;
         }
-        Ok(Self { generation: change.generation, confirmed: true, items })
+        Ok(Self { generation: change.generation, confirmed: true, items, settings })
     }
 
     /// Marks assignments as loaded from disk: they may lack the newest changes.
@@ -188,6 +195,11 @@ impl Assignments {
         })
     }
 
+    /// The settings of an assigned task that its service gives as labels.
+    pub(crate) fn settings(&self, task: &Task) -> Option<&TaskSettings> {
+        self.settings.get(&task.id)
+    }
+
     /// All items by key.
     pub(crate) fn items(&self) -> &Items {
         &self.items
@@ -212,6 +224,12 @@ fn insert(items: &mut Items, network: &str, put: Vec<Assignment>) -> Option<()> 
         items.insert((kind, id, network.to_owned()), Arc::new(item));
     }
     Some(())
+}
+
+/// The id and the settings of the task that an item assigns.
+fn task_settings(item: &Assignment) -> Option<(String, TaskSettings)> {
+    let Some(Kind::Task(assigned)) = &item.kind else { return None };
+    Some((assigned.task.as_ref()?.id.clone(), TaskSettings::read(&assigned.service_labels)))
 }
 
 /// Removes a network with all its items.
@@ -259,7 +277,7 @@ mod tests {
     #[test]
     fn stored_assignments_cover_known_tasks_only() -> Result<(), Refused> {
         let task = |id: &str| {
-            let task = skep_proto::v1::Task { id: id.into(), ..Default::default() };
+            let task = Task { id: id.into(), ..Default::default() };
             Assignment {
                 kind: Some(Kind::Task(skep_proto::v1::TaskAssignment { task: Some(task), ..Default::default() })),
             }

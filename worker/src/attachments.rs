@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
-use skep_common::callers;
+use skep_common::labels;
 use skep_engine::{Engine, Error, SwarmAddresses, SwarmNetworks};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
@@ -59,8 +59,6 @@ impl SwarmNetworks for Managers {
         container: &LocalContainer,
         attachment: &SwarmAttachment,
     ) -> BoxFuture<'a, Result<String, Error>> {
-        let labels = container.spec.iter().flat_map(|spec| &spec.labels);
-        let labels = labels.filter(|(label, _)| callers::is_label(label));
         let request = AttachContainerRequest {
             service_id: attachment.service_id.clone(),
             container_id: container.id.clone(),
@@ -68,7 +66,7 @@ impl SwarmNetworks for Managers {
             aliases: attachment.aliases.clone(),
             address: attachment.wanted_address.clone(),
             ipv6_address: attachment.wanted_ipv6_address.clone(),
-            labels: labels.map(|(label, value)| (label.clone(), value.clone())).collect(),
+            labels: container.spec.as_ref().map(|spec| labels::of_attachment(&spec.labels)).unwrap_or_default(),
         };
         let wants_ipv6 = !request.ipv6_address.is_empty();
         Box::pin(async move {

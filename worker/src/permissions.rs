@@ -1,18 +1,27 @@
-//! Labels with which services request permissions that the Engine API's service specification doesn't have. Pure.
+//! Applies the settings of a service's containers, and checks that the node allows those that give permissions over it. Pure.
 //!
 //! Only the node's own settings can allow permissions over the node, never an image.
 
-use skep_common::units;
+use skep_common::labels::{self, ContainerSettings, CpuSet, InvalidLabel, Namespace, Size};
 use skep_proto::v1::{ContainerSpec, Device};
+
+/// Why a container can't get its settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("this node does not allow services {label}: add {:?} to its setting allow-services", .permission.name())]
+    NotAllowed { label: &'static str, permission: Permission },
+    #[error("label {0}")]
+    Invalid(#[from] InvalidLabel),
+}
 
 /// A permission that a node can allow to services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Permission {
-    /// `skep.privileged=true`
+    /// Privileged containers.
     Privileged,
-    /// `skep.devices=/dev/fuse,/dev/net/tun:/dev/net/tun:rw,nvidia.com/gpu=all`
+    /// Devices of the node.
     Devices,
-    /// `skep.pid=host`, `skep.ipc=host`
+    /// The PID and IPC namespaces of the node.
     Namespaces,
 }
 
@@ -23,63 +32,51 @@ impl Permission {
         ("devices", Permission::Devices),
         ("namespaces", Permission::Namespaces),
     ];
+
+    fn name(self) -> &'static str {
+        Self::ALL.iter().find(|(_, known)| *known == self).map_or("", |(name, _)| name)
+    }
 }
 
-/// Applies the labels of a container. Returns an error if the node doesn't allow a permission.
-pub(crate) fn apply(spec: &mut ContainerSpec, allowed: &[Permission]) -> Result<(), String> {
-    let allow = |right: Permission, label: &str| {
-        let name = Permission::ALL.iter().find(|(_, known)| *known == right).map_or("", |(name, _)| *name);
-        let refused =
-            || format!("this node does not allow services {label}: add {name:?} to its setting allow-services");
-        allowed.contains(&right).then_some(()).ok_or_else(refused)
+/// Sets the fields of a container that its service gives as labels.
+pub(crate) fn apply(spec: &mut ContainerSpec, allowed: &[Permission]) -> Result<(), Error> {
+    let require = |permission, label| {
+        if allowed.contains(&permission) { Ok(()) } else { Err(Error::NotAllowed { label, permission }) }
     };
-    for (label, value) in spec.labels.clone() {
-        let invalid = || format!("label {label}={value} can't be read");
-        match label.as_str() {
-            "skep.privileged" if value == "true" => {
-                allow(Permission::Privileged, &label)?;
-                spec.privileged = true;
-            }
-            "skep.devices" => {
-                allow(Permission::Devices, &label)?;
-                spec.devices = value.split(',').map(device).collect::<Option<_>>().ok_or_else(invalid)?;
-            }
-            "skep.pid" | "skep.ipc" if value == "host" => {
-                allow(Permission::Namespaces, &label)?;
-                let mode = if label == "skep.pid" { &mut spec.pid_mode } else { &mut spec.ipc_mode };
-                *mode = value;
-            }
-            "skep.shm-size" => {
-                let size = units::size(&value).and_then(|size| i64::try_from(size).ok());
-                spec.shm_size_bytes = size.ok_or_else(invalid)?;
-            }
-            "skep.cpuset-cpus" => spec.fine_limits.get_or_insert_default().cpuset_cpus = value,
-            "skep.cpu-shares" => {
-                let shares = value.parse().map_err(|_| invalid())?;
-                spec.fine_limits.get_or_insert_default().cpu_shares = shares;
-            }
-            "skep.privileged" | "skep.pid" | "skep.ipc" => return Err(invalid()),
-            _ => {}
+    let ContainerSettings { privileged, devices, pid, ipc, shm_size, cpuset_cpus, cpu_shares } =
+        ContainerSettings::parse(&spec.labels)?;
+    if let Some(devices) = devices {
+        require(Permission::Devices, labels::DEVICES.name)?;
+        let device = |labels::Device { source, target, access }| Device { source, target, access };
+        spec.devices = devices.into_iter().map(device).collect();
+    }
+    for (namespace, label, mode) in [(ipc, labels::IPC, &mut spec.ipc_mode), (pid, labels::PID, &mut spec.pid_mode)] {
+        if namespace == Some(Namespace::Host) {
+            require(Permission::Namespaces, label.name)?;
+            *mode = Namespace::Host.to_string();
         }
     }
-    Ok(())
-}
-
-/// Parses `/dev/fuse[:/dev/other[:rwm]]`, or the name of a CDI device: `nvidia.com/gpu=0`.
-fn device(text: &str) -> Option<Device> {
-    if !text.starts_with('/') && text.contains('=') {
-        return Some(Device { source: text.to_owned(), ..Device::default() });
+    if privileged {
+        require(Permission::Privileged, labels::PRIVILEGED.name)?;
+        spec.privileged = true;
     }
-    let mut parts = text.split(':').map(str::to_owned);
-    let source = parts.next().filter(|source| source.starts_with('/'))?;
-    Some(Device { source, target: parts.next().unwrap_or_default(), access: parts.next().unwrap_or_default() })
+    if let Some(Size(bytes)) = shm_size {
+        spec.shm_size_bytes = bytes;
+    }
+    if let Some(CpuSet(cpus)) = cpuset_cpus {
+        spec.fine_limits.get_or_insert_default().cpuset_cpus = cpus;
+    }
+    if let Some(shares) = cpu_shares {
+        spec.fine_limits.get_or_insert_default().cpu_shares = shares;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn applied(label: &str, value: &str, allowed: &[Permission]) -> Result<ContainerSpec, String> {
+    fn applied(label: &str, value: &str, allowed: &[Permission]) -> Result<ContainerSpec, Error> {
         let labels = [(label.to_owned(), value.to_owned())].into();
         let mut spec = ContainerSpec { labels, ..ContainerSpec::default() };
         apply(&mut spec, allowed).map(|()| ContainerSpec { labels: Default::default(), ..spec })
@@ -95,7 +92,7 @@ mod tests {
             ("skep.pid", "host", Permission::Namespaces, ContainerSpec { pid_mode: "host".into(), ..spec() }),
         ] {
             assert_eq!(applied(label, value, &[right]), Ok(expected), "{label}");
-            let refused = applied(label, value, &[]);
+            let refused = applied(label, value, &[]).map_err(|error| error.to_string());
             assert!(refused.is_err_and(|why| why.contains("allow-services") && why.contains(label)), "{label}");
         }
         assert_eq!(applied("skep.shm-size", "1m", &[]), Ok(ContainerSpec { shm_size_bytes: 1 << 20, ..spec() }));

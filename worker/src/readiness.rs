@@ -1,12 +1,10 @@
 //! The addresses at which a task must accept connections before it counts as ready. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
-use skep_common::readiness::{self, TIMEOUT_LABEL};
 use skep_proto::network::shown;
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentKind, PortConfig, Protocol, PublishMode, Task, TaskAssignment};
+use skep_proto::v1::{AssignmentKind, PortConfig, Protocol, PublishMode, Task};
 
 use crate::assignments::Assignments;
 
@@ -32,13 +30,6 @@ pub(crate) fn targets(assignments: &Assignments, task: &Task, bound_ports: &[Por
     // on all addresses, so localhost is checked.
     let own = task.host_ports.iter().chain(bound_ports).map(|port| (IpAddr::V4(Ipv4Addr::LOCALHOST), port));
     meshed.chain(own).filter_map(|(address, port)| Some(SocketAddr::new(address, tcp_target(port)?))).collect()
-}
-
-/// How long balancers wait for the task to accept connections; `None`: they don't wait.
-pub(crate) fn within(task: &TaskAssignment) -> Option<Duration> {
-    let label = task.service_labels.get(TIMEOUT_LABEL).map(String::as_str);
-    // Managers refuse invalid labels.
-    readiness::timeout(label).ok().flatten()
 }
 
 fn tcp_target(port: &PortConfig) -> Option<u16> {

@@ -1,10 +1,11 @@
-//! Published ports in the specification of a service. Their addresses become labels, see [`host_ips`].
+//! Published ports in the specification of a service. Their addresses become labels, see [`ALLOW_ON`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use skep_common::host_ips::{self, Port};
+use skep_common::labels::ALLOW_ON;
+use skep_common::labels::ports::Port;
 
 /// A port that a service is to publish.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +35,7 @@ pub fn replace_ports(spec: &mut Value, remove: impl Fn(&Value) -> bool, add: Vec
     }
     if let Some(given) = spec.get_mut("Labels").and_then(Value::as_object_mut) {
         let used: BTreeSet<String> = ports.iter().flat_map(labels).collect();
-        for label in removed.iter().flat_map(labels).filter(|label| label != host_ips::LABEL && !used.contains(label)) {
+        for label in removed.iter().flat_map(labels).filter(|label| label != ALLOW_ON.name && !used.contains(label)) {
             given.remove(&label);
         }
     }

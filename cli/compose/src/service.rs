@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use skep_common::host_ips;
+use skep_common::labels::{self, DEVICES, IPC, PID, PRIVILEGED};
 
 use crate::env_file::{self, Syntax};
 use crate::error::{Error, Result};
@@ -167,13 +167,13 @@ impl Context<'_> {
     fn container_labels(&self, fields: &mut Fields<'_>) -> Result<Value> {
         let mut labels = self.labels(fields)?;
         if fields.flag("privileged")? == Some(true) {
-            labels["skep.privileged"] = json!("true");
+            labels[PRIVILEGED.name] = json!("true");
         }
         let devices = fields.texts("devices")?;
         if !devices.is_empty() {
-            labels["skep.devices"] = json!(devices.join(","));
+            labels[DEVICES.name] = json!(devices.join(","));
         }
-        for (key, label) in [("pid", "skep.pid"), ("ipc", "skep.ipc")] {
+        for (key, label) in [("pid", PID.name), ("ipc", IPC.name)] {
             if let Some(mode) = fields.text(key)? {
                 labels[label] = json!(mode);
             }
@@ -532,7 +532,7 @@ fn ports(fields: &mut Fields<'_>) -> Result<Vec<NewPort>> {
             "Protocol": port.text("protocol")?.unwrap_or_else(|| "tcp".to_owned()),
             "PublishMode": port.text("mode")?.unwrap_or_else(|| "ingress".to_owned()),
         });
-        let address = port.text("host_ip")?.filter(|text| !text.is_empty()).map(|text| host_ips::address(&text));
+        let address = port.text("host_ip")?.filter(|text| !text.is_empty()).map(|text| labels::ports::address(&text));
         let address = address.transpose().map_err(|error| port.error("host_ip", error.to_string()))?;
         // These keys only document the port.
         for key in ["name", "app_protocol"] {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_common::{host_ips, units};
+use skep_common::{labels, units};
 use skep_image::reference::Parts;
 use skep_model::docker::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
@@ -38,7 +38,7 @@ pub(crate) enum Error {
     #[error("invalid protocol {protocol:?} in {text:?}: give tcp, udp or sctp")]
     Protocol { protocol: String, text: String },
     #[error(transparent)]
-    Address(#[from] host_ips::Error),
+    Address(#[from] labels::Invalid),
     #[error("in {text:?}: {error}")]
     In { text: String, error: Box<Error> },
     #[error("{option} in {text:?} needs a value")]
@@ -207,7 +207,7 @@ pub(crate) fn publish(text: &str) -> Result<Vec<ServicePort>> {
     let within = |error: Error| Error::In { text: text.to_owned(), error: Box::new(error) };
     let mut parts = ports.rsplitn(3, ':');
     let (target, published) = (parts.next().unwrap_or_default(), parts.next());
-    let address = parts.next().map(host_ips::address).transpose().map_err(|error| within(error.into()))?;
+    let address = parts.next().map(labels::ports::address).transpose().map_err(|error| within(error.into()))?;
     let entry = |(published, target): (u16, u16)| {
         let config = EndpointPortConfig {
             name: None,
@@ -244,7 +244,7 @@ fn publish_long(text: &str) -> Result<ServicePort> {
             ("target", value) => config.target_port = Some(port(value)?.into()),
             ("protocol", _) => config.protocol = option.choice()?,
             ("mode", _) => config.publish_mode = option.choice()?,
-            ("host_ip" | "host-ip", value) => address = Some(host_ips::address(value)?),
+            ("host_ip" | "host-ip", value) => address = Some(labels::ports::address(value)?),
             _ => return Err(option.unknown("published, target, protocol, mode or host_ip")),
         }
     }

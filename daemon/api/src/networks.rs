@@ -11,6 +11,7 @@ use bollard_stubs::models::{NetworkConnectRequest, NetworkCreateRequest, Network
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 use skep_common::Hinted;
+use skep_common::labels;
 use skep_engine::{Engine, Error};
 use skep_proto::v1;
 
@@ -290,6 +291,8 @@ async fn create(
         return Err(ApiError::not_found(format!("plugin {ipam:?} not found: Skep allocates addresses itself")));
     }
     if let Some(network) = bridge_in(&body)? {
+        labels::check(labels::Object::Network, &network.labels, &[])
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
         // Only a manager knows the networks of the swarm.
         if let Some(control) = swarm.cluster.control() {
             let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;

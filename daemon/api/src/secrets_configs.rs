@@ -6,7 +6,7 @@ use axum::{Json, Router};
 use bollard_stubs::models;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skep_common::versions::VERSION_OF_LABEL;
+use skep_common::labels::VERSION_OF;
 use skep_proto::v1;
 
 use super::convert::secret as convert;
@@ -21,8 +21,7 @@ const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 fn matches_filters(id: &str, annotations: Option<&v1::Annotations>, filters: &Filters) -> bool {
     let annotations = annotations.cloned().unwrap_or_default();
     // Former versions are listed only if the client filters by their label.
-    (filters.get("label").iter().any(|label| label.starts_with(VERSION_OF_LABEL))
-        || !annotations.labels.contains_key(VERSION_OF_LABEL))
+    (filters.get("label").iter().any(|label| label.starts_with(VERSION_OF.name)) || !annotations.is_former_version())
         && filters.prefix("id", id)
         && filters.prefix("name", &annotations.name)
         && filters.exact("names", &annotations.name)

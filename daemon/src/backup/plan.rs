@@ -221,6 +221,7 @@ fn first_node(own: &NewManager, former: NodeSpec) -> Node {
             annotations: Some(former.annotations.unwrap_or_default()),
             role: Role::Manager.into(),
             availability: availability.into(),
+            ..former
         }),
         description: Some(own.description.clone()),
         status: Some(NodeStatus {

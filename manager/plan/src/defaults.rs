@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use skep_common::units;
 use skep_proto::v1::{Cluster, FailureAction, RestartPolicy, Service, UpdateConfig, UpdateOrder};
 use skep_state::State;
 
@@ -11,10 +10,6 @@ pub(crate) const SECOND: i64 = 1_000_000_000;
 const HISTORY: u32 = 5;
 /// Period of a node's heartbeat.
 const HEARTBEAT: i64 = SECOND;
-/// How long a node may be disconnected before its tasks are replaced.
-const DISCONNECTED: i64 = 60 * SECOND;
-/// Label of the cluster that sets this timeout.
-pub(crate) const DISCONNECTED_LABEL: &str = "skep.node.disconnected";
 /// Delay before an ended task is replaced.
 const RESTART_DELAY: i64 = 5 * SECOND;
 /// Monitoring period of updated tasks.
@@ -40,10 +35,7 @@ pub(crate) fn heartbeat_ns(state: &State) -> i64 {
 }
 
 pub(crate) fn disconnected_ns(state: &State) -> i64 {
-    let cluster = cluster(state);
-    let labels = &cluster.spec().annotations().labels;
-    let given = labels.get(DISCONNECTED_LABEL).and_then(|text| units::duration(text));
-    given.map_or(DISCONNECTED, skep_proto::time::duration_ns)
+    skep_proto::time::duration_ns(cluster(state).spec().disconnected_timeout())
 }
 
 pub(crate) fn data_path_port(state: &State) -> u32 {

@@ -30,7 +30,7 @@ pub fn counts_as_running(task: &Task) -> bool {
 /// The progress of a service. Tasks that an update has to replace do not count.
 pub fn of(state: &State, service: &Service) -> ServiceProgress {
     let mut progress = current(state, service);
-    if runs::is_scheduled(service) {
+    if state.settings(service).schedule.is_some() {
         progress = of_runs(service, progress);
     }
     progress.revision = if service.failed_revision == 0 { service.revision } else { service.failed_revision };

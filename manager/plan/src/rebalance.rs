@@ -1,12 +1,12 @@
 //! Spreads the tasks of a service over the nodes again, after nodes joined or came back: when a user asks for it, or by itself if the
-//! service has the label `skep.rebalance=auto`.
+//! service has the setting [`Rebalance::Auto`].
 //!
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have moved.
 
 use std::sync::Arc;
 
-use skep_common::schedule_labels::REBALANCE;
-use skep_proto::v1::{NodeState, Service, ServiceSpec, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
+use skep_common::labels::Rebalance;
+use skep_proto::v1::{NodeState, Service, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
 use skep_state::State;
 
 use crate::defaults::{self, SECOND};
@@ -19,21 +19,6 @@ use crate::schedule;
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
 /// comes and goes then gets no tasks.
 const NODE_STABLE_TIME: i64 = 60 * SECOND;
-
-/// Whether the service is spread again without a request.
-fn is_automatic(service: &Service) -> bool {
-    service.labels().get(REBALANCE).is_some_and(|value| value == "auto")
-}
-
-/// Checks the label of a service.
-pub(crate) fn check(service: &ServiceSpec) -> Result<(), String> {
-    match service.annotations().labels.get(REBALANCE).map(String::as_str) {
-        None | Some("off") => Ok(()),
-        Some("auto") if matches!(service.mode, None | Some(Mode::Replicated(_))) => Ok(()),
-        Some("auto") => Err(format!("{REBALANCE}=auto: only replicated services can be spread again")),
-        Some(other) => Err(format!("{REBALANCE}={other}: use auto or off")),
-    }
-}
 
 /// The tasks that should move, and where to.
 ///
@@ -76,6 +61,7 @@ pub fn moves(state: &State, service: &Service, now_ns: i64) -> Result<Vec<TaskMo
 /// Continues the moves of all services that may need some.
 pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyObjects) {
     let view = draft.state.clone();
+    let is_automatic = |service: &Service| view.settings(service).rebalance == Rebalance::Auto;
     let concerned = |service: &Service| {
         !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic(service))
     };

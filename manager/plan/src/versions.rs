@@ -2,10 +2,7 @@
 //! to it by their update policy. The former version stays as long as a task or a rollback may need it. It gets the name
 //! back if all services return to it.
 
-use skep_common::versions::VERSION_OF_LABEL;
-use skep_proto::v1::{
-    Action, Annotations, Config, ConfigSpec, Object, Secret, SecretSpec, Service, ServiceSpec, action, object,
-};
+use skep_proto::v1::{Action, Config, ConfigSpec, Object, Secret, SecretSpec, Service, ServiceSpec, action, object};
 use skep_state::State;
 
 use crate::draft::Draft;
@@ -13,12 +10,6 @@ use crate::validate::{self, Error};
 
 fn put(kind: object::Kind) -> Action {
     Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
-
-/// Names a version after its id, and keeps its name in a label.
-fn mark_former(annotations: &mut Annotations, id: &str) {
-    let name = std::mem::replace(&mut annotations.name, id.to_owned());
-    annotations.labels.insert(VERSION_OF_LABEL.to_owned(), name);
 }
 
 macro_rules! versions {
@@ -37,7 +28,7 @@ macro_rules! versions {
             except: &[String],
         ) -> Result<Vec<Action>, Error> {
             let mut former = old.clone();
-            mark_former(former.spec.get_or_insert_default().annotations.get_or_insert_default(), &old.id);
+            former.spec.get_or_insert_default().annotations.get_or_insert_default().mark_former(&old.id);
             let current = $object { id: id.to_owned(), spec: Some(spec), ..$object::default() };
             let mut actions = vec![put(object::Kind::$object(former)), put(object::Kind::$object(current))];
             let mut next = state.clone();
@@ -66,8 +57,7 @@ macro_rules! versions {
         /// service uses the current version.
         fn $restore(draft: &mut Draft<'_>, former: &$object) {
             let (view, mut restored) = (draft.state.clone(), former.clone());
-            let annotations = restored.spec.get_or_insert_default().annotations.get_or_insert_default();
-            annotations.name = annotations.labels.remove(VERSION_OF_LABEL).unwrap_or_default();
+            restored.spec.get_or_insert_default().annotations.get_or_insert_default().mark_current();
             let Some(current) = view.$references().find(|other| other.name() == restored.name()) else { return };
             let uses = |spec: &ServiceSpec, id: &str| spec.task().container().$references.iter().any(|used| used.$id == id);
             let has_returned = |service: &Service| {
@@ -77,7 +67,7 @@ macro_rules! versions {
             let is_in_use = || view.services().any(|service| uses(service.spec(), &current.id));
             if view.services().any(|service| has_returned(service)) && !is_in_use() {
                 let mut replaced = current.as_ref().clone();
-                mark_former(replaced.spec.get_or_insert_default().annotations.get_or_insert_default(), &current.id);
+                replaced.spec.get_or_insert_default().annotations.get_or_insert_default().mark_former(&current.id);
                 draft.rename(object::Kind::$object(replaced));
                 draft.rename(object::Kind::$object(restored));
             }
@@ -93,14 +83,14 @@ versions! {
 /// Removes former versions that no service and no task uses, and restores those to which services have returned.
 pub(crate) fn reap(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
-    for secret in view.secrets().filter(|secret| secret.labels().contains_key(VERSION_OF_LABEL)) {
+    for secret in view.secrets().filter(|secret| secret.spec().annotations().is_former_version()) {
         if validate::is_secret_used(&view, &secret.id) {
             restore_secret(draft, secret);
         } else {
             draft.remove_secret(&secret.id);
         }
     }
-    for config in view.configs().filter(|config| config.labels().contains_key(VERSION_OF_LABEL)) {
+    for config in view.configs().filter(|config| config.spec().annotations().is_former_version()) {
         if validate::is_config_used(&view, &config.id) {
             restore_config(draft, config);
         } else {

@@ -345,3 +345,19 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
     w.must(vec![put(object::Kind::Node(node))]);
     assert_eq!(joining(&w, "10.0.0.0/16"), Ok(()));
 }
+
+#[test]
+fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
+    let mut w = world();
+    w.create("web-id", spec("web", 1)).unwrap();
+    let service = w.state.service("web-id").unwrap().as_ref().clone();
+    let of_service: Change = |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.rebalanc", "auto")]);
+    let of_container: Change = |s| container(s).labels = map(&[("skep.privilege", "true")]);
+    for (change, nearest) in [(&of_service, "skep.rebalance;"), (&of_container, "skep.privileged;")] {
+        let update = |old: &Service| validate::service(&w.state, changed(change), Some(old)).map(drop);
+        let refused = update(&service).unwrap_err().to_string();
+        assert!(refused.contains(nearest), "{refused}");
+        update(&Service { spec: Some(changed(change)), ..service.clone() }).unwrap();
+        update(&Service { previous_spec: Some(changed(change)), ..service.clone() }).unwrap();
+    }
+}

@@ -436,7 +436,7 @@ fn nodes_and_the_cluster() {
     let cluster = |change: fn(&mut ClusterSpec)| {
         let mut spec = ClusterSpec::default();
         change(&mut spec);
-        validate::cluster(spec).is_ok()
+        validate::cluster(&w.state.cluster().unwrap(), spec).is_ok()
     };
     assert!(cluster(|_| {}));
     assert!(!cluster(|s| s.heartbeat_ns = 1));

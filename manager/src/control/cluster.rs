@@ -28,7 +28,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
         if spec.force_rotate == 0 {
             spec.force_rotate = force_rotate;
         }
-        let spec = validate::cluster(spec).map_err(errors::invalid)?;
+        let spec = validate::cluster(&next, spec).map_err(errors::invalid)?;
         for line in validate::cluster_warnings(&spec, next.spec.as_ref()) {
             tracing::warn!("{line}");
         }

@@ -69,6 +69,7 @@ impl NodeRegistry for ReplicatedRegistry {
                 annotations: Some(spec.annotations.unwrap_or_default()),
                 role: new.role.into(),
                 availability: availability.into(),
+                ..spec
             }),
             status: Some(NodeStatus {
                 state: NodeState::Unknown.into(),

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use skep_common::labels::ServiceSettings;
 use skep_proto::v1::{Config, Network, Node, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
 
 use crate::subnet::parse_address;
@@ -131,6 +132,12 @@ impl State {
 
     pub(crate) fn insert_service(&mut self, service: Arc<Service>) {
         let id = Id::from(service.id.as_str());
+        if self.services.get(&id).is_none_or(|old| old.labels() != service.labels()) {
+            let mut settings = ServiceSettings::read(service.labels());
+            // Versions without schedules accepted the label for all services.
+            settings.schedule = settings.schedule.filter(|_| service.is_job());
+            self.index.settings.insert(id.clone(), Arc::new(settings));
+        }
         if let Some(old) = self.services.insert(Arc::clone(&id), Arc::clone(&service)) {
             self.release_service(&id, &old);
             self.remove_unused_spec(&id, old.spec_version);
@@ -151,6 +158,7 @@ impl State {
 
     pub(crate) fn remove_service(&mut self, id: &str) {
         let Some((id, old)) = self.services.remove_with_key(id) else { return };
+        self.index.settings.remove(&id);
         self.release_service(&id, &old);
         self.remove_unused_spec(&id, old.spec_version);
         self.remove_unused_spec(&id, old.previous_spec_version);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use skep_common::labels::ServiceSettings;
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
@@ -82,6 +83,8 @@ pub(crate) struct Indexes {
     pub(crate) used_addresses: OrdMap<Id, u32>,
     /// Nodes that are in the managers' group.
     pub(crate) managers: OrdMap<Id, Arc<Node>>,
+    /// service -> what its labels stand for
+    pub(crate) settings: OrdMap<Id, Arc<ServiceSettings>>,
     /// The ingress network.
     pub(crate) ingress: Option<Id>,
     pub(crate) workload: Workload,
@@ -131,6 +134,11 @@ impl State {
     /// A service by id.
     pub fn service(&self, id: &str) -> Option<Arc<Service>> {
         self.services.get(id).cloned()
+    }
+
+    /// The settings of a service that are stored as labels. A service that is not in this state has the defaults.
+    pub fn settings(&self, service: &Service) -> Arc<ServiceSettings> {
+        self.index.settings.get(service.id.as_str()).cloned().unwrap_or_default()
     }
 
     /// All services by id, including those that are being removed.

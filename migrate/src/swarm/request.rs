@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use skep_common::labels::{MIGRATE_COMPLETED, MIGRATE_REPLICAS};
 use skep_model::docker::ServiceSpec;
 use skep_model::import::{ImportRequest, ImportedObject, ImportedSwarm, JoinTokens, RootCa};
 
@@ -15,10 +16,6 @@ use crate::docker::service_spec::Mode;
 use crate::docker::task_spec::Runtime;
 use crate::docker::{Annotations, Cluster, ContainerSpec, Ipam, Network, Node, Service, TaskSpec};
 
-/// Label of services that were stopped by [`Hold::All`]: their former number of replicas.
-const REPLICAS_LABEL: &str = "skep.migrate.replicas";
-/// Label of jobs that Docker has completed. They start only if the user names them.
-const COMPLETED_LABEL: &str = "skep.migrate.completed";
 /// Constraint that keeps global services from running until it is removed.
 const START_CONSTRAINT: &str = "node.labels.skep.start==yes";
 /// Label of networks that exist on each node, such as `host`.
@@ -287,11 +284,11 @@ fn service_in(
     if is_completed || hold == Hold::All {
         match &mut spec.mode {
             Some(Mode::Replicated(replicated)) => {
-                annotations.labels.insert(REPLICAS_LABEL.to_owned(), replicated.replicas.to_string());
+                MIGRATE_REPLICAS.set(&mut annotations.labels, replicated.replicas);
                 replicated.replicas = 0;
             }
             Some(Mode::ReplicatedJob(job)) => {
-                annotations.labels.insert(REPLICAS_LABEL.to_owned(), job.max_concurrent.to_string());
+                MIGRATE_REPLICAS.set(&mut annotations.labels, job.max_concurrent);
                 job.max_concurrent = 0;
             }
             Some(Mode::Global(_) | Mode::GlobalJob(_)) => {
@@ -301,7 +298,7 @@ fn service_in(
         }
     }
     if is_completed {
-        annotations.labels.insert(COMPLETED_LABEL.to_owned(), "true".to_owned());
+        MIGRATE_COMPLETED.set(&mut annotations.labels, true);
         let text = "Docker has completed this job, so it does not run again; `skep migrate --start NAME` runs it";
         notes.differs(&subject, text);
     }
@@ -359,10 +356,10 @@ fn is_completed(store: &Store, service: &Service) -> bool {
 pub fn started(spec: &ServiceSpec, is_named: bool) -> Option<ServiceSpec> {
     let mut started = spec.clone();
     let mut take_label = |name: &str| started.labels.as_mut()?.remove(name);
-    if take_label(COMPLETED_LABEL).is_some() && !is_named {
+    if take_label(MIGRATE_COMPLETED.name).is_some() && !is_named {
         return None;
     }
-    if let Some(replicas) = take_label(REPLICAS_LABEL).and_then(|text| text.parse().ok())
+    if let Some(replicas) = take_label(MIGRATE_REPLICAS.name).and_then(|text| text.parse().ok())
         && let Some(mode) = &mut started.mode
     {
         mode.replicated.iter_mut().for_each(|replicated| replicated.replicas = Some(replicas));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_common::Hinted;
+use skep_common::labels::BackupPlan;
 use skep_engine::{Engine, Error, NewVolume, Result};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -17,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use crate::command;
 use crate::history::{Histories, History, PendingCommand, Run};
 use crate::machine::Machine;
-use crate::plan::{BackupPlan, DEFAULT_ENV_FILE, parse_env};
+use crate::plan::{self, parse_env};
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, Summary, read_file};
 
 /// Maximum time between two checks of the schedules. New volumes are found within this time.
@@ -157,7 +158,7 @@ impl Backups {
         let location = location(&plan, secrets)?;
         // The directory of a disk that is not mounted looks like the place for a new repository.
         let last_good = self.history(volume).and_then(|history| history.last_good);
-        let create = save || plan.schedule.is_empty() || last_good.is_none_or(|run| run.target != plan.target);
+        let create = save || plan.schedule.is_none() || last_good.is_none_or(|run| run.target != plan.target);
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
@@ -250,7 +251,7 @@ impl Backups {
             if self.finish_interrupted(&volume.name) && is_settling {
                 pause = Duration::ZERO;
             }
-            let plan = match BackupPlan::of(&volume.labels) {
+            let plan = match BackupPlan::parse(&volume.labels) {
                 Ok(Some(plan)) => plan,
                 Ok(None) => continue,
                 Err(error) => {
@@ -262,7 +263,7 @@ impl Backups {
             };
             let last = self.history(&volume.name).and_then(|history| history.runs.last().map(|run| run.started_ns));
             let now = now_ns();
-            let Some(due) = plan.due(last.unwrap_or(volume.created_ns), now) else { continue };
+            let Some(due) = plan::due(&plan, last.unwrap_or(volume.created_ns), now) else { continue };
             if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now)) {
                 pause = pause.min(Duration::from_nanos(left));
                 continue;
@@ -441,7 +442,7 @@ impl Backups {
         if let Some(keep) = plan.keep {
             let created_ns = self.0.engine.volume(volume)?.created_ns;
             let created = rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).unwrap_or_default();
-            let removed = spawn_blocking(move || repository.keep_newest(&name, keep, &snapshot, created)).await;
+            let removed = spawn_blocking(move || repository.keep_newest(&name, keep.get(), &snapshot, created)).await;
             let removed = removed.unwrap_or_else(|error| Err(error.into()));
             errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
         }
@@ -532,7 +533,7 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     let (mut settings, source) = match secrets {
         Some(Secrets(settings)) => (settings, "the request".to_owned()),
         None => {
-            let path = if plan.env_file.is_empty() { DEFAULT_ENV_FILE } else { &plan.env_file };
+            let path = plan.env_file.as_str();
             (read_env(path).map_err(|error| Error::Invalid(format!("{path}: {error}")))?, path.to_owned())
         }
     };

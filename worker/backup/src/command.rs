@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use skep_common::labels::BackupPlan;
 use skep_engine::{ContainerInfo, Engine, Error, ExecConfig, Result};
 use skep_runtime::ExecSpec;
 use tokio::io::AsyncReadExt as _;
 
 use crate::history::PendingCommand;
-use crate::plan::BackupPlan;
 
 /// Maximum time of a command: the dump of a large database takes hours.
 const TIMEOUT: Duration = Duration::from_secs(12 * 3600);

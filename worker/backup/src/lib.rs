@@ -13,5 +13,5 @@ mod repository;
 
 pub use backups::{Backups, Choice, Restored, Secrets, Work};
 pub use history::{History, Run};
-pub use plan::{BackupPlan, DEFAULT_ENV_FILE};
+pub use plan::due;
 pub use repository::{BackupProgress, Snapshot, Summary};

@@ -22,7 +22,6 @@ pub use container::files::{FileChange, PathStat};
 pub use container::health::HEALTH_LABEL;
 pub use container::logs::ContainerLog;
 pub use container::processes::{Process, ProcessMemory};
-pub use container::processors::parse_set as parse_cpu_set;
 pub use container::state::{ContainerInfo, RunState};
 pub use container::streams::Attachment;
 pub use container::update::Update;

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use skep_common::callers;
+use skep_common::labels;
 use skep_engine::listeners::NodePort;
 use skep_net_plan::{
     Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, Overlay, Peer,
@@ -117,20 +117,19 @@ impl ConfigBuilder {
             .collect()
     }
 
-    /// Which containers may connect to this node's tasks and containers, according to the labels of their services.
+    /// Which containers may connect to this node's tasks and containers, according to the settings of their services.
     fn callers(&self, assignments: &Assignments, open: &[String]) -> BTreeMap<String, Callers> {
         let limited = assignments.tasks().filter_map(|assigned| {
-            // Managers refuse invalid labels.
-            let callers = callers::Callers::of(&assigned.service_labels).ok().flatten()?;
             let task = assigned.task.as_ref()?;
+            let callers = assignments.settings(task)?.callers.as_ref()?;
             let sandbox = container_of(assigned).or_else(|| open.contains(&task.id).then_some(task.id.as_str()))?;
-            Some((sandbox.to_owned(), self.caller_addresses(&callers, &task.service_id)))
+            Some((sandbox.to_owned(), self.caller_addresses(callers, &task.service_id)))
         });
         limited.collect()
     }
 
     /// The addresses of the services in a list of callers. A service may always connect to itself.
-    fn caller_addresses(&self, callers: &callers::Callers, own_id: &str) -> Callers {
+    fn caller_addresses(&self, callers: &labels::Callers, own_id: &str) -> Callers {
         let only = callers.is_list_of_allowed();
         let is_listed = |service: &Service| {
             let aliases = service.networks.values().flat_map(|on| &on.aliases);
@@ -521,8 +520,8 @@ mod tests {
             endpoint_of("batch", "b", true, "10.0.1.11"),
         ];
         for (label, value, only, caller_addresses) in [
-            (callers::ALLOW_LABEL, "front", true, ["10.0.1.10", "10.0.1.9"].as_slice()),
-            (callers::DENY_LABEL, "batch", false, &["10.0.1.11"]),
+            (labels::ALLOW_CALLERS.name, "front", true, ["10.0.1.10", "10.0.1.9"].as_slice()),
+            (labels::DENY_CALLERS.name, "batch", false, &["10.0.1.11"]),
         ] {
             let task = v1::Task { id: "t".into(), service_id: "db".into(), ..v1::Task::default() };
             let service_labels = BTreeMap::from([(label.to_owned(), value.to_owned())]);

@@ -102,7 +102,7 @@ fn translate(
         invalid,
         restart: restart(assigned),
         ready_at: readiness::targets(assignments, task, &assigned.bound_ports),
-        ready_within: readiness::within(assigned),
+        ready_within: assignments.settings(task).and_then(|settings| settings.readiness_timeout),
         was_started: known >= TaskState::Starting && !known.is_terminal(),
     }
 }
@@ -129,7 +129,7 @@ fn describe(
 ) -> Result<LocalContainer, String> {
     let spec = container::spec(assigned).ok_or("the task's specification has no container")?;
     let mut spec = template(spec, task, assigned, node)?;
-    permissions::apply(&mut spec, allowed)?;
+    permissions::apply(&mut spec, allowed).map_err(|error| error.to_string())?;
     let on_host = container::on_host_network(assigned);
     if on_host {
         if spec.hostname.is_empty() {

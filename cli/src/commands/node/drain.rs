@@ -8,7 +8,7 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::tasks::TaskExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_common::schedule_labels::{DRAIN, START_FIRST};
+use skep_common::labels::{DRAIN, DrainOrder};
 use skep_model::docker::{NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
 
 use super::update::change;
@@ -56,8 +56,8 @@ pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result
 /// Sets or removes the label with which the managers drain a node start-first.
 fn set_start_first(spec: &mut NodeSpec, is_set: bool) {
     let labels = spec.labels.get_or_insert_default();
-    labels.remove(DRAIN);
-    labels.extend(is_set.then(|| (DRAIN.to_owned(), START_FIRST.to_owned())));
+    labels.remove(DRAIN.name);
+    labels.extend(is_set.then(|| (DRAIN.to_string(), DrainOrder::StartFirst.to_string())));
 }
 
 async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result};
 use skep_client::Client;
-use skep_common::schedule_labels as labels;
+use skep_common::labels;
 use skep_model::docker::{
     ServiceSpec, ServiceSpecRollbackConfig, ServiceSpecUpdateConfig, TaskSpecContainerSpec, TaskSpecResources,
     TaskSpecRestartPolicy,
@@ -238,15 +238,15 @@ impl CommonFlags {
     fn labels(&self, map: &mut HashMap<String, String>) {
         let flags = &self.schedule;
         for (label, value) in [
-            (labels::SCHEDULE, &flags.schedule),
-            (labels::TIME_ZONE, &flags.time_zone),
-            (labels::OVERLAP, &flags.schedule_overlap),
-            (labels::MISSED, &flags.schedule_missed),
-            (labels::REBALANCE, &self.rebalance),
+            (labels::SCHEDULE.name, &flags.schedule),
+            (labels::TIME_ZONE.name, &flags.time_zone),
+            (labels::OVERLAP.name, &flags.schedule_overlap),
+            (labels::MISSED.name, &flags.schedule_missed),
+            (labels::REBALANCE.name, &self.rebalance),
         ] {
             let Some(value) = value else { continue };
-            if label == labels::SCHEDULE && value.is_empty() {
-                map.retain(|name, _| !name.starts_with(labels::SCHEDULE));
+            if label == labels::SCHEDULE.name && value.is_empty() {
+                map.retain(|name, _| !name.starts_with(labels::SCHEDULE.name));
             } else {
                 map.insert(label.to_owned(), value.clone());
             }

@@ -1,12 +1,10 @@
 //! Flags that several commands of `skep swarm` share.
 
 use anyhow::Result;
+use skep_common::labels::DISCONNECTED_TIMEOUT;
 use skep_model::docker::SwarmSpec;
 
 use crate::flags::parse;
-
-/// Label of the swarm with the value of `--disconnected-timeout`.
-const DISCONNECTED_LABEL: &str = "skep.node.disconnected";
 
 /// Flags for addresses and for the availability.
 #[derive(Debug, clap::Args)]
@@ -70,7 +68,7 @@ impl SettingFlags {
         }
         if let Some(time) = &self.disconnected_timeout {
             parse::duration(time)?;
-            spec.labels.get_or_insert_default().insert(DISCONNECTED_LABEL.to_owned(), time.clone());
+            spec.labels.get_or_insert_default().insert(DISCONNECTED_TIMEOUT.to_string(), time.clone());
         }
         if let Some(count) = self.max_snapshots {
             spec.raft.get_or_insert_default().keep_old_snapshots = Some(count);

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
-use skep_common::schedule_labels::TIME_ZONE;
+use skep_common::labels::TIME_ZONE;
 use skep_model::docker::{
     ServiceSpec, ServiceSpecRollbackConfigFailureActionEnum as RollbackAction,
     ServiceSpecUpdateConfigFailureActionEnum as UpdateAction, ServiceUpdateStatusStateEnum as UpdateState, TaskState,
@@ -212,7 +212,7 @@ impl<'a> Wait<'a> {
                 bail!(NotCompleted(Outcome::Replaced, Hinted::new(message, hint).to_string()));
             }
             if let Some(next_run) = progress.next_run.as_ref().filter(|_| progress.converged && progress.wanted == 0) {
-                let zone = self.service.spec.label(TIME_ZONE).unwrap_or("UTC");
+                let zone = self.service.spec.label(TIME_ZONE.name).unwrap_or("UTC");
                 let text = format!("The next run starts at {} ({zone})", human::time_in_zone(next_run, zone));
                 return print(self.bars, self.display.note(&text));
             }

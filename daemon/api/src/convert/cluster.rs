@@ -9,7 +9,7 @@ use skep_proto::v1;
 use crate::swarm::unlock_key;
 
 use super::{
-    Error, annotations, created, labels_of, lossless, map_in, name_of, signed, some_map, some_number, some_text,
+    Error, annotations, created, lossless, map_in, map_out, name_of, signed, some_map, some_number, some_text,
     unsigned, updated, version, write,
 };
 
@@ -47,6 +47,8 @@ pub fn spec_in(mut model: models::SwarmSpec) -> Result<v1::ClusterSpec, Error> {
         log_entries_for_slow_followers: raft.log_entries_for_slow_followers.unwrap_or(0),
         external_cas: ca.external_cas.unwrap_or_default().into_iter().map(external_ca_in).collect(),
         force_rotate: ca.force_rotate.unwrap_or(0),
+        // The leader sets it from its label.
+        disconnected_timeout_ns: None,
     };
     lossless::check(&given, &write(&to_model(&spec)))?;
     Ok(spec)
@@ -76,7 +78,7 @@ fn duration(field: &str, given: Option<i64>) -> Result<i64, Error> {
 fn to_model(spec: &v1::ClusterSpec) -> models::SwarmSpec {
     models::SwarmSpec {
         name: name_of(spec.annotations.as_ref()),
-        labels: labels_of(spec.annotations.as_ref()),
+        labels: Some(map_out(&spec.shown_labels())),
         orchestration: Some(models::SwarmSpecOrchestration {
             task_history_retention_limit: spec.task_history_limit.map(i64::from),
         }),

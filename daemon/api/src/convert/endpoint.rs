@@ -1,11 +1,7 @@
 //! Converts published ports and virtual addresses.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
 use bollard_stubs::models;
-use ipnet::IpNet;
-use skep_common::callers::ALLOW_FROM_LABEL as ALLOW_FROM;
+use skep_common::labels::{InvalidLabel, Labels};
 use skep_proto::v1;
 
 use super::network::{self, Networks};
@@ -21,41 +17,10 @@ pub(super) fn spec_in(model: models::EndpointSpec) -> Result<v1::EndpointSpec, E
     Ok(v1::EndpointSpec { mode: mode.into(), ports })
 }
 
-/// Maximum number of subnets for one port: the node compares each new connection with all of them.
-const MAX_SOURCES: usize = 32;
-
 /// Sets the allowed client subnets of ports from the labels.
-pub(super) fn apply_allow_from(ports: &mut [v1::PortConfig], labels: &BTreeMap<String, String>) -> Result<(), Error> {
-    let one = format!("{ALLOW_FROM}.");
-    for (label, ranges) in labels {
-        let port = match label.strip_prefix(&one) {
-            None if label == ALLOW_FROM => None,
-            None => continue,
-            Some(port) => Some(port),
-        };
-        let wrong = |why: String| Error::value(&format!("Labels.{label}"), why);
-        let mut sources = Vec::new();
-        for range in ranges.split(',').map(str::trim) {
-            let range = range.parse::<IpNet>().or_else(|_| range.parse::<IpAddr>().map(IpNet::from));
-            let range = range
-                .map_err(|_| wrong(format!("invalid value {ranges:?}: use subnets, such as 10.0.0.0/8,fd00::/8")))?;
-            sources.push(range.trunc().to_string());
-        }
-        if sources.len() > MAX_SOURCES {
-            return Err(wrong(format!("more than {MAX_SOURCES} subnets")));
-        }
-        let chosen = |config: &&mut v1::PortConfig| port.is_none_or(|port| config.published_port.to_string() == port);
-        let mut found = false;
-        for config in ports.iter_mut().filter(chosen) {
-            // The label for a single port takes precedence: it sorts after the general one.
-            config.sources.clone_from(&sources);
-            found = true;
-        }
-        if !found {
-            return Err(wrong("this port is not published".to_owned()));
-        }
-    }
-    Ok(())
+pub(super) fn apply_allow_from(ports: &mut [v1::PortConfig], labels: &Labels) -> Result<(), Error> {
+    let refusal = |InvalidLabel { name, reason, .. }| Error::value(&format!("Labels.{name}"), reason.to_string());
+    skep_proto::set_sources(ports, labels).map_err(refusal)
 }
 
 pub(super) fn spec_out(spec: &v1::EndpointSpec) -> models::EndpointSpec {

@@ -2,7 +2,7 @@
 
 use bollard_stubs::models;
 use serde_json::{Value, json};
-use skep_common::schedule_labels::{SCHEDULE, TIME_ZONE};
+use skep_common::labels::{SCHEDULE, TIME_ZONE};
 use skep_proto::v1;
 
 use crate::protocol::clock::rfc3339;
@@ -35,10 +35,9 @@ pub fn out(service: &v1::Service) -> Value {
             "Count": run.count,
         })
     });
-    let label = |name: &str| service.labels().get(name);
     let next_ns = if skep_plan::orchestrate::runs::is_paused(service) { 0 } else { service.runs().next_ns };
     json!({
-        "Schedule": label(SCHEDULE), "TimeZone": label(TIME_ZONE).map_or("UTC", String::as_str),
+        "Schedule": SCHEDULE.text(service.labels()), "TimeZone": TIME_ZONE.read(service.labels()).to_string(),
         "NextRun": time(next_ns), "Runs": runs.collect::<Vec<_>>(),
     })
 }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use bollard_stubs::models;
+use skep_common::Mac;
 use skep_common::container::selinux_option;
-use skep_common::{Mac, callers, host_ips};
+use skep_common::labels::{self, Labels, Object};
 use skep_proto::v1::{
     self, LocalAttachment, LocalContainer, LocalNetworkMode, LocalRestartCondition, LocalRestartPolicy, PortConfig,
     PublishMode,
@@ -63,7 +64,7 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     let exposed: BTreeSet<&String> = exposed.iter().collect();
     let exposed_ports = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
     let labels = map_in(body.labels.clone());
-    check_access_labels(&labels, host.network_mode.as_deref())?;
+    check_labels(&labels, host.network_mode.as_deref())?;
     super::endpoint::apply_allow_from(&mut ports, &labels)?;
     let container = LocalContainer {
         name: name.trim_start_matches('/').to_owned(),
@@ -93,6 +94,10 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     if container.auto_remove && container.restart.is_some_and(|policy| policy.condition() != LocalRestartCondition::No)
     {
         return Err(Error::value("HostConfig.AutoRemove", "can't create 'AutoRemove' container with restart policy"));
+    }
+    for of_volume in container.spec.iter().flat_map(v1::ContainerSpec::volume_labels) {
+        let checked = labels::check(Object::Volume, of_volume, &[]);
+        checked.map_err(|error| Error::value("HostConfig.Mounts.VolumeOptions.Labels", error.to_string()))?;
     }
     unused(&body, host)?;
     Ok(container)
@@ -465,14 +470,14 @@ pub(crate) fn attachment(network: String, settings: models::EndpointSettings) ->
     })
 }
 
-/// Refuses labels that are meant to limit the access to a container, where they would have no effect.
-fn check_access_labels(labels: &BTreeMap<String, String>, network_mode: Option<&str>) -> Result<(), Error> {
-    callers::Callers::of(labels).map_err(|why| Error::value("Labels", why))?;
-    if let Some(label) = labels.keys().find(|label| host_ips::is_label(label)) {
+/// Refuses labels that are unknown or invalid, and those that would not limit the access to a container as they are meant to.
+fn check_labels(labels: &Labels, network_mode: Option<&str>) -> Result<(), Error> {
+    if let Some(label) = labels.keys().find(|label| labels::ports::is_address_label(label)) {
         let why = format!("label {label} is for services: give the address with the port, as in -p 127.0.0.1:80:80");
         return Err(Error::value("Labels", why));
     }
-    match labels.keys().find(|label| network_mode == Some("host") && callers::limits_access(label)) {
+    labels::check(Object::Container, labels, &[]).map_err(|error| Error::value("Labels", error.to_string()))?;
+    match labels.keys().find(|label| network_mode == Some("host") && labels::limits_access(label)) {
         Some(label) => {
             Err(Error::value("Labels", format!("label {label} has no effect on the network host: remove it")))
         }

@@ -6,9 +6,7 @@ use bollard_stubs::models;
 use serde_json::Value;
 use skep_proto::v1;
 
-use super::{
-    Error, annotations, cluster, created, labels_of, lossless, map_out, name_of, some_text, updated, version, write,
-};
+use super::{Error, annotations, cluster, created, lossless, map_out, name_of, some_text, updated, version, write};
 
 /// Converts a node's spec.
 ///
@@ -34,6 +32,8 @@ pub fn spec_in(model: models::NodeSpec) -> Result<v1::NodeSpec, Error> {
         annotations: annotations(model.name, model.labels),
         role: role.into(),
         availability: availability.into(),
+        // The leader sets it from its label.
+        drain_start_first: false,
     };
     lossless::check(&given, &write(&spec_model(&spec)))?;
     Ok(spec)
@@ -42,7 +42,7 @@ pub fn spec_in(model: models::NodeSpec) -> Result<v1::NodeSpec, Error> {
 fn spec_model(spec: &v1::NodeSpec) -> models::NodeSpec {
     models::NodeSpec {
         name: name_of(spec.annotations.as_ref()).filter(|n| !n.is_empty()),
-        labels: labels_of(spec.annotations.as_ref()),
+        labels: Some(map_out(&spec.shown_labels())),
         role: Some(match spec.role() {
             v1::Role::Worker => models::NodeSpecRoleEnum::WORKER,
             v1::Role::Manager => models::NodeSpecRoleEnum::MANAGER,

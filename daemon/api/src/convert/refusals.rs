@@ -192,7 +192,7 @@ pub(super) fn limits(host: &HostConfig) -> Result<(), Error> {
     for (kind, set) in [("cpus", &host.cpuset_cpus), ("mems", &host.cpuset_mems)] {
         let set = set.as_deref().unwrap_or_default();
         refuse_if(
-            skep_engine::parse_cpu_set(set).is_none(),
+            skep_common::units::cpu_set(set).is_none(),
             format!("Invalid value {set} for cpuset {kind}: invalid format: {set}"),
         )?;
     }

@@ -18,7 +18,7 @@ use crate::protocol::warning::with_warning;
 use crate::{ApiError, ApiVersion};
 
 /// Label in lists: the host name of the container's node.
-pub(super) const NODE_LABEL: &str = "skep.node";
+pub(super) const NODE_LABEL: &str = skep_common::labels::NODE.name;
 
 /// The most characters of a node's error in the warning of a list.
 const MAX_ERROR_CHARS: usize = 300;

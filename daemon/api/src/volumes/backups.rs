@@ -3,6 +3,7 @@
 //! A backup or restore answers with lines of JSON: the progress every second, and at the end the result or an error.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -15,7 +16,8 @@ use futures::stream;
 use http::{StatusCode, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_backup::{BackupPlan, BackupProgress, Backups, Choice, Run, Secrets, Snapshot, Summary, Work};
+use skep_backup::{BackupProgress, Backups, Choice, Run, Secrets, Snapshot, Summary, Work};
+use skep_common::labels::{self, BackupPlan, Timetable};
 use skep_engine::{Engine, Error};
 use skep_proto::v1::LocalVolume;
 
@@ -60,23 +62,29 @@ struct BackupRequest {
 impl BackupRequest {
     fn plan(&self, engine: &Engine, volume: &str) -> Result<BackupPlan, ApiError> {
         if self.target.is_empty() {
-            let plan = BackupPlan::of(&engine.volume(volume)?.labels).map_err(ApiError::bad_request)?;
+            let plan = BackupPlan::parse(&engine.volume(volume)?.labels)
+                .map_err(|error| ApiError::bad_request(error.to_string()))?;
             let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
             return plan.ok_or_else(|| ApiError::bad_request(missing));
         }
-        let plan = BackupPlan {
+        let keep = |count| NonZeroUsize::new(count).ok_or_else(|| ApiError::bad_request("keep at least one snapshot"));
+        let zone = parse("time zone", &self.time_zone)?.unwrap_or_else(|| labels::BACKUP_TIME_ZONE.default_value());
+        Ok(BackupPlan {
             target: self.target.clone(),
-            keep: self.keep,
+            keep: self.keep.map(keep).transpose()?,
             before: self.before.clone(),
             after: self.after.clone(),
             container: self.container.clone(),
-            env_file: self.env_file.clone(),
-            schedule: self.schedule.clone(),
-            time_zone: self.time_zone.clone(),
-        };
-        plan.check().map_err(ApiError::bad_request)?;
-        Ok(plan)
+            env_file: parse("file", &self.env_file)?.unwrap_or_else(|| labels::BACKUP_ENV_FILE.default_value()),
+            schedule: parse("schedule", &self.schedule)?.map(|cron| Timetable { cron, zone }),
+        })
     }
+}
+
+/// Parses a member of a request like the value of its label. `None`: it is empty.
+fn parse<T: labels::Value>(what: &str, text: &str) -> Result<Option<T>, ApiError> {
+    let parsed = (!text.is_empty()).then(|| T::parse(text)).transpose();
+    parsed.map_err(|reason| ApiError::bad_request(format!("{what} {text:?}: {reason}")))
 }
 
 /// Refuses a request for another node, which only managers can pass on.
@@ -190,17 +198,17 @@ fn run_out(run: &Run) -> Value {
 /// The `Status` of a volume that is backed up; `None`: it never was, and has no schedule.
 pub(crate) fn status(backups: &Backups, volume: &LocalVolume) -> Option<Value> {
     let history = backups.history(&volume.name);
-    let plan = BackupPlan::of(&volume.labels);
+    let plan = BackupPlan::parse(&volume.labels);
     if history.is_none() && plan == Ok(None) {
         return None;
     }
     let history = history.unwrap_or_default();
     let since = history.runs.last().map_or(volume.created_ns, |run| run.started_ns);
-    let next = plan.as_ref().ok().and_then(|plan| plan.as_ref()?.due(since, clock::now_ns()));
+    let next = plan.as_ref().ok().and_then(|plan| skep_backup::due(plan.as_ref()?, since, clock::now_ns()));
     Some(json!({ "Backup": {
         "LastGood": history.last_good.as_ref().map(run_out),
         "Next": next.map(clock::rfc3339),
-        "Error": plan.err(),
+        "Error": plan.err().map(|error| error.to_string()),
         "Runs": history.runs.iter().map(run_out).collect::<Vec<_>>(),
     } }))
 }

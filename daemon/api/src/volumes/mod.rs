@@ -11,7 +11,8 @@ use axum::{Json, Router};
 use bollard_stubs::models::VolumeCreateRequest;
 use http::StatusCode;
 use serde_json::{Value, json};
-use skep_backup::{BackupPlan, Backups};
+use skep_backup::Backups;
+use skep_common::labels::{self, Object};
 use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
 use skep_proto::v1::LocalVolume;
 
@@ -108,7 +109,10 @@ async fn create(
         options: map_in(body.driver_opts),
         labels: map_in(body.labels),
     };
-    BackupPlan::of(&volume.labels).map_err(ApiError::bad_request)?;
+    // A request for a volume that exists succeeds, and stacks repeat it in each deployment.
+    let stored = engine.volume(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
+    let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
+    checked.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
     Ok((StatusCode::CREATED, Json(describe(&volume))))
 }

@@ -113,8 +113,8 @@ impl Changes<'_> {
         let Some(id) = new.or(old).map(|s| s.id.as_str()) else { return };
         let reached = [old, new].into_iter().flatten().flat_map(|s| &s.endpoint().virtual_ips);
         for network in reached.map(|v| v.network_id.as_str()).collect::<BTreeSet<_>>() {
-            let item = |s: Option<&Service>| s.and_then(|s| network::service(s, network));
-            self.item(network, AssignmentKind::Service, id, item(old), item(new));
+            let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
+            self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
         // Assignments of tasks include the name and the labels of the service.
         if old.map(|s| s.spec().annotations()) != new.map(|s| s.spec().annotations()) {

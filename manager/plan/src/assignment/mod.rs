@@ -12,7 +12,7 @@ mod node;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_common::host_ips;
+use skep_common::labels::ports;
 use skep_proto::v1::{
     Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
     TaskSpec, TaskState, assignment::Kind,
@@ -123,7 +123,7 @@ fn task_assignment(state: &State, task: &Task, spec: Option<&TaskSpec>) -> TaskA
 /// labels that limit callers if one with a similar name is unknown to it.
 fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.labels().clone();
-    labels.retain(|label, _| !host_ips::is_label(label));
+    labels.retain(|label, _| !ports::is_address_label(label));
     labels
 }
 

@@ -2,7 +2,7 @@
 
 use prost::Message;
 use prost::bytes::Bytes;
-use skep_common::{callers, template};
+use skep_common::template;
 use skep_proto::v1::{
     Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
@@ -18,7 +18,7 @@ const PART_SIZE: usize = 1 << 20;
 /// All assignments of a network. The network itself comes first. Empty if the network does not exist.
 pub fn items(state: &State, network_id: &str) -> Vec<Assignment> {
     let Some(found) = state.network(network_id) else { return Vec::new() };
-    let services = state.services().filter_map(|s| service(s, network_id));
+    let services = state.services().filter_map(|s| service(state, s, network_id));
     // All nodes and running tasks on the network own an address there.
     let holders = state.addresses_of(network_id).filter_map(|(_, owner)| match owner {
         Owner::Node(id) => peer(state.node(id)?.as_ref(), network_id),
@@ -92,7 +92,7 @@ pub(super) fn data_path_address(node: &Node) -> &str {
 }
 
 /// The assignment for a service, if it is on the network.
-pub(super) fn service(service: &Service, network_id: &str) -> Option<Kind> {
+pub(super) fn service(state: &State, service: &Service, network_id: &str) -> Option<Kind> {
     let endpoint = service.endpoint();
     let virtual_ip = endpoint.virtual_ips.iter().find(|v| v.network_id == network_id)?;
 
@@ -108,7 +108,7 @@ pub(super) fn service(service: &Service, network_id: &str) -> Option<Kind> {
         ports,
         bound_ports,
         aliases: attached.map(|n| n.aliases.clone()).unwrap_or_default(),
-        groups: callers::groups(service.labels()).unwrap_or_default().into_iter().collect(),
+        groups: state.settings(service).groups.iter().cloned().collect(),
     }))
 }
 

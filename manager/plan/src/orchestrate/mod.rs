@@ -16,7 +16,6 @@ pub mod update;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_common::schedule_labels::{DRAIN, START_FIRST};
 use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState, UpdateState, service_spec};
 use skep_state::State;
 
@@ -111,8 +110,8 @@ pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, (number, node): &
 /// only.
 fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, ids: &mut Ids<'_>) -> bool {
     let class = class_of(service);
-    if runs::is_scheduled(service) {
-        runs::reconcile(draft, view, service, &class, ids);
+    if let Some(schedule) = &view.settings(service).schedule {
+        runs::reconcile(draft, view, service, schedule, &class, ids);
         return false;
     }
     if service.runs.is_some() {
@@ -199,7 +198,7 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
 fn drains_start_first(node: &Node, service: &Service) -> bool {
     let container = service.spec().task().container();
     node.spec().availability() == Availability::Drain
-        && node.spec().annotations().labels.get(DRAIN).is_some_and(|order| order == START_FIRST)
+        && node.spec().drains_start_first()
         && !service.is_job()
         && service.attached_container().is_none()
         && !container.stays_on_node()

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_common::schedule_labels::SCHEDULE;
+use skep_common::labels::{Overlap, Schedule};
 use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
@@ -15,7 +15,7 @@ use crate::defaults::SECOND;
 use crate::draft::Draft;
 use crate::drain::stop;
 use crate::nodes::is_lost;
-use crate::orchestrate::cron::{self, Overlap, Schedule};
+use crate::orchestrate::cron;
 use crate::orchestrate::job;
 use crate::orchestrate::slots::{self, Ids, SlotKey, SlotState, Slots};
 use crate::orchestrate::{is_suitable, leave_unsuitable_nodes, reconcile_nodes, update_state};
@@ -30,11 +30,6 @@ const MAX_MESSAGE: usize = 300;
 const MAX_RESTARTS: u64 = 5;
 /// A decision that is this far in the future was made with a wrong clock.
 const WRONG_CLOCK: i64 = 3600 * SECOND;
-
-/// Whether the service is a job with a schedule.
-pub fn is_scheduled(service: &Service) -> bool {
-    service.is_job() && service.labels().contains_key(SCHEDULE)
-}
 
 /// Whether the job is scaled to 0, so that no run starts.
 pub fn is_paused(service: &Service) -> bool {
@@ -55,12 +50,17 @@ struct RunInput {
 }
 
 /// Continues the runs of a service, and starts those that are due.
-pub(crate) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>, class: &Class, ids: &mut Ids<'_>) {
-    if let Some(runs) = service.runs.as_ref().filter(|runs| is_idle(view, service, runs, draft.now_ns)) {
+pub(crate) fn reconcile(
+    draft: &mut Draft<'_>,
+    view: &State,
+    service: &Arc<Service>,
+    schedule: &Schedule,
+    class: &Class,
+    ids: &mut Ids<'_>,
+) {
+    if let Some(runs) = service.runs.as_ref().filter(|runs| is_idle(view, service, schedule, runs, draft.now_ns)) {
         return draft.wake_at(runs.next_ns);
     }
-    // The labels were validated.
-    let Ok(Some(schedule)) = Schedule::of(service.labels()) else { return };
     let tasks: Vec<&Arc<Task>> = view.tasks_of_service(&service.id).collect();
     let mut runs = service.runs.clone().unwrap_or_else(|| first(service, &tasks));
     let running: BTreeSet<u64> = runs.running().map(|run| run.number).collect();
@@ -97,18 +97,18 @@ pub(crate) fn reconcile(draft: &mut Draft<'_>, view: &State, service: &Arc<Servi
         revision: service.revision,
         paused: is_paused(service),
     };
-    decide(&mut runs, &schedule, request);
+    decide(&mut runs, schedule, request);
     draft.wake_at(runs.next_ns);
     put(draft, service, Some(runs));
 }
 
 /// Whether there is nothing to do before the next run is due.
-fn is_idle(view: &State, service: &Service, runs: &JobRuns, now_ns: i64) -> bool {
+fn is_idle(view: &State, service: &Service, schedule: &Schedule, runs: &JobRuns, now_ns: i64) -> bool {
     runs.next_ns > now_ns
         && runs.decided_ns <= now_ns.saturating_add(WRONG_CLOCK)
         && runs.requested == service.spec().task().force_update
         && runs.running().next().is_none()
-        && cron::text(service.labels()).as_ref() == Some(&runs.schedule)
+        && runs.schedule == schedule.text
         && view.tasks_of_service(&service.id).all(|task| task.observed().is_terminal())
 }
 
@@ -187,21 +187,21 @@ fn decide(runs: &mut JobRuns, schedule: &Schedule, request: RunInput) {
     if runs.schedule != schedule.text || runs.decided_ns > now_ns.saturating_add(WRONG_CLOCK) {
         let since_ns = if runs.schedule == schedule.text { now_ns } else { request.changed_ns };
         runs.schedule.clone_from(&schedule.text);
-        (runs.next_ns, runs.decided_ns) = (schedule.next(since_ns).unwrap_or(0), now_ns);
+        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, since_ns).unwrap_or(0), now_ns);
     }
     if runs.requested != request.forced {
         runs.requested = request.forced;
         start(runs, schedule.overlap, 0, request);
     }
     if runs.next_ns != 0 && runs.next_ns <= now_ns {
-        let due = schedule.due(runs.next_ns, now_ns);
+        let due = cron::due(schedule, runs.next_ns, now_ns);
         if let Some(due_ns) = due.missed.filter(|_| !request.paused) {
             leave_out(runs, JobRunState::Missed, due_ns, "there was no leader at that time", request);
         }
         if let Some(due_ns) = due.run {
             start(runs, schedule.overlap, due_ns, request);
         }
-        (runs.next_ns, runs.decided_ns) = (schedule.next(now_ns).unwrap_or(0), now_ns);
+        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, now_ns).unwrap_or(0), now_ns);
     }
     let mut ended = 0;
     runs.runs.retain(|run| {
@@ -266,14 +266,15 @@ fn leave_out(runs: &mut JobRuns, state: JobRunState, due_ns: i64, why: &str, req
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use skep_common::labels::{OVERLAP, SCHEDULE};
+
     use super::*;
 
     const MINUTE: i64 = 60 * SECOND;
 
     fn schedule(overlap: &str) -> Schedule {
-        let labels = [(SCHEDULE, "* * * * *"), (skep_common::schedule_labels::OVERLAP, overlap)];
-        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        Schedule::of(&labels.into()).unwrap().unwrap()
+        let labels = [(SCHEDULE.name, "* * * * *"), (OVERLAP.name, overlap)];
+        Schedule::read(&labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into()).unwrap()
     }
 
     fn request(now_ns: i64, forced: u64) -> RunInput {

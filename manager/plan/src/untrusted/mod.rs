@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 
 use prost::Message;
-use skep_common::{callers, text};
+use skep_common::{labels, text};
 use skep_proto::id;
 use skep_proto::v1::{
     AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, IssueCertificateRequest,
@@ -213,7 +213,7 @@ impl Untrusted for AttachContainerRequest {
     /// The aliases, the addresses and the values of labels are validated later, like those of a service.
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         at_most(self.encoded_len(), MAX_ATTACHMENT_BYTES, "bytes of names and labels for a container on a network")?;
-        let Self { service_id, container_id, network, aliases, address, ipv6_address, mut labels } = self;
+        let Self { service_id, container_id, network, aliases, address, ipv6_address, labels } = self;
         let state = source.state;
         at_most(state.attachments_of_node(source.node_id).count() + 1, MAX_ATTACHMENTS, "attachments to networks")?;
         // An id has precedence over a name, and lists show its start: a chosen id could attract the commands for a service.
@@ -228,7 +228,7 @@ impl Untrusted for AttachContainerRequest {
             return Err(Error::Invalid("container id: it has 64 hexadecimal digits"));
         }
         // Other labels would make the attachment a part of a stack, or give it a schedule.
-        labels.retain(|label, _| callers::is_label(label));
+        let labels = labels::of_attachment(&labels);
         let network = text::line(&network, MAX_NAME_CHARS);
         Ok(Checked(Self { service_id, container_id, network, aliases, address, ipv6_address, labels }))
     }

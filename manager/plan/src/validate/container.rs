@@ -8,7 +8,7 @@ use skep_common::template;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
-use super::{Error, MAX_DURATION, check_label_names, files, host, invalid};
+use super::{Error, MAX_DURATION, files, host, invalid};
 
 /// Maximum size of an argument or environment variable in the kernel, including the terminating NUL.
 const ARGUMENT: usize = 128 << 10;
@@ -27,7 +27,6 @@ pub(super) fn check(state: &State, container: &mut ContainerSpec) -> Result<(), 
     if image.is_empty() || image.contains(char::is_whitespace) {
         return Err(invalid(field("Image"), "an image reference without spaces is required"));
     }
-    check_label_names(&field("Labels"), &container.labels)?;
     check_program(container)?;
     check_env(&container.env)?;
     check_accounts(container)?;

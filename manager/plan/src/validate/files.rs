@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use skep_common::container::{MAX_FILES, is_mount_target, normalize};
-use skep_common::versions::VERSION_OF_LABEL;
 use skep_proto::v1::{ConfigReference, ContainerSpec, FileTarget, Mount, MountType, ObjectKind, SecretReference};
 use skep_state::State;
 
@@ -167,10 +166,7 @@ impl Reference for SecretReference {
 
     fn find(state: &State, reference: &str) -> Option<(String, String)> {
         let secret = state.find_secret(reference).ok()?;
-        Some((
-            secret.id.clone(),
-            secret.labels().get(VERSION_OF_LABEL).map_or(secret.name(), String::as_str).to_owned(),
-        ))
+        Some((secret.id.clone(), secret.spec().annotations().name_of_versions().to_owned()))
     }
 }
 
@@ -185,10 +181,7 @@ impl Reference for ConfigReference {
 
     fn find(state: &State, reference: &str) -> Option<(String, String)> {
         let config = state.find_config(reference).ok()?;
-        Some((
-            config.id.clone(),
-            config.labels().get(VERSION_OF_LABEL).map_or(config.name(), String::as_str).to_owned(),
-        ))
+        Some((config.id.clone(), config.spec().annotations().name_of_versions().to_owned()))
     }
 }
 

@@ -7,6 +7,7 @@
 mod container;
 mod files;
 mod host;
+mod labels;
 mod limits;
 mod network;
 mod ports;
@@ -14,11 +15,11 @@ mod service;
 mod valid;
 mod warnings;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use skep_common::{Hinted, Subnet, units};
+use skep_common::labels::Object;
+use skep_common::{Hinted, Subnet};
 use skep_proto::v1::{
     Annotations, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
     Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
@@ -26,7 +27,7 @@ use skep_proto::v1::{
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
 
-use crate::defaults::{DISCONNECTED_LABEL, SECOND};
+use crate::defaults::SECOND;
 pub use network::{default_ingress, joining, network, network_removal, only_overlay};
 pub use ports::manager_address;
 pub use service::service;
@@ -48,6 +49,8 @@ const MAX_PREFIX_LENGTH: u32 = 29;
 const MAX_DURATION: i64 = 366 * 24 * 3600 * SECOND;
 /// Minimum lifetime of a certificate.
 const MIN_CERTIFICATE_EXPIRY: i64 = 3600 * SECOND;
+/// The wire version from which managers store the order of a drain and the timeout for disconnected nodes as fields.
+const LABEL_FIELDS_VERSION: u32 = 2;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -141,32 +144,18 @@ fn check_name(field: &str, name: &str, max_length: usize, inner: &str) -> Result
 }
 
 fn annotations(spec: Option<&Annotations>) -> Result<&Annotations, Error> {
-    let annotations = spec.ok_or_else(|| invalid("Name", "a name is required"))?;
-    check_labels("Labels", annotations)?;
-    Ok(annotations)
-}
-
-fn check_labels(field: &str, annotations: &Annotations) -> Result<(), Error> {
-    check_label_names(field, &annotations.labels)
-}
-
-fn check_label_names(field: &str, labels: &BTreeMap<String, String>) -> Result<(), Error> {
-    if labels.keys().any(|name| name.trim().is_empty()) {
-        return Err(invalid(field, "a label has an empty name: write it as NAME=VALUE"));
-    }
-    match labels.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
-        Some((name, _)) => Err(invalid(field, format!("label `{}` has a NUL in it", name.replace('\0', "\\0")))),
-        None => Ok(()),
-    }
+    spec.ok_or_else(|| invalid("Name", "a name is required"))
 }
 
 /// Validates a change of a node's specification. The last manager can't be demoted.
-pub fn node(state: &State, node: &Node, spec: NodeSpec) -> Result<NodeSpec, Error> {
-    if let Some(annotations) = &spec.annotations {
-        check_labels("Labels", annotations)?;
-        if !annotations.name.is_empty() {
-            check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
-        }
+pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, Error> {
+    let Annotations { name, labels } = spec.annotations();
+    labels::check(Object::Node, labels, &[&node.spec().annotations().labels])?;
+    if !name.is_empty() {
+        check_name("Name", name, MAX_NAME, "-_.")?;
+    }
+    if state.cluster().is_some_and(|cluster| cluster.wire_version >= LABEL_FIELDS_VERSION) {
+        spec.move_labels_to_fields();
     }
     let manager = |n: &Node| n.spec().role() == Role::Manager;
     let others = state.nodes().filter(|n| n.id != node.id && manager(n)).count();
@@ -179,17 +168,15 @@ pub fn node(state: &State, node: &Node, spec: NodeSpec) -> Result<NodeSpec, Erro
     Ok(spec)
 }
 
-/// Validates the cluster's settings.
-pub fn cluster(spec: ClusterSpec) -> Result<ClusterSpec, Error> {
-    if let Some(annotations) = &spec.annotations {
-        check_labels("Labels", annotations)?;
-        if !matches!(annotations.name.as_str(), "" | "default") {
-            return Err(invalid("Name", "a swarm's name is `default` and can't be changed"));
-        }
-        if let Some(text) = annotations.labels.get(DISCONNECTED_LABEL).filter(|text| units::duration(text).is_none()) {
-            let why = format!("{DISCONNECTED_LABEL}: {text:?} is not a duration; write one like 90s or 5m");
-            return Err(invalid("Labels", why));
-        }
+/// Validates new settings for a cluster.
+pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, Error> {
+    let Annotations { name, labels } = spec.annotations();
+    labels::check(Object::Swarm, labels, &[&cluster.spec().annotations().labels])?;
+    if !matches!(name.as_str(), "" | "default") {
+        return Err(invalid("Name", "a swarm's name is `default` and can't be changed"));
+    }
+    if cluster.wire_version >= LABEL_FIELDS_VERSION {
+        spec.move_labels_to_fields();
     }
     if spec.heartbeat_ns < 0 || (spec.heartbeat_ns > 0 && spec.heartbeat_ns < SECOND / 10) {
         return Err(invalid("Dispatcher.HeartbeatPeriod", "the shortest heartbeat period is 100 ms"));
@@ -265,6 +252,7 @@ macro_rules! secrets_and_configs {
             #[doc = concat!("Validates a new ", $word, ".")]
             pub fn $create(state: &State, spec: $spec) -> Result<$spec, Error> {
                 let annotations = annotations(spec.annotations.as_ref())?;
+                labels::check(Object::$kind, &annotations.labels, &[])?;
                 check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
                 check_size($word, spec.data.len(), $limit)?;
                 if spec.data.is_empty() && $word == "secret" {
@@ -281,6 +269,7 @@ macro_rules! secrets_and_configs {
             #[doc = concat!("Validates a change of a ", $word, "'s labels or data. See [`crate::versions`] for changed data.")]
             pub fn $update(old: &$kind, mut spec: $spec) -> Result<$spec, Error> {
                 let name = annotations(spec.annotations.as_ref())?.name.clone();
+                labels::check(Object::$kind, &spec.annotations().labels, &[old.labels()])?;
                 let stored = old.spec();
                 if old.name() != name {
                     return Err(invalid("Name", ONLY_LABELS));

@@ -4,12 +4,13 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
+use skep_common::labels::Object;
 use skep_common::{Hinted, Ipv6Range, Subnet};
 use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service, TaskState};
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
 
-use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, check_upgraded, invalid, users};
+use super::{Error, MAX_NAME, User, annotations, check_name, check_unused, check_upgraded, invalid, labels, users};
 use crate::allocate::{self, is_mesh};
 
 /// Names of networks that exist on each node.
@@ -46,6 +47,7 @@ pub fn default_ingress() -> NetworkSpec {
 /// Validates a new network and chooses its fixed properties.
 pub fn network(state: &State, mut spec: NetworkSpec, id: &str) -> Result<Network, Error> {
     let name = annotations(spec.annotations.as_ref())?.name.clone();
+    labels::check(Object::Network, &spec.annotations().labels, &[])?;
     check_name("Name", &name, MAX_NAME, "-_.")?;
     if only_overlay(&name).is_some() {
         return Err(invalid(

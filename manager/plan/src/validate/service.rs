@@ -1,8 +1,7 @@
 //! Validates the specification of a service.
 
 use prost::Message;
-use skep_common::schedule_labels::SCHEDULE;
-use skep_common::{Hinted, callers, log_driver, readiness, units};
+use skep_common::{log_driver, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::v1::{
     Driver, EndpointSpec, FailureAction, ObjectKind, Placement, PublishMode, Replicated, RestartCondition, Service,
@@ -11,13 +10,11 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::{
-    Error, MAX_DURATION, MAX_SERVICE_NAME, Valid, annotations, check_name, container, described, invalid, limits,
-    network, ports,
+    Error, MAX_DURATION, MAX_SERVICE_NAME, Valid, annotations, check_name, container, described, invalid, labels,
+    limits, network, ports,
 };
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
-use crate::orchestrate::cron::Schedule;
-use crate::rebalance;
 
 /// Maximum number of replicas of a service.
 const MAX_REPLICAS: u64 = 1_000_000;
@@ -28,18 +25,8 @@ const MAX_SPEC_SIZE: usize = 300 * 1024;
 
 /// Validates and completes a specification. `old`: the service to update; `None` for a new one.
 pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> Result<Valid<ServiceSpec>, Error> {
-    let named = annotations(spec.annotations.as_ref())?;
-    let name = named.name.clone();
-    readiness::timeout(named.labels.get(readiness::TIMEOUT_LABEL).map(String::as_str))
-        .map_err(|why| invalid("Labels", why))?;
-    callers::Callers::of(&named.labels).and(callers::groups(&named.labels)).map_err(|why| invalid("Labels", why))?;
-    rebalance::check(&spec).map_err(|why| invalid("Labels", why))?;
-    if Schedule::of(&named.labels).map_err(|why| invalid("Labels", why))?.is_some() && !spec.is_job() {
-        return Err(invalid(
-            "Labels",
-            format!("{SCHEDULE}: only jobs have a schedule: use the mode replicated-job or global-job"),
-        ));
-    }
+    let name = annotations(spec.annotations.as_ref())?.name.clone();
+    labels::check_service(&spec, old)?;
     check_name("Name", &name, MAX_SERVICE_NAME, "-_")?;
     if spec.encoded_len() > MAX_SPEC_SIZE {
         let why = format!(
@@ -85,7 +72,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
     }
     let on_host = spec.task().networks.iter().any(|n| is_host(&n.target));
     container::check_node_parameters(spec.task().container(), on_host)?;
-    check_access_labels(&spec, on_host)?;
+    labels::check_callers(&spec, on_host)?;
     let (labels, old_ports) =
         (spec.annotations().labels.clone(), old.map(|old| old.spec().endpoint().ports.as_slice()));
     let new_ports = spec.endpoint.as_mut().map(|endpoint| endpoint.ports.as_mut_slice()).unwrap_or_default();
@@ -95,26 +82,6 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         check_host_ports(state, endpoint, spec.task())?;
     }
     Ok(Valid(spec))
-}
-
-/// Refuses labels that are meant to limit the access to a service, where they would have no effect.
-fn check_access_labels(spec: &ServiceSpec, on_host: bool) -> Result<(), Error> {
-    let labels = &spec.annotations().labels;
-    let mut of_container = spec.task().container().labels.iter();
-    let is_misplaced =
-        |(label, value): &(&String, &String)| callers::limits_access(label) && labels.get(*label) != Some(*value);
-    if let Some((label, _)) = of_container.find(is_misplaced) {
-        let why = format!("label {label} has no effect on the containers of a service");
-        let hint = "give it to the service: with --label, or below deploy.labels in a stack file";
-        return Err(invalid("TaskTemplate.ContainerSpec.Labels", Hinted::new(why, hint)));
-    }
-    match [callers::ALLOW_LABEL, callers::DENY_LABEL].into_iter().find(|label| on_host && labels.contains_key(*label)) {
-        Some(label) => {
-            let why = format!("label {label} has no effect on the network host");
-            Err(invalid("Labels", Hinted::new(why, "use an overlay network, or remove the label")))
-        }
-        None => Ok(()),
-    }
 }
 
 /// Refuses a new constraint with a host name that several nodes have: the tasks and their secrets could get to the wrong machine.

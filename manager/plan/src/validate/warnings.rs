@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use skep_common::labels::VOLUME_SHARED;
 use skep_common::log_driver;
 use skep_proto::network::{ENCRYPTED, MTU};
 use skep_proto::v1::{MountType, NetworkSpec, ServiceSpec, UpdateOrder};
-use skep_proto::volume::SHARED_LABEL;
 
 use super::Valid;
 use crate::constraint::{Constraint, is_spread};
@@ -58,7 +58,7 @@ pub fn warnings(spec: &Valid<ServiceSpec>) -> Vec<String> {
         lines.extend(start_first.map(|(field, _)| {
             format!(
                 "{field}.Order: start-first without effect: two tasks must not write to {kind} {}; if they may, give {owner} \
-                 the label {SHARED_LABEL}=true",
+                 the label {VOLUME_SHARED}=true",
                 mount.source
             )
         }));

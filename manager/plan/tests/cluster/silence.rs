@@ -95,8 +95,8 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         let mut cluster = w.state.cluster().unwrap().as_ref().clone();
         let labels = [("skep.node.disconnected".to_owned(), label.to_owned())].into();
         let annotations = Some(Annotations { labels, ..Annotations::default() });
-        let spec = ClusterSpec { annotations, ..cluster.spec.unwrap() };
-        cluster.spec = Some(skep_plan::validate::cluster(spec.clone()).unwrap());
+        let spec = ClusterSpec { annotations, ..cluster.spec().clone() };
+        cluster.spec = Some(skep_plan::validate::cluster(&cluster, spec.clone()).unwrap());
         w.must(vec![world::put(object::Kind::Cluster(cluster))]);
         cut_off(&mut w, "node0", PortAnswer::Refused);
         for _ in 0..seconds {
@@ -105,7 +105,8 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         assert_eq!(status(&w, "node0").state(), state, "{label}");
         let mut wrong = spec;
         wrong.annotations.as_mut().unwrap().labels.insert("skep.node.disconnected".into(), "soon".into());
-        assert!(skep_plan::validate::cluster(wrong).unwrap_err().to_string().contains("\"soon\" is not a duration"));
+        let refused = skep_plan::validate::cluster(&w.state.cluster().unwrap(), wrong);
+        assert!(refused.unwrap_err().to_string().contains("\"soon\" is not a duration"));
     }
 }
 

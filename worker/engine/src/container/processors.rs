@@ -2,23 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use skep_common::units;
 use skep_proto::v1::FineLimits;
 
 use crate::error::{Error, Result};
 
 /// Where the kernel lists processors and memory nodes. Kernels without NUMA support lack the second file.
 const ONLINE: [&str; 2] = ["/sys/devices/system/cpu/online", "/sys/devices/system/node/online"];
-
-/// Parses a list of numbers and ranges such as `0-3,5`; `None` if it is malformed.
-pub fn parse_set(text: &str) -> Option<BTreeSet<u16>> {
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (first.trim().parse::<u16>().ok()?, last.trim().parse::<u16>().ok()?);
-        (first <= last).then_some(first..=last)
-    };
-    let ranges: Option<Vec<_>> = text.split(',').filter(|_| !text.is_empty()).map(range).collect();
-    Some(ranges?.into_iter().flatten().collect())
-}
 
 /// Refuses more processor time than the node has.
 pub(super) fn check_share(nano_cpus: i64) -> Result<()> {
@@ -37,7 +27,8 @@ pub(super) fn check_sets(wanted: &FineLimits) -> Result<()> {
 }
 
 fn check_set(what: &str, wanted: &str, available: &str) -> Result<()> {
-    match (parse_set(wanted), parse_set(available)) {
+    let parse = |text| Some(units::cpu_set(text)?.into_iter().flatten().collect::<BTreeSet<_>>());
+    match (parse(wanted), parse(available)) {
         (Some(wanted), Some(available)) if wanted.is_subset(&available) => Ok(()),
         _ => Err(Error::Invalid(format!(
             "Requested {what} are not available - requested {wanted}, available: {available}"

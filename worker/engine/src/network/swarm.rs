@@ -3,7 +3,7 @@
 
 use std::pin::Pin;
 
-use skep_common::callers;
+use skep_common::labels::Callers;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 
 use crate::container::state::ContainerEntry;
@@ -45,9 +45,8 @@ impl Engine {
     /// network.
     pub(crate) fn find_networks(&self, record: &mut LocalContainer) -> Result<()> {
         self.sort_networks(record)?;
-        let limits = |label: &&String| [callers::ALLOW_LABEL, callers::DENY_LABEL].contains(&label.as_str());
-        let mut labels = record.spec.iter().flat_map(|spec| spec.labels.keys());
-        match labels.find(limits) {
+        let callers = record.spec.as_ref().and_then(|spec| Callers::read(&spec.labels));
+        match callers.map(|callers| callers.label()) {
             Some(label) if record.swarm_networks.is_empty() => Err(Error::Invalid(format!(
                 "the label {label} has no effect on networks of a single node: use an attachable overlay network, or leave \
                  it out"

@@ -1,0 +1,133 @@
+//! When and how a volume is backed up.
+
+use std::num::NonZeroUsize;
+
+use super::{
+    BACKUP_AFTER, BACKUP_BEFORE, BACKUP_CONTAINER, BACKUP_ENV_FILE, BACKUP_KEEP, BACKUP_SCHEDULE, BACKUP_TARGET,
+    BACKUP_TIME_ZONE, Error, Labels, Object, Timetable, check,
+};
+
+/// The beginning of the names of all labels about backups.
+const PREFIX: &str = "skep.backup.";
+
+/// How a volume is backed up.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupPlan {
+    /// The directory or `s3://` address of the repository.
+    pub target: String,
+    /// How many snapshots are kept; `None`: all.
+    pub keep: Option<NonZeroUsize>,
+    /// The command that runs in a container before the volume is read; may be empty.
+    pub before: String,
+    /// The command that runs in a container after the volume was read; may be empty.
+    pub after: String,
+    /// The container or service in which the commands run; empty: the only one that uses the volume.
+    pub container: String,
+    /// The node's file with the repository's password and the credentials for its bucket.
+    pub env_file: String,
+    /// When backups start; `None`: only on request.
+    pub schedule: Option<Timetable>,
+}
+
+impl Default for BackupPlan {
+    fn default() -> Self {
+        Self {
+            target: String::new(),
+            keep: None,
+            before: String::new(),
+            after: String::new(),
+            container: String::new(),
+            env_file: BACKUP_ENV_FILE.default_value(),
+            schedule: None,
+        }
+    }
+}
+
+impl BackupPlan {
+    /// Parses the labels of a volume. `None`: it has none about backups. An empty value counts as no label.
+    ///
+    /// # Errors
+    /// A label about backups is unknown or invalid. Defaults would hide that backups are not made as the user expects.
+    pub fn parse(labels: &Labels) -> Result<Option<Self>, Error> {
+        let own = labels.iter().filter(|(name, value)| name.starts_with(PREFIX) && !value.is_empty());
+        let own: Labels = own.map(|(name, value)| (name.clone(), value.clone())).collect();
+        check(Object::Volume, &own, &[])?;
+        let Some(target) = BACKUP_TARGET.parse(&own)? else { return Ok(None) };
+        let zone = BACKUP_TIME_ZONE.parse(&own)?;
+        Ok(Some(Self {
+            target,
+            keep: BACKUP_KEEP.parse(&own)?,
+            before: BACKUP_BEFORE.parse(&own)?.unwrap_or_default(),
+            after: BACKUP_AFTER.parse(&own)?.unwrap_or_default(),
+            container: BACKUP_CONTAINER.parse(&own)?.unwrap_or_default(),
+            env_file: BACKUP_ENV_FILE.parse(&own)?,
+            schedule: BACKUP_SCHEDULE.parse(&own)?.map(|cron| Timetable { cron, zone }),
+        }))
+    }
+
+    /// Replaces the labels about backups by those of this plan. Defaults get no label.
+    pub fn write(&self, labels: &mut Labels) {
+        labels.retain(|name, _| !name.starts_with(PREFIX));
+        let texts = [
+            (BACKUP_TARGET, &self.target),
+            (BACKUP_BEFORE, &self.before),
+            (BACKUP_AFTER, &self.after),
+            (BACKUP_CONTAINER, &self.container),
+        ];
+        for (label, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
+            label.set(labels, text);
+        }
+        if let Some(keep) = self.keep {
+            BACKUP_KEEP.set(labels, keep);
+        }
+        if self.env_file != BACKUP_ENV_FILE.default_value() {
+            BACKUP_ENV_FILE.set(labels, &self.env_file);
+        }
+        if let Some(Timetable { cron, zone }) = &self.schedule {
+            BACKUP_SCHEDULE.set(labels, cron);
+            if *zone != BACKUP_TIME_ZONE.default_value() {
+                BACKUP_TIME_ZONE.set(labels, zone);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::labels::labels;
+
+    #[test]
+    fn labels_are_read_and_written() {
+        assert_eq!(BackupPlan::parse(&labels(&[("a", "b"), ("skep.other", "x")])), Ok(None));
+        let target = (BACKUP_TARGET.name, "/backup");
+        let all = labels(&[
+            ("a", "b"),
+            target,
+            (BACKUP_SCHEDULE.name, "0 3 * * *"),
+            (BACKUP_TIME_ZONE.name, "Europe/Berlin"),
+            (BACKUP_KEEP.name, "7"),
+            (BACKUP_BEFORE.name, "pg_dump"),
+        ]);
+        let plan = BackupPlan::parse(&all).unwrap().unwrap();
+        assert_eq!((plan.keep, plan.before.as_str()), (NonZeroUsize::new(7), "pg_dump"));
+        let mut written = labels(&[("a", "b"), (BACKUP_AFTER.name, "old")]);
+        plan.write(&mut written);
+        assert_eq!(written, all);
+        BackupPlan::default().write(&mut written);
+        assert_eq!(written, labels(&[("a", "b")]));
+        for (wrong, part) in [
+            (&[(BACKUP_KEEP.name, "7")][..], "no effect without skep.backup.target"),
+            (&[target, (BACKUP_KEEP.name, "x")], "use a number"),
+            (&[target, (BACKUP_KEEP.name, "0")], "from 1 on"),
+            (&[target, (BACKUP_SCHEDULE.name, "0 25 * * *")], "each night at three"),
+            (&[target, (BACKUP_SCHEDULE.name, "0 0 30 2 *")], "no such day"),
+            (&[target, (BACKUP_TIME_ZONE.name, "Berlin")], "use a name such as"),
+            (&[target, ("skep.backup.every", "1d")], "unknown label skep.backup.every"),
+        ] {
+            let error = BackupPlan::parse(&labels(wrong)).unwrap_err().to_string();
+            assert!(error.contains(part), "{wrong:?}: {error}");
+        }
+    }
+}

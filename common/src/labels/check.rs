@@ -1,0 +1,213 @@
+//! Checks the labels of a request against the table.
+
+use super::value::alternatives;
+use super::{ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, Definition, InvalidLabel, Labels, Object};
+use crate::Hinted;
+
+/// The beginning of the names that are reserved for Skep.
+const PREFIX: &str = "skep.";
+/// A label that differs from one that limits access by at most this many edits counts as misspelt.
+const MAX_TYPOS: usize = 2;
+/// Characters of an unknown name that are compared with the known ones. All of those are shorter.
+const MAX_COMPARED: usize = 64;
+
+/// Why a label is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The table has no such label.
+    #[error("{}", unknown(.name, .nearest))]
+    Unknown {
+        /// The name of the label.
+        name: String,
+        /// The most similar name in the table.
+        nearest: &'static str,
+    },
+    /// The label is for other objects.
+    #[error("{}", misplaced(.name, *.object, .objects))]
+    Misplaced {
+        /// The name of the label.
+        name: String,
+        /// The object that has it.
+        object: Object,
+        /// The objects that may have it.
+        objects: &'static [Object],
+    },
+    /// The label has no effect without another one.
+    #[error("{name} has no effect without {missing}")]
+    Incomplete {
+        /// The name of the label.
+        name: String,
+        /// The name of the other label.
+        missing: &'static str,
+    },
+    /// The value is not valid.
+    #[error(transparent)]
+    Invalid(#[from] InvalidLabel),
+}
+
+fn unknown(name: &str, nearest: &str) -> Hinted {
+    let hint = format!("the nearest name is {nearest}; names that begin with \"{PREFIX}\" are reserved");
+    Hinted::new(format!("unknown label {name}"), hint)
+}
+
+fn misplaced(name: &str, object: Object, objects: &[Object]) -> Hinted {
+    let hint = match object {
+        Object::ServiceContainer if objects.contains(&Object::Service) => {
+            "give it to the service: with --label, or below deploy.labels in a stack file".to_owned()
+        }
+        Object::Service if objects.contains(&Object::ServiceContainer) => {
+            "give it to the containers: with --container-label, or below labels in a stack file".to_owned()
+        }
+        _ => format!("give it to {}", alternatives(objects)),
+    };
+    Hinted::new(format!("label {name} has no effect on {object}"), hint)
+}
+
+/// Checks the labels of an object in a request. `stored`: the labels that the object has, and had in earlier revisions.
+///
+/// # Errors
+/// A label is unknown, invalid or without effect. A label that is already stored with the same error is accepted: earlier versions
+/// checked less, and their objects must remain open to updates and rollbacks.
+pub fn check(object: Object, labels: &Labels, stored: &[&Labels]) -> Result<(), Error> {
+    let stored_error = |old: &Labels, name: &str| check_one(object, name, old.get(name)?, old).err();
+    let is_stored =
+        |name: &str, error: &Error| stored.iter().any(|old| stored_error(old, name).as_ref() == Some(error));
+    labels.iter().try_for_each(|(name, value)| match check_one(object, name, value, labels) {
+        Err(error) if !is_stored(name, &error) => Err(error),
+        _ => Ok(()),
+    })
+}
+
+/// Checks one of the `labels` of an object.
+fn check_one(object: Object, name: &str, value: &str, labels: &Labels) -> Result<(), Error> {
+    let Some(definition) = ALL.iter().find(|definition| definition.matches(name)) else {
+        // A misspelt prefix would leave the service or container open to all.
+        let has_access = matches!(object, Object::Service | Object::ServiceContainer | Object::Container);
+        if name.starts_with(PREFIX) || has_access && limits_access(name) {
+            return Err(Error::Unknown { name: name.to_owned(), nearest: nearest(object, name) });
+        }
+        return Ok(());
+    };
+    if !applies_to(definition, object) {
+        return Err(Error::Misplaced { name: name.to_owned(), object, objects: definition.objects });
+    }
+    // In stack files, variables that are not set leave empty values.
+    if object == Object::Volume && value.is_empty() {
+        return Ok(());
+    }
+    (definition.check)(value).map_err(|reason| InvalidLabel::new(name, value, reason))?;
+    match definition.needs.filter(|needed| labels.get(*needed).is_none_or(String::is_empty)) {
+        Some(missing) => Err(Error::Incomplete { name: name.to_owned(), missing }),
+        None => Ok(()),
+    }
+}
+
+/// Whether the table has a label with this name for the object.
+pub fn is_for(object: Object, name: &str) -> bool {
+    ALL.iter().any(|definition| definition.matches(name) && applies_to(definition, object))
+}
+
+fn applies_to(definition: &Definition, object: Object) -> bool {
+    // Clients copy containers with their labels, also those of services.
+    definition.objects.contains(&object)
+        || object == Object::Container && definition.objects.contains(&Object::ServiceContainer)
+}
+
+/// The most similar name in the table. Among equally similar ones, a label for this object is preferred.
+fn nearest(object: Object, name: &str) -> &'static str {
+    let name: String = name.chars().take(MAX_COMPARED).collect();
+    let distance = |known: &&Definition| (strsim::damerau_levenshtein(&name, known.name), !applies_to(known, object));
+    ALL.iter().min_by_key(distance).map_or(PREFIX, |known| known.name)
+}
+
+/// Whether a label is meant to limit the access to a service or container. It may be misspelt.
+///
+/// ```
+/// use skep_common::labels::limits_access;
+///
+/// for label in ["skep.alow-on", "Skep.allow-on", "skep_allow_from", "spek.allow-from.80"] {
+///     assert!(limits_access(label), "{label}");
+/// }
+/// assert!(!limits_access("skep.groups") && !limits_access("shop.allow.list") && !limits_access("acme.allow-from"));
+/// ```
+pub fn limits_access(name: &str) -> bool {
+    let words = name.to_ascii_lowercase().replace(['_', '-'], ".");
+    let is_similar = |known: &str| {
+        let known = known.replace('-', ".");
+        strsim::damerau_levenshtein(words.get(..known.len()).unwrap_or(&words), &known) <= MAX_TYPOS
+    };
+    words.starts_with("skep.allow")
+        || words.starts_with("skep.deny")
+        || [ALLOW_CALLERS.name, DENY_CALLERS.name, ALLOW_FROM.name, ALLOW_ON.name].into_iter().any(is_similar)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::Object::{Container, Network, Node, Service, ServiceContainer, Swarm, Volume};
+    use super::*;
+    use crate::labels::labels;
+
+    const NIGHTLY: (&str, &str) = ("skep.schedule", "0 3 * * *");
+
+    #[test]
+    fn wrong_labels_are_explained() {
+        for (object, given, part) in [
+            (
+                Service,
+                &[("skep.shedule", "x")][..],
+                "unknown label skep.shedule\nHint: the nearest name is skep.schedule;",
+            ),
+            (Service, &[("skep.allow-caller", "web")], "the nearest name is skep.allow-callers;"),
+            (Container, &[("spek.allow-from.80", "::1")], "the nearest name is skep.allow-from;"),
+            (Service, &[NIGHTLY, ("skep.schedule.zone", "UTC")], "unknown label skep.schedule.zone"),
+            (Network, &[("skep.mtu", "1400")], "unknown label skep.mtu"),
+            (Service, &[("skep.schedule", "0 3 * *")], "skep.schedule=0 3 * *: "),
+            (Service, &[("skep.schedule", "0 25 * * *")], "An example for each night"),
+            (Service, &[("skep.schedule", "0 0 30 2 *")], "there is no such day"),
+            (Service, &[NIGHTLY, ("skep.schedule.time-zone", "Berlin")], "use a name such as Europe/Berlin"),
+            (Service, &[NIGHTLY, ("skep.schedule.overlap", "queue")], "use skip, allow or replace"),
+            (Service, &[NIGHTLY, ("skep.schedule.missed", "all")], "use run or skip"),
+            (Service, &[("skep.schedule.time-zone", "UTC")], "has no effect without skep.schedule"),
+            (Service, &[("skep.privileged", "true")], "with --container-label"),
+            (ServiceContainer, &[("skep.groups", "front")], "with --label"),
+            (ServiceContainer, &[("skep.shm-size", "big")], "skep.shm-size=big: use a size"),
+            (ServiceContainer, &[("skep.cpuset-cpus", "0-x")], "use numbers and ranges"),
+            (Node, &[("skep.groups", "a")], "no effect on a node\nHint: give it to a service or a container"),
+            (Node, &[("skep.drain", "first")], "use start-first"),
+            (Swarm, &[("skep.node.disconnected", "soon")], "\"soon\" is not a duration"),
+            (Volume, &[("skep.volume.shared", "yes")], "use true or false"),
+        ] {
+            let error = check(object, &labels(given), &[]).unwrap_err().to_string();
+            assert!(error.contains(part), "{given:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn labels_of_users_and_those_that_clients_send_back_are_accepted() {
+        for (object, given) in [
+            (Service, &[("tier", "front"), ("skeptic", ""), ("io.skep.x", ""), ("skep.allow-on.53/udp", "::1")][..]),
+            (Service, &[("skep.migrate.replicas", "3"), ("skep.migrate.completed", "true")]),
+            (Container, &[("skep.node", "n1"), ("skep.privileged", "true"), ("skep.volume.shared", "true")]),
+            (Volume, &[("skep.node", "n1"), ("skep.backup.keep", "")]),
+            (Node, &[("spek.allow-on", "x"), ("skep.start", "yes")]),
+        ] {
+            assert_eq!(check(object, &labels(given), &[]), Ok(()), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn only_errors_that_are_already_stored_are_accepted() {
+        let zone = ("skep.schedule.time-zone", "UTC");
+        let (current, earlier) = (labels(&[("skep.build", "1"), NIGHTLY, zone]), labels(&[("skep.rebalance", "yes")]));
+        for (given, is_accepted) in [
+            (&[("skep.build", "1"), ("skep.rebalance", "yes")][..], true),
+            (&[("skep.build", "2")], true),
+            (&[("skep.built", "1")], false),
+            (&[("skep.rebalance", "no")], false),
+            (&[zone], false),
+        ] {
+            assert_eq!(check(Service, &labels(given), &[&current, &earlier]).is_ok(), is_accepted, "{given:?}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A label with the type of its value, and how it is read from the labels of an object.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
+
+use super::{Invalid, Value};
+
+/// The labels of an object by name.
+pub type Labels = BTreeMap<String, String>;
+
+/// A kind of object that has labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Object {
+    /// A service.
+    Service,
+    /// The containers in the specification of a service.
+    ServiceContainer,
+    /// A container of `docker run`.
+    Container,
+    /// A volume, or the mount that creates it.
+    Volume,
+    /// A network.
+    Network,
+    /// A node.
+    Node,
+    /// A secret.
+    Secret,
+    /// A config.
+    Config,
+    /// The swarm itself.
+    Swarm,
+}
+
+impl Display for Object {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Service => "a service",
+            Self::ServiceContainer => "the containers of a service",
+            Self::Container => "a container",
+            Self::Volume => "a volume",
+            Self::Network => "a network",
+            Self::Node => "a node",
+            Self::Secret => "a secret",
+            Self::Config => "a config",
+            Self::Swarm => "the swarm",
+        })
+    }
+}
+
+/// A label whose value is not valid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{name}={value}: {reason}")]
+pub struct InvalidLabel {
+    /// The name of the label.
+    pub name: String,
+    /// Its value.
+    pub value: String,
+    /// What is wrong with the value.
+    pub reason: Invalid,
+}
+
+impl InvalidLabel {
+    pub(super) fn new(name: &str, value: &str, reason: Invalid) -> Self {
+        Self { name: name.to_owned(), value: value.to_owned(), reason }
+    }
+}
+
+/// A label whose value has the type `T`. That is an `Option` if the label has no default. `Display` gives its name.
+#[derive(Debug)]
+pub struct Label<T> {
+    /// The name, such as `skep.schedule`.
+    pub name: &'static str,
+    pub(super) default: fn() -> T,
+}
+
+impl<T: Value> Label<T> {
+    /// The value of an object without the label.
+    pub fn default_value(&self) -> T {
+        (self.default)()
+    }
+
+    /// The value of the label as it was given.
+    pub fn text<'a>(&self, labels: &'a Labels) -> Option<&'a str> {
+        labels.get(self.name).map(String::as_str)
+    }
+
+    /// The value of the label, or its default.
+    ///
+    /// # Errors
+    /// The value is not valid.
+    pub fn parse(&self, labels: &Labels) -> Result<T, InvalidLabel> {
+        let Some(text) = self.text(labels) else { return Ok(self.default_value()) };
+        T::parse(text).map_err(|reason| InvalidLabel::new(self.name, text, reason))
+    }
+
+    /// The value of a stored label. The default replaces an invalid value, which an earlier version may have accepted.
+    pub fn read(&self, labels: &Labels) -> T {
+        self.parse(labels).unwrap_or_else(|_| self.default_value())
+    }
+
+    /// Removes the label, and returns what [`Self::read`] would.
+    pub fn take(&self, labels: &mut Labels) -> T {
+        let value = self.read(labels);
+        labels.remove(self.name);
+        value
+    }
+
+    /// Sets the label.
+    pub fn set(&self, labels: &mut Labels, value: impl Display) {
+        labels.insert(self.name.to_owned(), value.to_string());
+    }
+}
+
+impl<T> Display for Label<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// A row of the table of labels, for code that handles labels of all types.
+#[derive(Debug)]
+pub struct Definition {
+    /// The name.
+    pub name: &'static str,
+    /// The objects that may have the label.
+    pub objects: &'static [Object],
+    /// A label without which this one has no effect.
+    pub needs: Option<&'static str>,
+    /// Describes the valid values.
+    pub syntax: fn() -> String,
+    /// The value of an object without the label.
+    pub default: fn() -> Option<String>,
+    /// What the label does, in Markdown.
+    pub text: &'static str,
+    pub(super) per_port: bool,
+    pub(super) check: fn(&str) -> Result<(), Invalid>,
+}
+
+impl Definition {
+    /// Whether this is the name of the label, or of its form for one port.
+    pub(super) fn matches(&self, name: &str) -> bool {
+        name == self.name || self.per_port && port_suffix(self.name, name).is_some()
+    }
+}
+
+/// The port in the name of a label for one port: `8080` in `skep.allow-from.8080`.
+pub(super) fn port_suffix<'a>(label: &str, name: &'a str) -> Option<&'a str> {
+    name.strip_prefix(label)?.strip_prefix('.')
+}

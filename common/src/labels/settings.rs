@@ -1,0 +1,113 @@
+//! The typed settings that the labels of a service and of its containers stand for.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{
+    CPU_SHARES, CPUSET_CPUS, Callers, CpuSet, DEVICES, Device, GROUPS, IPC, InvalidLabel, Labels, Namespace, PID,
+    PRIVILEGED, READINESS_TIMEOUT, REBALANCE, Rebalance, SHM_SIZE, Schedule, Size,
+};
+
+/// The settings of a service that managers apply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceSettings {
+    /// When the runs of a job start; `None`: it runs once for each specification.
+    pub schedule: Option<Schedule>,
+    /// When the tasks are spread over the nodes again.
+    pub rebalance: Rebalance,
+    /// The groups of callers that the service is in.
+    pub groups: BTreeSet<String>,
+}
+
+impl ServiceSettings {
+    /// Reads the stored labels of a service.
+    pub fn read(labels: &Labels) -> Self {
+        Self {
+            schedule: Schedule::read(labels),
+            rebalance: REBALANCE.read(labels),
+            groups: GROUPS.read(labels).unwrap_or_default().0,
+        }
+    }
+}
+
+impl Default for ServiceSettings {
+    fn default() -> Self {
+        Self::read(&Labels::new())
+    }
+}
+
+/// The settings of a service that the node of a task applies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TaskSettings {
+    /// The services that may connect to the task; `None`: all.
+    pub callers: Option<Callers>,
+    /// How long balancers wait for the task to accept connections; `None`: they don't wait.
+    pub readiness_timeout: Option<Duration>,
+}
+
+impl TaskSettings {
+    /// Reads the stored labels of a service.
+    pub fn read(labels: &Labels) -> Self {
+        Self { callers: Callers::read(labels), readiness_timeout: READINESS_TIMEOUT.read(labels).0 }
+    }
+}
+
+/// The settings of a service's containers that `docker run` has and the specification of a service lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ContainerSettings {
+    /// Whether the container is privileged.
+    pub privileged: bool,
+    /// Devices of the node.
+    pub devices: Option<Vec<Device>>,
+    /// The PID namespace.
+    pub pid: Option<Namespace>,
+    /// The IPC namespace.
+    pub ipc: Option<Namespace>,
+    /// The size of `/dev/shm`.
+    pub shm_size: Option<Size>,
+    /// The processors that the container may use.
+    pub cpuset_cpus: Option<CpuSet>,
+    /// The weight for processor time.
+    pub cpu_shares: Option<u64>,
+}
+
+impl ContainerSettings {
+    /// Parses the labels of a service's containers.
+    ///
+    /// # Errors
+    /// A value is not valid. Managers of earlier versions store such values, and the container must not run without its limits.
+    pub fn parse(labels: &Labels) -> Result<Self, InvalidLabel> {
+        Ok(Self {
+            privileged: PRIVILEGED.parse(labels)?,
+            devices: DEVICES.parse(labels)?,
+            pid: PID.parse(labels)?,
+            ipc: IPC.parse(labels)?,
+            shm_size: SHM_SIZE.parse(labels)?,
+            cpuset_cpus: CPUSET_CPUS.parse(labels)?,
+            cpu_shares: CPU_SHARES.parse(labels)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::labels::{Overlap, labels};
+
+    #[test]
+    fn defaults_replace_invalid_stored_values() {
+        let stored = labels(&[
+            ("skep.schedule", "0 3 * * *"),
+            ("skep.schedule.overlap", "queue"),
+            ("skep.rebalance", "yes"),
+            ("skep.groups", "a,b"),
+            ("skep.readiness.timeout", "soon"),
+            ("skep.unknown", "x"),
+        ]);
+        let settings = ServiceSettings::read(&stored);
+        let schedule = settings.schedule.map(|schedule| (schedule.text, schedule.overlap));
+        assert_eq!(schedule, Some(("0 3 * * * ".to_owned(), Overlap::Skip)));
+        assert_eq!((settings.rebalance, settings.groups.len()), (Rebalance::Off, 2));
+        assert_eq!(TaskSettings::read(&stored).readiness_timeout, Some(Duration::from_secs(10)));
+    }
+}

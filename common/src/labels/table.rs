@@ -1,0 +1,137 @@
+//! The table of all labels. The text of a label is its documentation here and in `docs/reference/labels.md`.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use super::ports::{Addresses, Subnets};
+use super::{
+    CpuSet, Cron, Definition, Device, DrainOrder, Label, Missed, Names, Namespace, Object, Overlap, Period,
+    ReadinessTimeout, Rebalance, Size, Value, Zone,
+};
+
+/// Defines a [`Label`] for each row, and [`ALL`].
+macro_rules! table {
+    ($(
+        $(#[doc = $text:literal])+
+        $label:ident: $type:ty = $name:literal, on [$($object:ident),+]
+        $(, default $default:expr)? $(, needs $needs:ident)? $(, per_port $per_port:literal)?;
+    )*) => {
+        $(
+            $(#[doc = $text])+
+            pub const $label: Label<$type> = Label { name: $name, default: || or!($($default)?; None) };
+        )*
+
+        /// All labels.
+        pub const ALL: &[Definition] = &[$(Definition {
+            name: $name,
+            objects: &[$(Object::$object),+],
+            needs: or!($(Some($needs.name))?; None),
+            syntax: <$type as Value>::syntax,
+            default: || or!($(Some($default.to_string()))?; None),
+            text: concat!($($text, "\n"),+),
+            per_port: or!($($per_port)?; false),
+            check: |text| <$type as Value>::parse(text).map(drop),
+        }),*];
+    };
+}
+
+/// The expression before the semicolon if there is one, otherwise the expression after it.
+macro_rules! or {
+    ($given:expr; $otherwise:expr) => {
+        $given
+    };
+    (; $otherwise:expr) => {
+        $otherwise
+    };
+}
+
+table! {
+    /// When the runs of a job start. With six fields, the first one is for seconds. Only jobs have a schedule.
+    /// Flag: `--schedule`.
+    SCHEDULE: Option<Cron> = "skep.schedule", on [Service];
+    /// The time zone of the job's schedule. Flag: `--time-zone`.
+    TIME_ZONE: Zone = "skep.schedule.time-zone", on [Service], default Zone::utc(), needs SCHEDULE;
+    /// What happens to a run that is due while the last one has not ended: it is left out, it starts as well, or it replaces
+    /// the last one. Flag: `--schedule-overlap`.
+    OVERLAP: Overlap = "skep.schedule.overlap", on [Service], default Overlap::Skip, needs SCHEDULE;
+    /// What happens to runs that were due while the managers were down: one run makes up for them, or they are left out.
+    /// Flag: `--schedule-missed`.
+    MISSED: Missed = "skep.schedule.missed", on [Service], default Missed::Run, needs SCHEDULE;
+    /// Whether the managers spread the tasks of a replicated service again, a minute after nodes have joined or come back.
+    /// Flag: `--rebalance`.
+    REBALANCE: Rebalance = "skep.rebalance", on [Service], default Rebalance::Off;
+    /// How long balancers wait until a new task accepts connections on its published TCP ports. After this time the task gets
+    /// traffic in any case. With `off`, it gets traffic as soon as its process has started.
+    READINESS_TIMEOUT: ReadinessTimeout = "skep.readiness.timeout", on [Service],
+        default ReadinessTimeout(Some(Duration::from_secs(10)));
+
+    /// Only these services, network aliases and groups may connect on overlay networks.
+    ALLOW_CALLERS: Option<Names> = "skep.allow-callers", on [Service, Container];
+    /// These services, network aliases and groups may not connect on overlay networks.
+    DENY_CALLERS: Option<Names> = "skep.deny-callers", on [Service, Container];
+    /// The groups that the service or container is in, for `skep.allow-callers` and `skep.deny-callers`.
+    GROUPS: Option<Names> = "skep.groups", on [Service, Container];
+    /// Only clients in these subnets may use the published ports. `skep.allow-from.8080` applies to the published port 8080
+    /// only.
+    ALLOW_FROM: Option<Subnets> = "skep.allow-from", on [Service, Container], per_port true;
+    /// The ports are published on these addresses of the nodes only. `skep.allow-on.5432` applies to the published port 5432,
+    /// `skep.allow-on.5432/udp` to that port of one protocol, and `skep.allow-on.target-80` to the port for container port 80
+    /// if the cluster chooses its number. The most specific label decides. Flag: `--publish 127.0.0.1:5432:5432`.
+    ALLOW_ON: Option<Addresses> = "skep.allow-on", on [Service], per_port true;
+
+    /// Whether the containers are privileged. The node's setting `allow-services` has to include `privileged`.
+    PRIVILEGED: bool = "skep.privileged", on [ServiceContainer], default false;
+    /// Devices of the node that the containers get. The node's setting `allow-services` has to include `devices`.
+    DEVICES: Option<Vec<Device>> = "skep.devices", on [ServiceContainer];
+    /// The containers use the PID namespace of the node. The node's setting `allow-services` has to include `namespaces`.
+    PID: Option<Namespace> = "skep.pid", on [ServiceContainer];
+    /// The containers use the IPC namespace of the node. The node's setting `allow-services` has to include `namespaces`.
+    IPC: Option<Namespace> = "skep.ipc", on [ServiceContainer];
+    /// The size of `/dev/shm`.
+    SHM_SIZE: Option<Size> = "skep.shm-size", on [ServiceContainer];
+    /// The processors on which the containers may run.
+    CPUSET_CPUS: Option<CpuSet> = "skep.cpuset-cpus", on [ServiceContainer];
+    /// The weight of each container when processor time is scarce, as `--cpu-shares` of `docker run`.
+    CPU_SHARES: Option<u64> = "skep.cpu-shares", on [ServiceContainer];
+
+    /// On a volume: it has the same content on all nodes, so its tasks may move to other nodes. On the containers of a service:
+    /// several of them may write to their directories of the node at a time.
+    VOLUME_SHARED: bool = "skep.volume.shared", on [Volume, ServiceContainer], default false;
+    /// The repository for backups of the volume: the path of a directory, or `s3://BUCKET/PATH`.
+    BACKUP_TARGET: Option<String> = "skep.backup.target", on [Volume];
+    /// When backups start. Without a schedule, they are made only on request.
+    BACKUP_SCHEDULE: Option<Cron> = "skep.backup.schedule", on [Volume], needs BACKUP_TARGET;
+    /// The time zone of the schedule of backups.
+    BACKUP_TIME_ZONE: Zone = "skep.backup.time-zone", on [Volume], default Zone::utc(), needs BACKUP_TARGET;
+    /// How many snapshots are kept. Without this label, all are.
+    BACKUP_KEEP: Option<NonZeroUsize> = "skep.backup.keep", on [Volume], needs BACKUP_TARGET;
+    /// A command that runs in a container before its volume is read.
+    BACKUP_BEFORE: Option<String> = "skep.backup.before", on [Volume], needs BACKUP_TARGET;
+    /// A command that runs in a container after its volume was read.
+    BACKUP_AFTER: Option<String> = "skep.backup.after", on [Volume], needs BACKUP_TARGET;
+    /// The container or service in which the commands run. Needed if several containers use the volume.
+    BACKUP_CONTAINER: Option<String> = "skep.backup.container", on [Volume], needs BACKUP_TARGET;
+    /// A file of the node with the repository's password and the credentials for its bucket.
+    BACKUP_ENV_FILE: String = "skep.backup.env-file", on [Volume],
+        default String::from("/etc/skep/backup.env"), needs BACKUP_TARGET;
+
+    /// A drain of the node stops tasks after their successors run, whatever their update order is. `skep node drain --wait`
+    /// sets this until the node is empty. Managers store it as a field of the node, and the API shows it as this label.
+    DRAIN: Option<DrainOrder> = "skep.drain", on [Node];
+    /// How long a node may be disconnected before its tasks are replaced. Managers store it as a setting of the swarm, and the
+    /// API shows it as this label. Flag: `--disconnected-timeout`.
+    DISCONNECTED_TIMEOUT: Period = "skep.node.disconnected", on [Swarm], default Period(Duration::from_secs(60));
+
+    /// Set by Skep in lists and events of several nodes: the name of the object's node. It has no effect in a request.
+    NODE: Option<String> = "skep.node", on [Container, Volume];
+    /// Set by Skep on a former version that tasks or rollbacks still need: the name of the secret or config. The version itself
+    /// is named after its id.
+    VERSION_OF: Option<String> = "skep.version-of", on [Secret, Config];
+    /// Set by `skep migrate` on a service that it has not started yet: its number of replicas in Docker Swarm.
+    MIGRATE_REPLICAS: Option<u64> = "skep.migrate.replicas", on [Service];
+    /// Set by `skep migrate` on a job that Docker Swarm has completed. The job starts only if the user names it.
+    MIGRATE_COMPLETED: bool = "skep.migrate.completed", on [Service], default false;
+    /// `skep migrate` keeps global services from running with the constraint `node.labels.skep.start==yes`. A node with this
+    /// label runs them.
+    MIGRATE_START: Option<String> = "skep.start", on [Node];
+}
