@@ -35,7 +35,7 @@ struct Command<'a> {
 fn steps(document: &str) -> Result<Vec<Step<'_>>> {
     let mut steps = Vec::new();
     let parts: Vec<&str> = document.split("```").collect();
-    for [text, block] in parts.as_chunks().0 {
+    for [text, block] in parts.as_chunks::<2>().0 {
         let (language, content) = block.split_once('\n').context("a code block of one line")?;
         if language == "console" {
             steps.extend(commands(content)?.into_iter().map(Step::Run));
