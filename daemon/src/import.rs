@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 use skep_api::ApiError;
-use skep_api::facilities::{Import, Refused};
+use skep_api::facilities::{Import, ObjectKind, Refused};
 use skep_manager::ca::RootCa;
 use skep_plan::validate;
 use skep_proto::v1::{
@@ -36,7 +36,7 @@ const EXPECTED: &str = "known from the former swarm; it gets this id and its lab
 /// # Errors
 /// The swarm can't be taken over at all.
 pub fn review(body: Value) -> Result<Vec<Refused>, ApiError> {
-    let import = skep_api::swarm::import::read(body).map_err(ApiError::bad_request)?;
+    let import = skep_api::swarm::import::read(body)?;
     let description = NodeDescription { networks: addresses::subnets(), ..NodeDescription::default() };
     plan(import, description, "127.0.0.1:2377", &mut skep_proto::id::new).map(|imported| imported.refused)
 }
@@ -81,7 +81,7 @@ pub(crate) fn plan(
     let (objects, state) = new_cluster::cluster_and_node(&settings, &root)?;
     let mut draft = Draft { state, objects, refused: import.refused };
     for node in nodes.into_iter().filter(|node| node.id != settings.node_id) {
-        draft.add("node", expected(node));
+        draft.add(ObjectKind::Node, expected(node));
     }
     let (ingress, others): (Vec<Network>, Vec<Network>) =
         import.networks.into_iter().partition(|network| network.spec().ingress);
@@ -89,25 +89,25 @@ pub(crate) fn plan(
         let spec = spec.unwrap_or_default();
         let name = spec.annotations().name.clone();
         let valid = validate::network(&draft.state, spec, &id);
-        draft.add_valid("network", name, valid.map(object::Kind::Network));
+        draft.add_valid(ObjectKind::Network, name, valid.map(object::Kind::Network));
     }
     if draft.state.ingress().is_none() {
         let ingress = validate::network(&draft.state, validate::default_ingress(), &ids());
-        draft.add_valid("network", "ingress".to_owned(), ingress.map(object::Kind::Network));
+        draft.add_valid(ObjectKind::Network, "ingress".to_owned(), ingress.map(object::Kind::Network));
     }
     for Secret { id, spec, .. } in import.secrets {
         let spec = spec.unwrap_or_default();
         let name = spec.annotations.clone().unwrap_or_default().name;
         let valid = validate::secret(&draft.state, spec);
         let secret = |spec| object::Kind::Secret(Secret { id, spec: Some(spec), meta: None });
-        draft.add_valid("secret", name, valid.map(secret));
+        draft.add_valid(ObjectKind::Secret, name, valid.map(secret));
     }
     for Config { id, spec, .. } in import.configs {
         let spec = spec.unwrap_or_default();
         let name = spec.annotations.clone().unwrap_or_default().name;
         let valid = validate::config(&draft.state, spec);
         let config = |spec| object::Kind::Config(Config { id, spec: Some(spec), meta: None });
-        draft.add_valid("config", name, valid.map(config));
+        draft.add_valid(ObjectKind::Config, name, valid.map(config));
     }
     for Service { id, spec, endpoint, volume_nodes, .. } in import.services {
         let spec = spec.unwrap_or_default();
@@ -116,7 +116,7 @@ pub(crate) fn plan(
         let service = |spec: validate::Valid<ServiceSpec>| {
             object::Kind::Service(Service { endpoint, volume_nodes, ..spec.into_service(id, "") })
         };
-        draft.add_valid("service", name, valid.map(service));
+        draft.add_valid(ObjectKind::Service, name, valid.map(service));
     }
     let Draft { objects, refused, .. } = draft;
     Ok(Imported { cluster: settings, root, objects, refused })
@@ -139,14 +139,14 @@ struct Draft {
 }
 
 impl Draft {
-    fn add_valid(&mut self, kind: &'static str, name: String, valid: Result<object::Kind, validate::Error>) {
+    fn add_valid(&mut self, kind: ObjectKind, name: String, valid: Result<object::Kind, validate::Error>) {
         match valid {
             Ok(object) => self.add(kind, object),
             Err(error) => self.refused.push(Refused { kind, name, reason: error.to_string() }),
         }
     }
 
-    fn add(&mut self, kind: &'static str, object: object::Kind) {
+    fn add(&mut self, kind: ObjectKind, object: object::Kind) {
         let name = name_of(&object);
         let action = put(object);
         let command = Command { actions: vec![action.clone()], ..Command::default() };
@@ -256,7 +256,7 @@ mod tests {
         assert!(!format!("{import:?}").contains("PRIVATE"));
         body["Swarm"]["RootCA"]["Key"] = json!(7);
         assert_eq!(
-            skep_api::swarm::import::read(body).err().as_deref(),
+            skep_api::swarm::import::read(body).err().map(|error| error.to_string()).as_deref(),
             Some("the request's body has a field with a wrong type")
         );
     }

@@ -11,7 +11,7 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(spec) = serde_json::from_slice(bytes).map(service::spec_in) else { return };
     let Ok(spec) = spec else { return };
     // What the API shows is what clients send back with their next update.
-    let shown = service::spec_out(&spec);
+    let Ok(shown) = serde_json::to_value(service::spec_out(&spec)) else { return };
     let again = serde_json::from_value(shown.clone()).map(service::spec_in);
     assert!(matches!(again, Ok(Ok(_))), "{shown} is refused: {again:?}");
 });

@@ -3,10 +3,8 @@
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
-use serde::Serialize;
+use skep_model::ErrorBody;
 use tonic::{Code, Status};
-
-use super::convert;
 
 /// A failed request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -16,12 +14,6 @@ pub struct ApiError {
     pub status: StatusCode,
     /// What failed, on which object, and what to do next.
     pub message: String,
-}
-
-/// The JSON body of an error response.
-#[derive(Serialize)]
-struct ErrorBody<'a> {
-    message: &'a str,
 }
 
 impl ApiError {
@@ -55,6 +47,13 @@ impl ApiError {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
+    /// 503: the request is for other nodes, and this node is not a manager.
+    pub(crate) fn only_managers_forward() -> Self {
+        Self::unavailable(
+            "This node is not a swarm manager. Only managers answer for the containers and volumes of other nodes.",
+        )
+    }
+
     /// 503: the node is not in the required state.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
@@ -66,7 +65,7 @@ impl IntoResponse for ApiError {
         if self.status == StatusCode::NOT_MODIFIED {
             return self.status.into_response();
         }
-        (self.status, Json(ErrorBody { message: &self.message })).into_response()
+        (self.status, Json(ErrorBody { message: self.message })).into_response()
     }
 }
 
@@ -146,12 +145,6 @@ impl From<skep_registry::Error> for ApiError {
 impl From<tokio::task::JoinError> for ApiError {
     fn from(error: tokio::task::JoinError) -> Self {
         Self::internal(format!("a background task panicked or was cancelled: {error}"))
-    }
-}
-
-impl From<convert::Error> for ApiError {
-    fn from(error: convert::Error) -> Self {
-        Self::bad_request(error.to_string())
     }
 }
 

@@ -11,6 +11,8 @@ use bytes::Bytes;
 use futures::Stream;
 use futures::future::BoxFuture;
 use skep_image::Digest;
+pub use skep_model::import::{ObjectKind, Refused};
+pub use skep_model::swarm::Restored;
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
     control_server,
@@ -215,7 +217,7 @@ pub trait OtherNodes: Send + Sync + 'static {
     fn find_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<Distribution>>;
 
     /// Copies an image from another manager to this node.
-    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), String>>;
+    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), ApiError>>;
 }
 
 /// A node of the swarm whose containers a manager can reach.
@@ -325,36 +327,6 @@ pub struct NodeChoices {
     pub with: Vec<String>,
     /// Nodes that are removed from the restored swarm.
     pub without: Vec<String>,
-}
-
-/// The response of `POST /swarm/restore`.
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub struct Restored {
-    /// The id of the first manager.
-    #[serde(rename = "NodeID")]
-    pub node_id: String,
-    /// What the user has to check, because the backup may be outdated.
-    #[serde(rename = "Warnings")]
-    pub warnings: Vec<String>,
-}
-
-/// An object of another swarm that the new one does not get.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Refused {
-    /// `service`, `network`, `secret`, `config` or `node`.
-    pub kind: &'static str,
-    /// The name of the refused object.
-    pub name: String,
-    /// Why Skep refuses the object.
-    pub reason: String,
-}
-
-impl std::fmt::Display for Refused {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}: {}", self.kind, self.name, self.reason)
-    }
 }
 
 /// Parameters for joining a swarm.

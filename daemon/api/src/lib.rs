@@ -1,8 +1,8 @@
 //! The Docker Engine API, which the `docker` command, its SDKs and `skep` use.
 //!
-//! Each module implements one resource, and the parameters of its function `routes` are all that it depends on. Handlers call the
-//! container engine and the image store directly, and the daemon through the traits in [`facilities`]. [`convert`] converts between
-//! the API's objects and the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
+//! [`routes`] has the table of all routes. Each other module has the handlers of one resource. Handlers call the container engine and
+//! the image store directly, and the daemon through the traits in [`facilities`]. [`convert`] converts between the API's objects and
+//! the cluster's messages. The daemon mounts [`routes`] in an [`Api`], and passes it to [`serve`].
 #![forbid(unsafe_code)]
 
 mod build;
@@ -27,11 +27,13 @@ mod tasks;
 mod volumes;
 
 pub use errors::ApiError;
-pub use events::hub::{Event, EventHub, Scope, follow_cluster};
+pub use events::cluster::follow_cluster;
+pub use events::hub::{Event, EventHub, EventKind, Scope};
 pub use images::Images;
 pub use protocol::clock::human_duration;
 pub use protocol::negotiate::{ApiVersion, MAX_VERSION, MIN_VERSION};
 pub use serve::{Api, serve};
+pub use skep_model::program::{ManagerFacts, ProgramFacts, ProgramVersion};
 pub use swarm::state::Swarm;
-pub use system::program::{ManagerFacts, Program, ProgramFacts, ProgramVersion};
+pub use system::program::Program;
 pub use system::usage::UsageHistory;

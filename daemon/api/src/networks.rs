@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models::{NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest};
 use http::StatusCode;
 use serde_json::{Map, Value, json};
@@ -23,7 +22,7 @@ use super::convert::network::{
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
 use super::facilities::Control;
-use super::{ApiError, EventHub, Swarm, events};
+use super::{ApiError, EventHub, EventKind, Swarm};
 use crate::protocol::body::JsonBody;
 use crate::protocol::clock;
 use crate::protocol::filters::Filters;
@@ -31,19 +30,6 @@ use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
-
-pub(super) fn routes(swarm: Swarm, containers: Containers, events: Arc<EventHub>) -> Router {
-    let engine = &containers.engine;
-    Router::new()
-        .route("/networks", get(list))
-        .route("/networks/", get(list))
-        .route("/networks/create", post(create))
-        .route("/networks/prune", post(prune).with_state((swarm.clone(), engine.clone(), events)))
-        .route("/networks/{id}", get(inspect).delete(remove))
-        .route("/networks/{id}/connect", post(connect).with_state(engine.clone()))
-        .route("/networks/{id}/disconnect", post(disconnect).with_state(engine.clone()))
-        .with_state((swarm, containers))
-}
 
 /// The node's predefined networks.
 async fn local(swarm: &Swarm) -> Vec<LocalNetwork> {
@@ -76,8 +62,9 @@ async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
     Ok(networks)
 }
 
-async fn list(
-    State((swarm, containers)): State<(Swarm, Containers)>,
+pub(crate) async fn list(
+    State(swarm): State<Swarm>,
+    State(containers): State<Containers>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
@@ -121,8 +108,9 @@ fn text<'a>(network: &'a Value, field: &str) -> &'a str {
     network[field].as_str().unwrap_or_default()
 }
 
-async fn inspect(
-    State((swarm, containers)): State<(Swarm, Containers)>,
+pub(crate) async fn inspect(
+    State(swarm): State<Swarm>,
+    State(containers): State<Containers>,
     Path(reference): Path,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -277,8 +265,9 @@ fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
     exact.or_else(only).cloned()
 }
 
-async fn create(
-    State((swarm, Containers { engine, .. })): State<(Swarm, Containers)>,
+pub(crate) async fn create(
+    State(swarm): State<Swarm>,
+    State(engine): State<Engine>,
     JsonBody(body): JsonBody<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     // The names of predefined networks are reserved, even if this node lacks these networks.
@@ -336,8 +325,9 @@ async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Res
     Ok(())
 }
 
-async fn remove(
-    State((swarm, Containers { engine, .. })): State<(Swarm, Containers)>,
+pub(crate) async fn remove(
+    State(swarm): State<Swarm>,
+    State(engine): State<Engine>,
     Path(reference): Path,
 ) -> Result<StatusCode, ApiError> {
     if local(&swarm).await.iter().any(|network| network.name == reference || network.id() == reference) {
@@ -375,8 +365,10 @@ async fn in_use(swarm: &Swarm) -> Result<BTreeSet<String>, ApiError> {
     Ok(used)
 }
 
-async fn prune(
-    State((swarm, engine, events)): State<(Swarm, Engine, Arc<EventHub>)>,
+pub(crate) async fn prune(
+    State(swarm): State<Swarm>,
+    State(engine): State<Engine>,
+    State(events): State<Arc<EventHub>>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
@@ -413,12 +405,12 @@ async fn prune(
             }
         }
     }
-    events::pruned(&events, "network", 0);
+    events.pruned(EventKind::Network, 0);
     let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
     Ok(Json(json!({ "NetworksDeleted": deleted })))
 }
 
-async fn connect(
+pub(crate) async fn connect(
     State(engine): State<Engine>,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkConnectRequest>,
@@ -432,7 +424,7 @@ async fn connect(
     }
 }
 
-async fn disconnect(
+pub(crate) async fn disconnect(
     State(engine): State<Engine>,
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkDisconnectRequest>,

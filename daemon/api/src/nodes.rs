@@ -1,8 +1,7 @@
 //! `/nodes`.
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models::NodeSpec;
 use http::StatusCode;
 use serde_json::Value;
@@ -15,15 +14,7 @@ use crate::protocol::params::{Params, Path};
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
 
-pub(super) fn routes(swarm: Swarm) -> Router {
-    Router::new()
-        .route("/nodes", get(list))
-        .route("/nodes/{id}", get(inspect).delete(remove))
-        .route("/nodes/{id}/update", post(update))
-        .with_state(swarm)
-}
-
-async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("role", &["manager", "worker"])?;
     filters.known("membership", &["accepted", "pending"])?;
@@ -44,14 +35,14 @@ fn matches_filters(node: &v1::Node, filters: &Filters) -> bool {
         && filters.labels("node.label", &spec.annotations.unwrap_or_default().labels)
 }
 
-async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
     let control = swarm.control().await?;
     let reference = own(&swarm, reference).await;
     let node = control.get_node(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     Ok(Json(convert::node::node_out(&node)))
 }
 
-async fn update(
+pub(crate) async fn update(
     State(swarm): State<Swarm>,
     Path(reference): Path,
     params: Params,
@@ -67,7 +58,11 @@ async fn update(
     Ok(StatusCode::OK)
 }
 
-async fn remove(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     let request = v1::RemoveNodeRequest { reference, force: params.flag("force") };
     swarm.control().await?.remove_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)

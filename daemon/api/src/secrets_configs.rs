@@ -1,8 +1,7 @@
 //! `/secrets` and `/configs`, which have the same requests. Responses never contain the data of a secret.
 
+use axum::Json;
 use axum::extract::{Extension, State};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -10,9 +9,9 @@ use skep_common::labels::VERSION_OF;
 use skep_proto::v1;
 
 use super::convert::secret as convert;
-use super::serve::Caller;
 use super::{ApiError, Swarm};
 use crate::protocol::body::JsonBody;
+use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 
@@ -28,25 +27,20 @@ fn matches_filters(id: &str, annotations: Option<&v1::Annotations>, filters: &Fi
         && filters.labels("label", &annotations.labels)
 }
 
-/// Defines the routes of one resource, from the methods of the cluster's API and the functions that convert its objects.
+/// Defines the handlers of one resource, from the methods of the cluster's API and the functions that convert its objects.
 macro_rules! resource_routes {
     (
         $kind:ident at $path:literal: $list:ident($list_request:ident), $create:ident($create_request:ident), $get:ident,
         $update:ident($update_request:ident), $remove:ident; $model:ty => $spec_in:path, $out:path
     ) => {
         #[doc = concat!("`", $path, "`.")]
-        pub(super) mod $kind {
+        pub(crate) mod $kind {
             use super::*;
 
-            pub(crate) fn routes(swarm: Swarm) -> Router {
-                Router::new()
-                    .route($path, get(list))
-                    .route(concat!($path, "/create"), post(create))
-                    .route(concat!($path, "/{id}"), get(inspect).delete(remove))
-                    .route(concat!($path, "/{id}/update"), post(update)).with_state(swarm)
-            }
-
-            async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+            pub(crate) async fn list(
+                State(swarm): State<Swarm>,
+                params: Params,
+            ) -> Result<Json<Vec<Value>>, ApiError> {
                 let filters = params.filters(&FILTERS)?;
                 let answer = swarm.control().await?.$list(swarm.call(v1::$list_request {})).await?.into_inner();
                 let chosen = answer
@@ -56,7 +50,7 @@ macro_rules! resource_routes {
                 Ok(Json(chosen.map($out).collect()))
             }
 
-            async fn create(
+            pub(crate) async fn create(
                 State(swarm): State<Swarm>,
                 JsonBody(body): JsonBody<$model>,
             ) -> Result<(StatusCode, Json<Value>), ApiError> {
@@ -66,12 +60,15 @@ macro_rules! resource_routes {
                 Ok((StatusCode::CREATED, Json(json!({ "ID": created.id }))))
             }
 
-            async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+            pub(crate) async fn inspect(
+                State(swarm): State<Swarm>,
+                Path(reference): Path,
+            ) -> Result<Json<Value>, ApiError> {
                 let found = swarm.control().await?.$get(swarm.call(v1::GetRequest { reference })).await?.into_inner();
                 Ok(Json($out(&found)))
             }
 
-            async fn update(
+            pub(crate) async fn update(
                 State(swarm): State<Swarm>,
                 Extension(caller): Extension<Caller>,
                 Path(reference): Path,
@@ -88,7 +85,10 @@ macro_rules! resource_routes {
                 Ok(StatusCode::OK)
             }
 
-            async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
+            pub(crate) async fn remove(
+                State(swarm): State<Swarm>,
+                Path(reference): Path,
+            ) -> Result<StatusCode, ApiError> {
                 let (control, request) = (swarm.control().await?, v1::GetRequest { reference });
                 swarm.retry_while_draining(|| control.$remove(swarm.call(request.clone()))).await?;
                 Ok(StatusCode::NO_CONTENT)

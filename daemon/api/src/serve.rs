@@ -2,14 +2,14 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::serve::Listener;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,46 +19,47 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
+use tracing::Instrument;
 
 use super::facilities::OtherNodes;
 use super::forward;
+use crate::protocol::caller::Caller;
 use crate::protocol::json::UnknownFields;
 use crate::protocol::negotiate;
-use crate::protocol::request_line::Escaping;
+use crate::protocol::request_line::{Escaping, MAX_BUFFERED};
+use crate::routes::route::Route;
+use crate::routes::target::Target;
+use crate::routes::{self, Routes};
 use crate::system::unsupported;
+use crate::{ApiError, ApiVersion};
 
 /// How long running requests may continue when the daemon stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of the request headers, and of response data that is buffered for a slow client, in bytes.
-pub(super) const MAX_BUFFERED: usize = 64 << 10;
-
-/// The user at the other end of a connection. Empty: not known.
-#[derive(Clone, Debug)]
-pub(super) struct Caller(pub(super) String);
 
 /// The routes that a listener serves. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Api {
-    routes: Router,
+    router: Router,
+    table: Arc<[Route]>,
     ending: CancellationToken,
 }
 
 impl Api {
     /// An API that answers all requests on this node. Cancelling `ending` stops [`serve`].
-    pub fn new(routes: Router, ending: CancellationToken) -> Self {
-        let routes = routes
-            .merge(unsupported::routes())
-            .method_not_allowed_fallback(unsupported::page_not_found)
-            .fallback(unsupported::page_not_found);
-        Self { routes, ending }
+    pub fn new(routes: Routes, ending: CancellationToken) -> Self {
+        let Routes { router, table } = routes.merge(routes::unsupported());
+        let router =
+            router.method_not_allowed_fallback(unsupported::page_not_found).fallback(unsupported::page_not_found);
+        Self { router, table: table.into(), ending }
     }
 
     /// The same API, in which a manager passes requests about the containers and volumes of other nodes on to these nodes.
     /// `list_all_containers`: lists have the containers of all nodes unless the client asks for another scope.
     #[must_use]
     pub fn forwarding(&self, engine: Engine, nodes: Arc<dyn OtherNodes>, list_all_containers: bool) -> Self {
-        let routes = forward::routes(self.routes.clone(), engine, nodes, list_all_containers, self.ending.clone());
-        Self { routes, ending: self.ending.clone() }
+        let Self { router, table, ending } = self.clone();
+        let router = forward::router(router, Arc::clone(&table), engine, nodes, list_all_containers, ending.clone());
+        Self { router, table, ending }
     }
 }
 
@@ -69,9 +70,9 @@ where
     L: Listener,
     L::Addr: std::fmt::Debug,
 {
-    let Api { routes, ending } = api;
+    let ending = api.ending.clone();
     // Version negotiation changes the path, so it comes before routing.
-    let service = TowerToHyperService::new(Router::new().fallback(negotiated).with_state(routes));
+    let service = TowerToHyperService::new(Router::new().fallback(negotiated).with_state(api));
     let connections = TaskTracker::new();
     loop {
         let (stream, _) = tokio::select! {
@@ -117,17 +118,39 @@ async fn connection(
     }
 }
 
-async fn negotiated(State(routes): State<Router>, mut request: Request) -> Response {
-    let started = std::time::Instant::now();
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+/// Answers a request in its span. The span has the path of the route only: a query may have secrets, such as build arguments.
+async fn negotiated(State(api): State<Api>, request: Request) -> Response {
+    let split = negotiate::split(request.uri());
+    let target = split.as_ref().ok().and_then(|(_, uri)| Target::find(&api.table, request.method(), uri.path()));
+    let span = tracing::info_span!(
+        "request",
+        http.method = %request.method(),
+        http.route = target.as_ref().map(|target| target.route.path),
+    );
+    let (started, uri) = (Instant::now(), request.uri().clone());
+    let response = answer(api.router, split, request).instrument(span.clone()).await;
+    span.in_scope(|| {
+        tracing::debug!(
+            http.path = uri.path(),
+            http.status = response.status().as_u16(),
+            access = target.map(|target| tracing::field::debug(target.route.access)),
+            elapsed_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
+            "api request"
+        );
+    });
+    response
+}
+
+/// `split`: the version of the request, and its URI without it.
+async fn answer(router: Router, split: Result<(ApiVersion, Uri), ApiError>, mut request: Request) -> Response {
     let wants_upgrade = request.headers().contains_key(header::UPGRADE);
     let ignored = UnknownFields::default();
-    let mut response = match negotiate::split(&uri) {
+    let mut response = match split {
         Ok((version, stripped)) => {
             *request.uri_mut() = stripped;
             request.extensions_mut().insert(version);
             request.extensions_mut().insert(ignored.clone());
-            routes.oneshot(request).await.into_response()
+            router.oneshot(request).await.into_response()
         }
         Err(error) => error.into_response(),
     };
@@ -137,12 +160,5 @@ async fn negotiated(State(routes): State<Router>, mut request: Request) -> Respo
     }
     negotiate::announce(response.headers_mut());
     ignored.announce(response.headers_mut());
-    tracing::debug!(
-        http.method = %method,
-        http.uri = %uri,
-        http.status = response.status().as_u16(),
-        elapsed_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
-        "api request"
-    );
     response
 }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
-use axum::routing::get;
-use axum::{Json, Router};
-use serde_json::Value;
+use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
@@ -15,6 +13,7 @@ use tonic::Code;
 use super::facilities::{Control, TaskLogs};
 use super::{ApiError, ApiVersion, Swarm, convert, networks, nodes};
 use crate::containers::logs;
+use crate::protocol::body::SortedJson;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 
@@ -22,15 +21,7 @@ const FILTERS: [&str; 8] = ["id", "name", "service", "node", "desired-state", "l
 /// The label with the name of a service's stack.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-pub(super) fn routes(swarm: Swarm, logs: Arc<dyn TaskLogs>) -> Router {
-    Router::new()
-        .route("/tasks", get(list))
-        .route("/tasks/{id}", get(inspect))
-        .route("/tasks/{id}/logs", get(task_logs).with_state((swarm.clone(), logs)))
-        .with_state(swarm)
-}
-
-async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<SortedJson<Vec<Task>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
     let control = swarm.control().await?;
@@ -80,7 +71,7 @@ async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Val
             chosen.extend(to_come);
         }
     }
-    Ok(Json(chosen.iter().map(|view| convert::task::task_out(view, &networks)).collect()))
+    Ok(SortedJson(chosen.iter().map(|view| convert::task::task_out(view, &networks)).collect()))
 }
 
 /// Gives tasks that wait for their restart the last error of their slot. Clients read the error from the task that
@@ -189,14 +180,15 @@ async fn services_by_id(swarm: &Swarm, control: &Control) -> Result<BTreeMap<Str
     Ok(views.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect())
 }
 
-async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
     let control = swarm.control().await?;
     let view = control.get_task(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
+    Ok(SortedJson(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
 }
 
-async fn task_logs(
-    State((swarm, logs)): State<(Swarm, Arc<dyn TaskLogs>)>,
+pub(crate) async fn task_logs(
+    State(swarm): State<Swarm>,
+    State(logs): State<Arc<dyn TaskLogs>>,
     Extension(version): Extension<ApiVersion>,
     Path(reference): Path,
     params: Params,

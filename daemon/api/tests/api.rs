@@ -8,7 +8,7 @@ mod server;
 use api_fake::Mount;
 use serde_json::{Value, json};
 use server::{DEADLINE, Server, service};
-use skep_api::Event;
+use skep_api::{Event, EventKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -259,7 +259,7 @@ async fn join_tokens_rotate_and_leaving_needs_force() {
 async fn events_are_stored_and_streamed_until_the_server_stops() {
     let server = Server::start(&[Mount::Events]);
     let event =
-        |id: &str| Event { at_ns: 5_000_000_000, id: id.to_owned(), kind: "image".to_owned(), ..Event::default() };
+        |id: &str| Event { at_ns: 5_000_000_000, id: id.to_owned(), kind: EventKind::Image, ..Event::default() };
     let events = &server.fake.hub;
     events.publish(event("one"));
     let past = server.get("/events?since=1&until=10").await;

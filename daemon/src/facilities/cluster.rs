@@ -98,7 +98,7 @@ impl OtherNodes for ClusterFacility {
         Box::pin(super::swarm_images::find(&self.0, name))
     }
 
-    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(super::swarm_images::fetch(&self.0, name, digest))
+    fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move { super::swarm_images::fetch(&self.0, name, digest).await.map_err(ApiError::internal) })
     }
 }

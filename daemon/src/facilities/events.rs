@@ -8,7 +8,7 @@ use skep_proto::time::unix_ns;
 use skep_proto::v1::LocalNetwork;
 
 use skep_api::convert::network::predefined_network_id;
-use skep_api::{Event, EventHub, Scope};
+use skep_api::{Event, EventHub, EventKind, Scope};
 
 /// Publishes the engine's events.
 pub(crate) struct EventsFacility(pub(crate) Arc<EventHub>);
@@ -31,7 +31,7 @@ impl Observer for EventsFacility {
         let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
         self.0.publish(Event {
             at_ns: unix_ns(SystemTime::now()),
-            kind: "network".to_owned(),
+            kind: EventKind::Network,
             action: action.to_owned(),
             id,
             attributes: attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
@@ -53,7 +53,7 @@ impl Observer for EventsFacility {
         let attributes = attributes.into_iter().chain([("driver", VOLUME_DRIVER.to_owned())]);
         self.0.publish(Event {
             at_ns: unix_ns(SystemTime::now()),
-            kind: "volume".to_owned(),
+            kind: EventKind::Volume,
             action: action.to_owned(),
             id: name.to_owned(),
             attributes: attributes.map(|(name, value)| (name.to_owned(), value)).collect(),
@@ -66,7 +66,7 @@ impl Observer for EventsFacility {
 pub(crate) fn reloaded(id: &str, hostname: &str) -> Event {
     Event {
         at_ns: unix_ns(SystemTime::now()),
-        kind: "daemon".to_owned(),
+        kind: EventKind::Daemon,
         action: "reload".to_owned(),
         id: id.to_owned(),
         attributes: [("name".to_owned(), hostname.to_owned())].into(),
@@ -85,7 +85,7 @@ fn of_container(event: &skep_engine::Event) -> Event {
     attributes.extend(known.chain(more).map(|(name, text)| (name.to_owned(), text)));
     Event {
         at_ns: event.at_ns,
-        kind: "container".to_owned(),
+        kind: EventKind::Container,
         action,
         id: container.id.clone(),
         attributes,
@@ -167,7 +167,7 @@ mod tests {
         let spec = ContainerSpec { image: "whoami:latest".to_owned(), labels, ..ContainerSpec::default() };
         let container = LocalContainer { name: "web.1.t1".to_owned(), spec: Some(spec), ..LocalContainer::default() };
         let event = event(container, Action::Die { exit_code: 137 });
-        assert_eq!((event.kind.as_str(), event.action.as_str(), event.scope), ("container", "die", Scope::Local));
+        assert_eq!((event.kind.name(), event.action.as_str(), event.scope), ("container", "die", Scope::Local));
         let told = |name: &str| event.attributes.get(name).map(String::as_str);
         assert_eq!(told("exitCode"), Some("137"));
         assert_eq!(told("image"), Some("whoami:latest"));

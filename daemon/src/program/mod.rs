@@ -215,7 +215,7 @@ async fn ask_version(path: &Path) -> Result<ProgramVersion, String> {
         let said = String::from_utf8_lossy(&output.stderr);
         return Err(failed(format!("{} {}", output.status, said.lines().next().unwrap_or_default())));
     }
-    String::from_utf8_lossy(&output.stdout).parse().map_err(failed)
+    String::from_utf8_lossy(&output.stdout).parse::<ProgramVersion>().map_err(|error| failed(error.to_string()))
 }
 
 /// Ends the DNS resolver and the port proxy if the program in `path` is too old to take them over. Such a program opens their

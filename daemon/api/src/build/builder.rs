@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use skep_build::{
     Built, Execution, Facilities, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
@@ -18,23 +19,13 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::client::BuildClient;
+use super::context::BuildContext;
 use super::download::download;
 use super::git;
-use crate::buildkit::ActiveBuilds;
+use crate::buildkit::active::ActiveBuilds;
 use crate::facilities::Upload;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
-
-/// A received build context.
-#[derive(Clone, Debug)]
-pub(crate) struct BuildContext {
-    /// Owns the files; they are deleted when it is dropped.
-    pub(crate) workspace: Arc<Workspace>,
-    /// The directory with the files of the build context.
-    pub(crate) directory: PathBuf,
-    /// Content of the Dockerfile.
-    pub(crate) dockerfile: String,
-}
 
 /// Prepares a build context whose files are in a directory.
 fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, ApiError> {
@@ -179,11 +170,13 @@ pub(crate) async fn fetch_files(
 ) -> Result<(PathBuf, bool), ApiError> {
     let directory = workspace.directory()?;
     if let Some(repository) = Repository::parse(url) {
-        checkout(workspace, &repository, client, &directory).await.map_err(ApiError::bad_request)?;
+        checkout(workspace, &repository, client, &directory)
+            .await
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
         return Ok((directory, true));
     }
     let path = directory.join(SINGLE_FILE);
-    download(url, &path).await.map_err(ApiError::bad_request)?;
+    download(url, &path).await.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let workspace = Arc::clone(workspace);
     spawn_blocking(move || {
         let file = std::fs::File::open(&path).map_err(|error| ApiError::internal(error.to_string()))?;
@@ -198,10 +191,10 @@ async fn checkout(
     repository: &Repository,
     client: &dyn BuildClient,
     to: &Path,
-) -> Result<String, String> {
+) -> io::Result<String> {
     let token = client.secret(GIT_TOKEN).await?.and_then(|token| String::from_utf8(token).ok());
-    let scratch = workspace.directory().map_err(|error| error.to_string())?;
-    git::checkout(repository, token.as_deref(), &scratch, to).await.map_err(|error| error.to_string())
+    let scratch = workspace.directory().map_err(io::Error::other)?;
+    git::checkout(repository, token.as_deref(), &scratch, to).await.map_err(io::Error::other)
 }
 
 /// The node's facilities for builds.
@@ -278,7 +271,12 @@ impl Facilities for Sandbox {
                     Err(format!("{error}; this node has {name}: build without --pull to use it"))
                 }
                 Err(error) => match self.images.nodes.find_image(name).await {
-                    Some(found) => self.images.nodes.fetch_image(name, &found.descriptor.digest).await,
+                    Some(found) => self
+                        .images
+                        .nodes
+                        .fetch_image(name, &found.descriptor.digest)
+                        .await
+                        .map_err(|error| error.to_string()),
                     None => Err(error),
                 },
                 pulled => pulled,
@@ -287,21 +285,21 @@ impl Facilities for Sandbox {
     }
 
     fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, Result<Option<String>, String>> {
-        Box::pin(download(url, to))
+        Box::pin(download(url, to).map_err(|error| error.to_string()))
     }
 
     fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, Result<String, String>> {
-        Box::pin(checkout(&self.workspace, repository, &*self.client, to))
+        Box::pin(checkout(&self.workspace, repository, &*self.client, to).map_err(|error| error.to_string()))
     }
 
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>> {
-        self.client.secret(id)
+        Box::pin(self.client.secret(id).map_err(|error| error.to_string()))
     }
 
     fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<PathBuf>, String>> {
         Box::pin(async move {
             let directory = self.workspace.directory().map_err(|error| error.to_string())?;
-            self.client.ssh_agent(id, &directory).await
+            self.client.ssh_agent(id, &directory).await.map_err(|error| error.to_string())
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The requests of a build to the client that started it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
@@ -9,10 +10,10 @@ use skep_registry::Credentials;
 /// The client of a build: a BuildKit session, or the request itself.
 pub(crate) trait BuildClient: Send + Sync + 'static {
     /// Returns a secret; `None`: the client has no secret with that id.
-    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>>;
+    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>>;
 
     /// Creates a socket in `directory` that forwards to the client's SSH agent. `None`: no agent with that id.
-    fn ssh_agent<'a>(&'a self, id: &'a str, directory: &'a Path) -> BoxFuture<'a, Result<Option<PathBuf>, String>>;
+    fn ssh_agent<'a>(&'a self, id: &'a str, directory: &'a Path) -> BoxFuture<'a, io::Result<Option<PathBuf>>>;
 
     /// Returns the client's credentials for a registry, e.g. `registry.example:5000` or `docker.io`.
     fn credentials<'a>(&'a self, registry: &'a str) -> BoxFuture<'a, Credentials>;
@@ -34,11 +35,11 @@ impl BuildClient for StoredCredentials {
         Box::pin(std::future::ready(found.cloned().unwrap_or_default()))
     }
 
-    fn secret<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>> {
+    fn secret<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 
-    fn ssh_agent<'a>(&'a self, _: &'a str, _: &'a Path) -> BoxFuture<'a, Result<Option<PathBuf>, String>> {
+    fn ssh_agent<'a>(&'a self, _: &'a str, _: &'a Path) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
         Box::pin(std::future::ready(Ok(None)))
     }
 }

@@ -1,5 +1,6 @@
 //! Downloads files that a build adds from an address (`ADD https://…`).
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +16,7 @@ const READ: Duration = Duration::from_secs(60);
 const MAX_FILE: u64 = 64 << 30;
 
 /// A client for servers that a build names. Use it with [`Redirects`].
-pub(super) fn client() -> Result<Client, String> {
+pub(super) fn client() -> io::Result<Client> {
     // Another part of the process may have installed a crypto provider already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = Client::builder()
@@ -23,21 +24,22 @@ pub(super) fn client() -> Result<Client, String> {
         .connect_timeout(CONNECT)
         .read_timeout(READ)
         .redirect(redirect::Policy::none());
-    client.build().map_err(|error| skep_common::error_chain(&error))
+    client.build().map_err(|error| io::Error::other(skep_common::error_chain(&error)))
 }
 
 /// Downloads a file to a new path, and sets its modification time from the response. Returns the file name from the
 /// server, if any.
-pub(super) async fn download(url: &str, to: &Path) -> Result<Option<String>, String> {
-    let wrong =
-        |error: &dyn std::error::Error| format!("{url} can't be downloaded: {}", skep_common::error_chain(error));
+pub(super) async fn download(url: &str, to: &Path) -> io::Result<Option<String>> {
+    let wrong = |error: &dyn std::error::Error| {
+        io::Error::other(format!("{url} can't be downloaded: {}", skep_common::error_chain(error)))
+    };
     let server = Url::parse(url).map_err(|error| wrong(&error))?;
     let client = client()?;
     let redirects = Redirects { client: &client, server: &server, allow_downgrade: true };
     let mut response =
         redirects.send(&Method::GET, server.clone(), |request, _| request).await.map_err(|error| wrong(&error))?;
     if !response.status().is_success() {
-        return Err(format!("{url} can't be downloaded: the server answers {}", response.status()));
+        return Err(io::Error::other(format!("{url} can't be downloaded: the server answers {}", response.status())));
     }
     let text = |name: header::HeaderName| {
         response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
@@ -49,7 +51,7 @@ pub(super) async fn download(url: &str, to: &Path) -> Result<Option<String>, Str
     while let Some(piece) = response.chunk().await.map_err(|error| wrong(&error))? {
         size += piece.len() as u64;
         if size > MAX_FILE {
-            return Err(format!("{url} is larger than {} GiB", MAX_FILE >> 30));
+            return Err(io::Error::other(format!("{url} is larger than {} GiB", MAX_FILE >> 30)));
         }
         skep_image::check_room(&file, piece.len() as u64).map_err(|error| wrong(&error))?;
         writer.write_all(&piece).await.map_err(|error| wrong(&error))?;

@@ -1,6 +1,7 @@
 //! Fetches the files of one commit from a Git repository and its submodules, for builds. The server is untrusted: it can't
 //! make the daemon use much memory, and no file gets out of the directory.
 
+mod errors;
 mod http;
 mod pack;
 mod remote;
@@ -20,11 +21,11 @@ use skep_registry::redirect::is_same_server;
 use tokio_util::sync::CancellationToken;
 
 use super::download::client;
+use errors::{failed, invalid, too_large};
 use http::HttpBackend;
-use pack::Pack;
+use pack::{HASH, Pack};
 use remote::Remote;
 
-const HASH: gix::hash::Kind = gix::hash::Kind::Sha1;
 /// Maximum size of a commit, or of the list of one directory: about 200,000 names.
 const MAX_LIST: usize = 8 << 20;
 /// Maximum size of `.gitmodules`.
@@ -48,23 +49,6 @@ const MAX_ENTRIES: usize = 1_000_000;
 pub(super) struct Error {
     url: String,
     why: io::Error,
-}
-
-fn invalid(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
-}
-
-fn too_large(why: &str) -> io::Error {
-    invalid(format!("{why}; clone the repository, and build in its directory"))
-}
-
-fn cancelled() -> io::Error {
-    io::Error::other("the build was cancelled")
-}
-
-/// Converts an error of `gix`, with its causes.
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
-    io::Error::other(format!("{:#}", gix::Error::from_error(error)))
 }
 
 /// A submodule whose files are to be fetched.
@@ -128,7 +112,7 @@ impl Fetch {
         })?;
         let is_own = Url::parse(&self.root.url).is_ok_and(|root| is_same_server(&root, &url));
         let token = self.token.as_deref().filter(|_| is_own);
-        let backend = HttpBackend::new(client().map_err(io::Error::other)?, url.clone(), token, self.stop.clone());
+        let backend = HttpBackend::new(client()?, url.clone(), token, self.stop.clone());
         let mut remote = Remote::open(url, backend)?;
         let commit = remote.resolve(&repository.reference)?;
         remote.fetch(commit, &File::create_new(&self.pack)?)?;

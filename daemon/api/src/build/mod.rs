@@ -1,21 +1,20 @@
 //! `/build` and `/build/prune`: builds for clients without BuildKit, and the build cache.
 
-mod builder;
+pub(crate) mod builder;
 pub(crate) mod client;
+pub(crate) mod context;
 mod download;
 mod git;
 pub(super) mod options;
 mod transcript;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
-use axum::{Json, Router};
 use bytes::Bytes;
 use http::{HeaderMap, header};
 use parking_lot::Mutex;
@@ -30,20 +29,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::buildkit::query;
 use super::images::SharedBody;
-use super::{ApiError, events};
+use super::{ApiError, EventKind};
 use crate::protocol::clock;
 use crate::protocol::params::Params;
-pub(crate) use builder::{BuildContext, Builder, fetch_files};
+use builder::Builder;
 use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
-
-pub(super) fn routes(builder: Builder) -> Router {
-    Router::new()
-        .route("/build", post(build))
-        .route("/build/cancel", post(query::cancel))
-        .route("/build/prune", post(prune))
-        .with_state(builder)
-}
 
 /// Maximum bytes of output that are buffered for a slow client. Further output is dropped.
 const MAX_UNREAD: usize = 64 << 20;
@@ -119,7 +110,11 @@ impl Progress for OutputSender {
     }
 }
 
-async fn build(State(builder): State<Builder>, params: Params, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn build(
+    State(builder): State<Builder>,
+    params: Params,
+    request: Request,
+) -> Result<Response, ApiError> {
     // A request without a session has its build context in the body, as for the classic builder.
     let has_session = !params.text("session").is_empty() || params.text("buildid").starts_with(query::UPLOAD_PREFIX);
     if params.text("version") == "2" && has_session {
@@ -202,7 +197,7 @@ fn error_message(error: &skep_build::Error) -> Value {
 }
 
 /// Removes entries of the build cache: by default those that no image uses.
-async fn prune(State(builder): State<Builder>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prune(State(builder): State<Builder>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&[
         "until",
         "id",
@@ -233,7 +228,7 @@ async fn prune(State(builder): State<Builder>, params: Params) -> Result<Json<Va
     let keys = unwanted.map(|item| item.key.clone()).collect();
     let limit = if keep == 0 { u64::MAX } else { keep };
     let pruned = builder.prune(keys, limit, until.is_none() && ids.is_empty() && keep == 0).await?;
-    events::pruned(&builder.images.events, "builder", pruned.bytes);
+    builder.images.events.pruned(EventKind::Builder, pruned.bytes);
     let keys: Vec<&str> = pruned.keys.iter().map(|key| &key.hex()[..25]).collect();
     Ok(Json(json!({ "CachesDeleted": (!keys.is_empty()).then_some(keys), "SpaceReclaimed": pruned.bytes })))
 }
@@ -248,19 +243,4 @@ pub(super) fn cache(items: &[CacheItem]) -> Vec<Value> {
         })
     };
     items.iter().map(item).collect()
-}
-
-/// Parses a parameter that is a JSON list of strings.
-pub(super) fn list(name: &str, text: Option<&str>) -> Result<Vec<String>, ApiError> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Vec::new()) };
-    let list: Option<_> =
-        serde_json::from_str(text).map_err(|error| ApiError::bad_request(format!("invalid {name}: {error}")))?;
-    Ok(list.unwrap_or_default())
-}
-
-/// Parses a parameter that is a JSON object of strings. `null` members are left out.
-pub(super) fn object(name: &str, text: Option<&str>) -> Result<BTreeMap<String, Option<String>>, ApiError> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(BTreeMap::new()) };
-    serde_json::from_str(text)
-        .map_err(|error| ApiError::bad_request(format!("invalid {name}: expected a JSON object of strings: {error}")))
 }

@@ -1,9 +1,10 @@
 //! The query parameters of `POST /build`. Pure.
 
+use std::collections::BTreeMap;
+
 use skep_build::{CacheOptions, Limits, Options, StepNetwork, Ulimit};
 use skep_image::{Platform, Reference};
 
-use super::{list, object};
 use crate::ApiError;
 use crate::protocol::params::Params;
 
@@ -39,7 +40,7 @@ pub(super) fn read(params: &Params) -> Result<Options, ApiError> {
         allow_host_network: allows_host_network(params.all("allow"))?,
         hosts: params.all("extrahosts").map(hosts).collect::<Result<Vec<_>, _>>()?.concat(),
         platform: platform(params.text("platform"))?,
-        contexts: std::collections::BTreeMap::new(),
+        contexts: BTreeMap::new(),
         limits: limits(params)?,
     })
 }
@@ -125,6 +126,21 @@ pub(crate) fn platform(text: &str) -> Result<String, ApiError> {
         return Ok(String::new());
     }
     Platform::parse(text).map(|platform| platform.to_string()).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// Parses a parameter that is a JSON list of strings.
+pub(crate) fn list(name: &str, text: Option<&str>) -> Result<Vec<String>, ApiError> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Vec::new()) };
+    let list: Option<_> =
+        serde_json::from_str(text).map_err(|error| ApiError::bad_request(format!("invalid {name}: {error}")))?;
+    Ok(list.unwrap_or_default())
+}
+
+/// Parses a parameter that is a JSON object of strings. `null` members are left out.
+pub(crate) fn object(name: &str, text: Option<&str>) -> Result<BTreeMap<String, Option<String>>, ApiError> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(BTreeMap::new()) };
+    serde_json::from_str(text)
+        .map_err(|error| ApiError::bad_request(format!("invalid {name}: expected a JSON object of strings: {error}")))
 }
 
 #[cfg(test)]

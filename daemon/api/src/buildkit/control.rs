@@ -17,11 +17,11 @@ use futures::{StreamExt, TryStreamExt};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::history::HistoryEntry;
-use super::session::Session;
-use super::solve::Build;
-use super::{ActiveBuilds, MAX_ACTIVE, SESSION_HEADER, SESSION_WAIT, export};
-use crate::build::Builder;
+use super::active::{BuildRegistration, HistoryEntry, MAX_ACTIVE};
+use super::export;
+use super::session::SESSION_HEADER;
+use super::state::Build;
+use crate::build::builder::Builder;
 use crate::build::options::allows_host_network;
 use crate::facilities::BoxStream;
 
@@ -32,43 +32,6 @@ const SESSION_BUFFER: usize = 64 << 10;
 #[derive(Clone)]
 pub(super) struct ControlService {
     pub(super) builder: Builder,
-}
-
-/// The registration of a running build in [`ActiveBuilds`]. Dropping it ends the build's progress stream.
-pub(super) struct BuildRegistration {
-    active: ActiveBuilds,
-    id: String,
-    build: Arc<Build>,
-}
-
-impl BuildRegistration {
-    /// Registers a build under the id that its client chose.
-    pub(super) fn new(active: &ActiveBuilds, id: &str, build: &Arc<Build>) -> Result<Self, Status> {
-        let mut maps = active.maps();
-        if maps.builds.len() >= MAX_ACTIVE {
-            let text = format!("{MAX_ACTIVE} builds are under way; wait until one has ended");
-            return Err(Status::resource_exhausted(text));
-        }
-        maps.builds.insert(id.to_owned(), Arc::clone(build));
-        drop(maps);
-        Ok(Self { active: active.clone(), id: id.to_owned(), build: Arc::clone(build) })
-    }
-}
-
-impl Drop for BuildRegistration {
-    fn drop(&mut self) {
-        self.build.progress.end();
-        if self.build.progress.is_read() {
-            self.active.maps().builds.remove(&self.id);
-            return;
-        }
-        // Keep the build for a while: the client's request for the progress may arrive later.
-        let (active, id) = (self.active.clone(), std::mem::take(&mut self.id));
-        tokio::spawn(async move {
-            tokio::time::sleep(SESSION_WAIT).await;
-            active.maps().builds.remove(&id);
-        });
-    }
 }
 
 fn unsupported<T>(what: &str) -> Result<T, Status> {
@@ -206,9 +169,8 @@ impl Control for ControlService {
             .map(|message| message.map(|message| Bytes::from(message.data)).map_err(std::io::Error::other));
         let (writer, sent) = tokio::io::duplex(SESSION_BUFFER);
         let connection = tokio::io::join(StreamReader::new(received.boxed()), writer);
-        let session = Session::open(connection, active.clone(), id.clone()).await;
-        let session = session.map_err(|error| Status::unavailable(format!("session {id} can't be opened: {error}")))?;
-        active.maps().sessions.insert(id, session);
+        let opened = active.open_session(connection, id.clone()).await;
+        opened.map_err(|error| Status::unavailable(format!("session {id} can't be opened: {error}")))?;
         let sent = ReaderStream::new(sent).map_ok(|data| BytesMessage { data: data.into() }).map_err(Status::from);
         Ok(Response::new(Box::pin(sent)))
     }
@@ -237,16 +199,4 @@ impl Control for ControlService {
         }
         Ok(Response::new(UpdateBuildHistoryResponse {}))
     }
-}
-
-/// Response attributes for a finished image.
-pub(super) fn answer(id: &str, names: &str) -> HashMap<String, String> {
-    let mut answer = HashMap::from([
-        ("containerimage.config.digest".to_owned(), id.to_owned()),
-        ("containerimage.digest".to_owned(), id.to_owned()),
-    ]);
-    if !names.is_empty() {
-        answer.insert("image.name".to_owned(), names.to_owned());
-    }
-    answer
 }

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use bollard_buildkit_proto::pb::{Definition, Input, Op, OpMetadata, SourceOp, op};
 use prost::Message;
 use skep_image::Digest;
+use tonic::Status;
 
 /// How definitions name an image of this node.
 const IMAGE: &str = "docker-image://";
@@ -35,14 +36,15 @@ fn image(definition: &Definition) -> Option<String> {
 /// Replaces definitions in the attributes of a build by the images that they name.
 ///
 /// # Errors
-/// The attribute whose definition is missing, or names no image.
+/// The definition of an attribute is missing, or names no image.
 pub(super) fn resolve(
     attributes: &mut HashMap<String, String>,
     inputs: &HashMap<String, Definition>,
-) -> Result<(), String> {
+) -> Result<(), Status> {
     for (name, value) in attributes.iter_mut().filter(|(name, _)| name.starts_with("context:")) {
         if let Some(input) = value.strip_prefix(INPUT) {
-            *value = inputs.get(input).and_then(image).ok_or_else(|| name.clone())?;
+            let unknown = || Status::invalid_argument(format!("{name}: it is no result of a build of this node"));
+            *value = inputs.get(input).and_then(image).ok_or_else(unknown)?;
         }
     }
     Ok(())

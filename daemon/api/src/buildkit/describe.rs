@@ -10,8 +10,8 @@ use skep_build::{Dockerfile, Input, Options, Outline, Plan};
 use tonic::Status;
 
 use super::options;
-use super::solve::Build;
-use crate::build::Builder;
+use super::state::Build;
+use crate::build::builder::Builder;
 
 /// The version of all answers.
 const VERSION: &str = "1.0.0";

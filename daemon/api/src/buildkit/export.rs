@@ -15,10 +15,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
-use super::MAX_MESSAGE;
-use super::control::answer;
-use super::solve::Build;
-use crate::build::Builder;
+use super::session::MAX_MESSAGE;
+use super::state::Build;
+use crate::build::builder::Builder;
 use crate::facilities::Upload;
 
 /// Maximum bytes of an archive in one message; clients accept less than 4 MiB.
@@ -177,4 +176,16 @@ fn stat(entry: Entry, size: u64) -> Stat {
         linkname: entry.link,
         ..Stat::default()
     }
+}
+
+/// Response attributes for a finished image.
+fn answer(id: &str, names: &str) -> HashMap<String, String> {
+    let mut answer = HashMap::from([
+        ("containerimage.config.digest".to_owned(), id.to_owned()),
+        ("containerimage.digest".to_owned(), id.to_owned()),
+    ]);
+    if !names.is_empty() {
+        answer.insert("image.name".to_owned(), names.to_owned());
+    }
+    answer
 }

@@ -12,15 +12,16 @@ use bollard_buildkit_proto::moby::upload::v1::BytesMessage;
 use bollard_buildkit_proto::moby::upload::v1::upload_client::UploadClient;
 use bytes::Bytes;
 use futures::StreamExt;
+use percent_encoding::utf8_percent_encode;
 use skep_build::{Entry, Incoming};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status};
 
-use super::MAX_MESSAGE;
-use super::session::Session;
+use super::session::{MAX_MESSAGE, Session};
 use crate::facilities::Upload;
+use crate::protocol::params::RESERVED;
 
 /// Number of received messages that are buffered.
 const CHANNEL_CAPACITY: usize = 64;
@@ -77,11 +78,7 @@ fn add(metadata: &mut MetadataMap, key: &'static str, encoded: &'static str, val
 }
 
 fn encode(text: &str) -> String {
-    let byte = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    text.bytes().map(byte).collect()
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 /// Writes the received files, and requests their content.

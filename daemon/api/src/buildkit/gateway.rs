@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::control::{ControlService, worker};
-use super::solve::Build;
+use super::state::Build;
 use super::{definition, describe};
 use crate::facilities::BoxStream;
 
@@ -77,8 +77,7 @@ impl LlbBridge for ControlService {
         }
         self.builder.active.maps().history.describe(&id, &request.frontend, &request.frontend_opt);
         let mut attributes = request.frontend_opt;
-        definition::resolve(&mut attributes, &request.frontend_inputs)
-            .map_err(|name| Status::invalid_argument(format!("{name}: it is no result of a build of this node")))?;
+        definition::resolve(&mut attributes, &request.frontend_inputs)?;
         let built = build.run(&self.builder, &attributes).await?;
         let reference = pb::Ref { def: Some(definition::of_image(&built.id)), id: built.id };
         let result = pb::Result { result: Some(pb::result::Result::Ref(reference)), ..pb::Result::default() };

@@ -12,8 +12,7 @@ use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 use tonic::Status;
 
-use super::ActiveBuilds;
-use super::progress::{ProgressSender, now};
+use super::progress::now;
 use crate::facilities::BoxStream;
 
 /// Number of builds that are kept, the same as in BuildKit.
@@ -46,7 +45,7 @@ fn shown(record: &BuildHistoryRecord) -> BuildHistoryEvent {
 }
 
 impl BuildHistory {
-    fn add(&mut self, record: BuildHistoryRecord) {
+    pub(super) fn add(&mut self, record: BuildHistoryRecord) {
         if self.records.len() == MAX_RECORDS
             && let Some(oldest) = self.records.pop_front()
         {
@@ -64,6 +63,32 @@ impl BuildHistory {
             change(record);
             let _ = self.changes.send(shown(record));
         }
+    }
+
+    /// Notes the result of a build.
+    pub(super) fn finish(
+        &mut self,
+        id: &str,
+        error: Option<Status>,
+        exporter_response: HashMap<String, String>,
+        messages: Vec<StatusResponse>,
+    ) {
+        let error = error.map(|status| rpc::Status {
+            code: status.code().into(),
+            message: status.message().to_owned(),
+            ..rpc::Status::default()
+        });
+        let steps = Steps::count(&messages);
+        // The client may have removed the build from the history.
+        if self.records.iter().any(|record| record.r#ref == id) {
+            self.messages.insert(id.to_owned(), messages.into());
+        }
+        self.change(id, |record| {
+            (record.completed_at, record.error, record.exporter_response) = (Some(now()), error, exporter_response);
+            record.num_total_steps = steps.total;
+            record.num_completed_steps = steps.completed;
+            record.num_cached_steps = steps.cached;
+        });
     }
 
     /// Notes the options of a build that its client sends to the gateway.
@@ -109,62 +134,6 @@ impl BuildHistory {
     }
 }
 
-/// A build that runs. It counts as cancelled if it is dropped without [`HistoryEntry::end`].
-pub(super) struct HistoryEntry {
-    active: ActiveBuilds,
-    id: String,
-    progress: Arc<ProgressSender>,
-    has_ended: bool,
-}
-
-impl HistoryEntry {
-    pub(super) fn new(
-        active: &ActiveBuilds,
-        id: &str,
-        frontend: &str,
-        attributes: &HashMap<String, String>,
-        progress: &Arc<ProgressSender>,
-    ) -> Self {
-        let record = BuildHistoryRecord {
-            r#ref: id.to_owned(),
-            frontend: frontend.to_owned(),
-            frontend_attrs: attributes.clone(),
-            created_at: Some(now()),
-            ..BuildHistoryRecord::default()
-        };
-        active.maps().history.add(record);
-        Self { active: active.clone(), id: id.to_owned(), progress: Arc::clone(progress), has_ended: false }
-    }
-
-    pub(super) fn end(mut self, built: &Result<HashMap<String, String>, Status>) {
-        self.finish(built.as_ref().err().cloned(), built.as_ref().ok().cloned().unwrap_or_default());
-    }
-
-    fn finish(&mut self, error: Option<Status>, exporter_response: HashMap<String, String>) {
-        if std::mem::replace(&mut self.has_ended, true) {
-            return;
-        }
-        let error = error.map(|status| rpc::Status {
-            code: status.code().into(),
-            message: status.message().to_owned(),
-            ..rpc::Status::default()
-        });
-        let messages = self.progress.take_kept();
-        let steps = Steps::count(&messages);
-        let mut maps = self.active.maps();
-        // The client may have removed the build from the history.
-        if maps.history.records.iter().any(|record| record.r#ref == self.id) {
-            maps.history.messages.insert(self.id.clone(), messages.into());
-        }
-        maps.history.change(&self.id, |record| {
-            (record.completed_at, record.error, record.exporter_response) = (Some(now()), error, exporter_response);
-            record.num_total_steps = steps.total;
-            record.num_completed_steps = steps.completed;
-            record.num_cached_steps = steps.cached;
-        });
-    }
-}
-
 /// How many steps a build had.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Steps {
@@ -183,12 +152,6 @@ impl Steps {
             completed: count.completed + i32::from(step.completed.is_some() && step.error.is_empty()),
             cached: count.cached + i32::from(step.cached),
         })
-    }
-}
-
-impl Drop for HistoryEntry {
-    fn drop(&mut self) {
-        self.finish(Some(Status::cancelled("the client has cancelled the build")), HashMap::new());
     }
 }
 

@@ -19,12 +19,12 @@ use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::control::BuildRegistration;
-use super::solve::Build;
-use super::{ActiveBuilds, SESSION_WAIT, export};
+use super::active::{ActiveBuilds, BuildRegistration};
+use super::export;
+use super::state::Build;
 use crate::ApiError;
-use crate::build::options::allows_host_network;
-use crate::build::{Builder, list, object};
+use crate::build::builder::Builder;
+use crate::build::options::{allows_host_network, list, object};
 use crate::facilities::Upload;
 use crate::images::SharedBody;
 use crate::protocol::body;
@@ -99,15 +99,6 @@ async fn deliver_context(active: &ActiveBuilds, id: &str, request: Request) -> R
     }
     body::discard(shared).await;
     Ok(StatusCode::OK.into_response())
-}
-
-/// Waits for the build context that the client uploads with another request.
-pub(super) async fn upload(active: &ActiveBuilds, id: &str) -> Result<Upload, Status> {
-    let (sender, upload) = oneshot::channel();
-    active.maps().uploads.insert(id.to_owned(), sender);
-    let upload = tokio::time::timeout(SESSION_WAIT, upload).await;
-    active.maps().uploads.remove(id);
-    upload.ok().and_then(Result::ok).ok_or_else(|| Status::deadline_exceeded("the client has sent no build context"))
 }
 
 /// Converts the query to attributes of BuildKit's Dockerfile frontend.

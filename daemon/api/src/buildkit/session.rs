@@ -23,9 +23,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Request, Response, Status};
 
-use super::{ActiveBuilds, MAX_MESSAGE};
 use crate::build::client::BuildClient;
 
+/// The header with the id of a new session.
+pub(super) const SESSION_HEADER: &str = "x-docker-expose-session-uuid";
+/// Maximum size of one gRPC message in bytes. File chunks have up to 32 KiB, lists of options more.
+pub(super) const MAX_MESSAGE: usize = 16 << 20;
 /// Capacity of message channels, in each direction.
 const CHANNEL_CAPACITY: usize = 16;
 /// Maximum bytes of an SSH agent's data in one message.
@@ -38,17 +41,12 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Creates a gRPC client on a connection that the build's client has opened. The session is unregistered when the
-    /// connection closes.
-    pub(super) async fn open<T>(
-        connection: T,
-        active: ActiveBuilds,
-        id: String,
-    ) -> Result<Self, tonic::transport::Error>
+    /// Creates a gRPC client on a connection that the build's client has opened. `guard` is dropped when the connection closes.
+    pub(super) async fn open<T>(connection: T, guard: impl Send + 'static) -> Result<Self, tonic::transport::Error>
     where
         T: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let connection = TrackedConnection { inner: connection, _unregister: Unregister { active, id } };
+        let connection = TrackedConnection { inner: connection, _guard: Box::new(guard) };
         let connection = Arc::new(Mutex::new(Some(connection)));
         let connect = tower::service_fn(move |_: Uri| {
             let connection = connection.lock().take();
@@ -63,27 +61,27 @@ impl Session {
         self.channel.clone()
     }
 
-    async fn find_secret(&self, id: &str) -> Result<Option<Vec<u8>>, String> {
+    async fn find_secret(&self, id: &str) -> io::Result<Option<Vec<u8>>> {
         let mut client = SecretsClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE);
         let request = GetSecretRequest { id: id.to_owned(), ..GetSecretRequest::default() };
         match client.get_secret(request).await {
             Ok(secret) => Ok(Some(secret.into_inner().data)),
             Err(status) if is_missing(&status) => Ok(None),
-            Err(status) => Err(format!("secret {id}: {}", status.message())),
+            Err(status) => Err(io::Error::other(format!("secret {id}: {}", status.message()))),
         }
     }
 
     /// Listens on a socket in `directory`, and forwards its connections to the client's SSH agent.
-    async fn forward_agent(&self, id: &str, directory: &Path) -> Result<Option<PathBuf>, String> {
+    async fn forward_agent(&self, id: &str, directory: &Path) -> io::Result<Option<PathBuf>> {
         let mut client = SshClient::new(self.channel());
         match client.check_agent(CheckAgentRequest { id: id.to_owned() }).await {
             Ok(_) => {}
             Err(status) if is_missing(&status) => return Ok(None),
-            Err(status) => return Err(format!("SSH agent {id}: {}", status.message())),
+            Err(status) => return Err(io::Error::other(format!("SSH agent {id}: {}", status.message()))),
         }
         let path = directory.join("agent");
-        let listener =
-            UnixListener::bind(&path).map_err(|error| format!("the SSH agent can't be forwarded: {error}"))?;
+        let listener = UnixListener::bind(&path)
+            .map_err(|error| io::Error::other(format!("the SSH agent can't be forwarded: {error}")))?;
         let id = id.to_owned();
         // Ends when the client disconnects, or at the next connection after the build's directory was removed.
         let socket = path.clone();
@@ -128,11 +126,11 @@ impl BuildClient for Session {
         })
     }
 
-    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>> {
+    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>> {
         Box::pin(self.find_secret(id))
     }
 
-    fn ssh_agent<'a>(&'a self, id: &'a str, directory: &'a Path) -> BoxFuture<'a, Result<Option<PathBuf>, String>> {
+    fn ssh_agent<'a>(&'a self, id: &'a str, directory: &'a Path) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
         Box::pin(self.forward_agent(id, directory))
     }
 }
@@ -168,22 +166,10 @@ async fn forward_agent_connection(mut client: SshClient<Channel>, id: String, st
     tokio::join!(sent, received);
 }
 
-/// Unregisters a session on drop.
-struct Unregister {
-    active: ActiveBuilds,
-    id: String,
-}
-
-impl Drop for Unregister {
-    fn drop(&mut self) {
-        self.active.maps().sessions.remove(&self.id);
-    }
-}
-
-/// A connection that unregisters its session when it closes.
+/// A connection that drops a guard when it closes.
 struct TrackedConnection<T> {
     inner: T,
-    _unregister: Unregister,
+    _guard: Box<dyn Send>,
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for TrackedConnection<T> {

@@ -4,70 +4,20 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bollard_buildkit_proto::moby::buildkit::v1::Exporter;
 use parking_lot::Mutex;
 use skep_build::{Built, Dockerfile, Excluded, NamedContext, Plan};
 use skep_image::Workspace;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::files::{self, DirectoryRequest};
 use super::options::{self, BuildRequest};
-use super::progress::{ProgressSender, StepProgress};
-use super::query;
+use super::progress::StepProgress;
 use super::session::Session;
-use crate::build::{BuildContext, Builder, fetch_files};
-
-/// A registered build.
-pub(super) struct Build {
-    /// Id of the client's session.
-    pub(super) session: String,
-    /// The build context, if it was in the body of the client's request.
-    pub(super) context: Option<Result<BuildContext, Status>>,
-    /// Destinations of the result.
-    pub(super) exporters: Vec<Exporter>,
-    pub(super) progress: Arc<ProgressSender>,
-    /// Whether the image includes cache metadata (`type=inline`).
-    pub(super) inline_cache: bool,
-    /// Whether `RUN --network=host` is allowed.
-    pub(super) allow_host_network: bool,
-    /// The result that the client selected over the gateway: an image id or an error.
-    pub(super) returned: watch::Sender<Option<Result<String, Status>>>,
-    /// Cancelled when the client does not need the result any more.
-    pub(super) cancelled: CancellationToken,
-}
+use super::state::Build;
+use crate::build::builder::{Builder, fetch_files};
+use crate::build::context::BuildContext;
 
 impl Build {
-    pub(super) fn new(id: &str, session: String, exporters: Vec<Exporter>) -> Self {
-        Self {
-            session,
-            context: None,
-            exporters,
-            progress: Arc::new(ProgressSender::new(id)),
-            inline_cache: false,
-            allow_host_network: false,
-            returned: watch::Sender::new(None),
-            cancelled: CancellationToken::new(),
-        }
-    }
-
-    /// References for the image, separated by commas.
-    fn names(&self) -> String {
-        let names = self.exporters.iter().filter_map(|exporter| exporter.attrs.get("name"));
-        names.map(String::as_str).collect::<Vec<_>>().join(",")
-    }
-
-    /// Waits for the result that the client selects over the gateway.
-    pub(super) async fn result(&self) -> Result<String, Status> {
-        let mut returned = self.returned.subscribe();
-        let result = match returned.wait_for(Option::is_some).await {
-            Ok(result) => result.clone(),
-            Err(_) => None,
-        };
-        result.unwrap_or_else(|| Err(Status::cancelled("the build was cancelled")))
-    }
-
     /// Builds the image.
     pub(super) async fn run(&self, builder: &Builder, attributes: &HashMap<String, String>) -> Result<Built, Status> {
         let mut build_request = options::read(attributes, &self.names())?;
@@ -112,7 +62,7 @@ impl Build {
         if !build_request.context_url.is_empty() {
             let task = self.progress.start_task("[internal] load remote build context");
             let upload = match build_request.context_url.split_once(':') {
-                Some(("upload-request", id)) => query::upload(&builder.active, id).await?,
+                Some(("upload-request", id)) => builder.active.upload(id).await?,
                 _ if build_request.context_url.starts_with("http://buildkit-session/") => {
                     files::upload(session, &build_request.context_url).await?
                 }

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
@@ -25,14 +24,6 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Header with a file's metadata, JSON in base64. `docker cp` requests it first.
 const PATH_STAT: HeaderName = HeaderName::from_static("x-docker-container-path-stat");
 
-pub(crate) fn routes(engine: Engine) -> Router {
-    Router::new()
-        .route("/containers/{id}/archive", get(read).head(stat).put(write))
-        .route("/containers/{id}/export", get(export))
-        .route("/containers/{id}/changes", get(changes))
-        .with_state(engine)
-}
-
 fn path(params: &Params) -> Result<&str, ApiError> {
     match params.text("path") {
         "" => Err(ApiError::bad_request("missing parameter: path")),
@@ -40,12 +31,12 @@ fn path(params: &Params) -> Result<&str, ApiError> {
     }
 }
 
-async fn stat(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn stat(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let stat = engine.stat(&name, path(&params)?).await?;
     Ok(([(PATH_STAT, encode_stat(&stat))], ()).into_response())
 }
 
-async fn read(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn read(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let path = path(&params)?;
     let stat = engine.stat(&name, path).await?;
     let path = path.to_owned();
@@ -54,7 +45,7 @@ async fn read(State(engine): State<Engine>, Path(name): Path, params: Params) ->
     Ok((headers, Body::from_stream(archive)).into_response())
 }
 
-async fn write(
+pub(crate) async fn write(
     State(engine): State<Engine>,
     Path(name): Path,
     params: Params,
@@ -80,14 +71,14 @@ async fn write(
     Ok(StatusCode::OK)
 }
 
-async fn export(State(engine): State<Engine>, Path(name): Path) -> Result<Response, ApiError> {
+pub(crate) async fn export(State(engine): State<Engine>, Path(name): Path) -> Result<Response, ApiError> {
     // After the response headers, an error can't be reported.
     engine.inspect(&name)?;
     let archive = pipe::download(|writer| async move { engine.export(&name, writer).await });
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(archive)).into_response())
 }
 
-async fn changes(State(engine): State<Engine>, Path(name): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn changes(State(engine): State<Engine>, Path(name): Path) -> Result<Json<Value>, ApiError> {
     let changes = engine.changes(&name).await?;
     let entry = |(path, change): (&std::path::PathBuf, &FileChange)| {
         let kind = match change {

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
 use http::{HeaderValue, StatusCode, header};
@@ -34,13 +32,6 @@ const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PYTHON_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of one frame of a container's output, in bytes.
 const MAX_FRAME: usize = 1 << 20;
-
-pub(crate) fn routes(engine: Engine, ending: CancellationToken) -> Router {
-    Router::new()
-        .route("/containers/{id}/attach", post(attach))
-        .route("/containers/{id}/attach/ws", get(websocket))
-        .with_state((engine, ending))
-}
 
 /// A client's request to use its connection for the streams of a process.
 pub(crate) struct Upgrade {
@@ -89,8 +80,9 @@ fn requested_streams(params: &Params) -> Attach {
     Attach { stdin: params.flag("stdin"), stdout: params.flag("stdout"), stderr: params.flag("stderr") }
 }
 
-async fn attach(
-    State((engine, ending)): State<(Engine, CancellationToken)>,
+pub(crate) async fn attach(
+    State(engine): State<Engine>,
+    State(ending): State<CancellationToken>,
     Extension(version): Extension<ApiVersion>,
     Path(name): Path,
     params: Params,
@@ -211,8 +203,9 @@ pub(crate) async fn copy_streams<T>(
     }
 }
 
-async fn websocket(
-    State((engine, ending)): State<(Engine, CancellationToken)>,
+pub(crate) async fn websocket(
+    State(engine): State<Engine>,
+    State(ending): State<CancellationToken>,
     Path(name): Path,
     params: Params,
     upgrade: WebSocketUpgrade,

@@ -1,9 +1,8 @@
 //! `/exec`: runs additional processes in containers.
 
+use axum::Json;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models;
 use bytes::Bytes;
 use http::StatusCode;
@@ -18,16 +17,7 @@ use crate::protocol::body::{JsonBody, OptionalJson};
 use crate::protocol::params::{Params, Path};
 use crate::{ApiError, ApiVersion};
 
-pub(crate) fn routes(engine: Engine, ending: CancellationToken) -> Router {
-    Router::new()
-        .route("/containers/{id}/exec", post(create))
-        .route("/exec/{id}/start", post(start).with_state((engine.clone(), ending)))
-        .route("/exec/{id}/resize", post(resize))
-        .route("/exec/{id}/json", get(inspect))
-        .with_state(engine)
-}
-
-async fn create(
+pub(crate) async fn create(
     State(engine): State<Engine>,
     Path(name): Path,
     JsonBody(body): JsonBody<models::ExecConfig>,
@@ -64,8 +54,9 @@ fn size(size: Option<Vec<usize>>) -> Option<(u16, u16)> {
     Some((u16::try_from(rows).ok()?, u16::try_from(columns).ok()?)).filter(|size| *size != (0, 0))
 }
 
-async fn start(
-    State((engine, ending)): State<(Engine, CancellationToken)>,
+pub(crate) async fn start(
+    State(engine): State<Engine>,
+    State(ending): State<CancellationToken>,
     Extension(version): Extension<ApiVersion>,
     Path(id): Path,
     mut request: Request,
@@ -88,7 +79,11 @@ async fn start(
     })
 }
 
-async fn resize(State(engine): State<Engine>, Path(id): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn resize(
+    State(engine): State<Engine>,
+    Path(id): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
     engine.resize_exec(&id, rows, columns)?;
     Ok(StatusCode::OK)
@@ -103,7 +98,7 @@ pub(crate) fn terminal_size(params: &Params) -> Result<(u16, u16), ApiError> {
     Ok((number("h")?, number("w")?))
 }
 
-async fn inspect(State(engine): State<Engine>, Path(id): Path) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(engine): State<Engine>, Path(id): Path) -> Result<Json<Value>, ApiError> {
     let exec = engine.inspect_exec(&id).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, post};
-use axum::{Json, Router};
 use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
 use http::{StatusCode, header};
 use serde_json::{Value, json};
@@ -15,35 +14,19 @@ use skep_engine::{ContainerInfo, Engine, WaitCondition};
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::exec::terminal_size;
+use crate::convert::mounts::same_path;
 use crate::convert::{container_update, inspect, local_container, refusals};
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::json::UnknownFields;
 use crate::protocol::params::{Params, Path};
-use crate::{ApiError, EventHub, Images, events};
+use crate::{ApiError, EventHub, EventKind, Images};
 
 /// Default signal of `docker kill`.
 const SIGKILL: i32 = 9;
 
-pub(crate) fn routes(engine: Engine, images: Images, events: Arc<EventHub>) -> Router {
-    Router::new()
-        .route("/containers/create", post(create).with_state((engine.clone(), images)))
-        .route("/containers/prune", post(prune).with_state((engine.clone(), events)))
-        .route("/containers/{id}", delete(remove))
-        .route("/containers/{id}/start", post(start))
-        .route("/containers/{id}/stop", post(stop))
-        .route("/containers/{id}/restart", post(restart))
-        .route("/containers/{id}/kill", post(kill))
-        .route("/containers/{id}/rename", post(rename))
-        .route("/containers/{id}/pause", post(pause))
-        .route("/containers/{id}/unpause", post(unpause))
-        .route("/containers/{id}/resize", post(resize))
-        .route("/containers/{id}/update", post(update))
-        .route("/containers/{id}/wait", post(wait))
-        .with_state(engine)
-}
-
-async fn create(
-    State((engine, images)): State<(Engine, Images)>,
+pub(crate) async fn create(
+    State(engine): State<Engine>,
+    State(images): State<Images>,
     Extension(ignored): Extension<UnknownFields>,
     params: Params,
     JsonBody(mut given): JsonBody<Value>,
@@ -102,7 +85,7 @@ async fn create(
     // `--volume /path` needs no new volume if an inherited mount has that path.
     let is_inherited = |path: &String| {
         let mut mounts = inherited.iter().flat_map(|(mounts, _)| mounts);
-        mounts.any(|mount| local_container::same_path(&mount.target, path))
+        mounts.any(|mount| same_path(&mount.target, path))
     };
     body.volumes.iter_mut().for_each(|volumes| volumes.retain(|path| !is_inherited(path)));
     let mut container = local_container::from_model(params.text("name"), body)?;
@@ -152,7 +135,7 @@ async fn block_weights(
     Ok(refusals::block_weights(weight, devices, supported)?)
 }
 
-async fn start(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+pub(crate) async fn start(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.start(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -174,22 +157,38 @@ fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     params.get("signal").filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
-async fn stop(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn stop(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     engine.stop(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn restart(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn restart(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     engine.restart(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn kill(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn kill(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     engine.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn rename(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn rename(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     let wanted = params.text("name").trim_start_matches('/');
     if wanted.is_empty() {
         return Err(ApiError::bad_request("Neither old nor new names may be empty"));
@@ -201,7 +200,11 @@ async fn rename(State(engine): State<Engine>, Path(name): Path, params: Params) 
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     if params.flag("link") {
         return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
     }
@@ -209,23 +212,27 @@ async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) 
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn pause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+pub(crate) async fn pause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.pause(&name, true).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn unpause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
+pub(crate) async fn unpause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
     engine.pause(&name, false).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn resize(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn resize(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
     engine.resize(&name, rows, columns).await?;
     Ok(StatusCode::OK)
 }
 
-async fn update(
+pub(crate) async fn update(
     State(engine): State<Engine>,
     Path(name): Path,
     JsonBody(mut body): JsonBody<ContainerUpdateBody>,
@@ -238,8 +245,9 @@ async fn update(
 }
 
 /// `POST /containers/prune`: removes all stopped containers.
-async fn prune(
-    State((engine, events)): State<(Engine, Arc<EventHub>)>,
+pub(crate) async fn prune(
+    State(engine): State<Engine>,
+    State(events): State<Arc<EventHub>>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
@@ -263,14 +271,14 @@ async fn prune(
             freed += size;
         }
     }
-    events::pruned(&events, "container", freed);
+    events.pruned(EventKind::Container, freed);
     let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": freed })))
 }
 
 /// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start
 /// the container.
-async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn wait(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let condition = match params.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,
         "next-exit" => WaitCondition::NextExit,

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
 use parking_lot::Mutex;
+use percent_encoding::utf8_percent_encode;
 use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
 use skep_proto::v1::{Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
@@ -19,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{BoxStream, TaskLogs};
 use crate::protocol::clock;
-use crate::protocol::params::{Params, Path};
+use crate::protocol::params::{Params, Path, RESERVED};
 use crate::{ApiError, ApiVersion};
 
 /// Since this version, multiplexed and raw logs have different media types.
@@ -33,10 +32,6 @@ struct LineFormat {
     details: bool,
     /// Whether the response is one raw stream without frames, as for a terminal.
     raw: bool,
-}
-
-pub(crate) fn routes(engine: Engine, ending: CancellationToken) -> Router {
-    Router::new().route("/containers/{id}/logs", get(of_container)).with_state((engine, ending))
 }
 
 /// Parses the query parameters.
@@ -127,19 +122,12 @@ fn attributes(
 
 /// Escapes a text as in a query string, so that it has no spaces and commas.
 fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b' ' => out.push('+'),
-            byte if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => out.push(char::from(byte)),
-            byte => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    utf8_percent_encode(text, RESERVED).to_string().replace("%20", "+")
 }
 
-async fn of_container(
-    State((engine, ending)): State<(Engine, CancellationToken)>,
+pub(crate) async fn of_container(
+    State(engine): State<Engine>,
+    State(ending): State<CancellationToken>,
     Extension(version): Extension<ApiVersion>,
     Path(name): Path,
     params: Params,

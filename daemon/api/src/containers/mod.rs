@@ -14,9 +14,8 @@ pub(crate) mod top;
 
 use std::collections::BTreeMap;
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Map, Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
@@ -52,15 +51,9 @@ const FILTERS: [&str; 15] = [
 /// Label that only containers of tasks have.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-pub(super) fn routes(containers: Containers, images: Images) -> Router {
-    Router::new()
-        .route("/containers/json", get(list))
-        .route("/containers/{id}/json", get(describe))
-        .with_state((containers, images))
-}
-
-async fn list(
-    State((containers, images)): State<(Containers, Images)>,
+pub(crate) async fn list(
+    State(containers): State<Containers>,
+    State(images): State<Images>,
     params: Params,
 ) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
@@ -346,8 +339,9 @@ fn mounts(container: &Container) -> Vec<Value> {
     container.mounts.iter().filter(is_shown).map(entry).collect()
 }
 
-async fn describe(
-    State((containers, images)): State<(Containers, Images)>,
+pub(crate) async fn describe(
+    State(containers): State<Containers>,
+    State(images): State<Images>,
     Path(name): Path,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {

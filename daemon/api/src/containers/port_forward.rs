@@ -2,13 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::post;
 use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use skep_model::container::PortForwardQuery;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
@@ -17,19 +16,25 @@ use crate::ApiError;
 use crate::containers::Containers;
 use crate::protocol::params::{Params, Path};
 
-pub(crate) fn routes(containers: Containers, ending: CancellationToken) -> Router {
-    Router::new().route("/containers/{id}/port-forward", post(connect)).with_state((containers, ending))
-}
-
-async fn connect(
-    State((containers, ending)): State<(Containers, CancellationToken)>,
+/// Connects to a TCP port inside of a container.
+///
+/// The request needs the header `Upgrade: tcp`.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/containers/{id}/port-forward", operation_id = "ContainerPortForward",
+    params(PortForwardQuery),
+    responses((status = 101, description = "The connection now leads to the port.")),
+))]
+pub(crate) async fn connect(
+    State(containers): State<Containers>,
+    State(ending): State<CancellationToken>,
     Path(name): Path,
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let upgrade = upgrade.ok_or_else(|| ApiError::bad_request("this request needs the header \"Upgrade: tcp\""))?;
-    let port = u16::try_from(params.number("port")?).ok().filter(|port| *port != 0);
+    let PortForwardQuery { port } = params.read()?;
+    let port = u16::try_from(port).ok().filter(|port| *port != 0);
     let port = port.ok_or_else(|| ApiError::bad_request("invalid port: use 1 to 65535"))?;
     let container = containers.inspect(&name).await?;
     let own = container.networks.iter().filter_map(|network| network.address.parse::<IpAddr>().ok());

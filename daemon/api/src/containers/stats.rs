@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Json, Router};
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
@@ -70,13 +69,11 @@ impl Stats {
     }
 }
 
-pub(crate) fn routes(engine: Engine, node: Arc<dyn NodeInfo>, ending: CancellationToken) -> Router {
-    Router::new().route("/containers/{id}/stats", get(stats)).with_state((engine, node, ending))
-}
-
 /// Clients show a stopped container with zeros.
-async fn stats(
-    State((engine, node, ending)): State<(Engine, Arc<dyn NodeInfo>, CancellationToken)>,
+pub(crate) async fn stats(
+    State(engine): State<Engine>,
+    State(node): State<Arc<dyn NodeInfo>>,
+    State(ending): State<CancellationToken>,
     Path(name): Path,
     params: Params,
 ) -> Result<Response, ApiError> {

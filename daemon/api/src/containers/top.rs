@@ -3,18 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_engine::{Engine, Process};
 
 use crate::ApiError;
 use crate::protocol::params::{Params, Path};
-
-pub(crate) fn routes(engine: Engine) -> Router {
-    Router::new().route("/containers/{id}/top", get(top)).with_state(engine)
-}
 
 /// Properties of the host that the columns need.
 #[derive(Debug, Default)]
@@ -143,7 +138,7 @@ fn time(time: Duration, hours: bool) -> String {
 }
 
 /// Parses arguments of ps into columns: keyword and title.
-fn columns(arguments: &str) -> Result<Vec<(String, String)>, String> {
+fn columns(arguments: &str) -> Result<Vec<(String, String)>, ApiError> {
     let mut words = if arguments.trim().is_empty() { "-ef" } else { arguments }.split_whitespace();
     let (mut lists, mut letters, mut is_bsd) = (Vec::new(), String::new(), false);
     while let Some(word) = words.next() {
@@ -154,12 +149,13 @@ fn columns(arguments: &str) -> Result<Vec<(String, String)>, String> {
         let without_dash = !word.starts_with('-') || flags.contains('x');
         let known = if without_dash { "axwefujl" } else { "AaewHfFjly" };
         if !flags.chars().all(|flag| known.contains(flag)) {
-            return Err(format!("ps: unsupported option {word:?}; use a format such as -ef, -l or aux, or -o COLUMNS"));
+            let text = format!("ps: unsupported option {word:?}; use a format such as -ef, -l or aux, or -o COLUMNS");
+            return Err(ApiError::bad_request(text));
         }
         is_bsd |= without_dash;
         letters.push_str(flags);
         match list {
-            Some("") => lists.push(words.next().ok_or("-o needs a list of columns")?),
+            Some("") => lists.push(words.next().ok_or_else(|| ApiError::bad_request("-o needs a list of columns"))?),
             list => lists.extend(list),
         }
     }
@@ -172,12 +168,12 @@ fn columns(arguments: &str) -> Result<Vec<(String, String)>, String> {
 }
 
 /// Parses `KEYWORD[:WIDTH][=TITLE]`.
-fn column(text: &str) -> Result<(String, String), String> {
+fn column(text: &str) -> Result<(String, String), ApiError> {
     let (name, title) = text.split_once('=').map_or((text, None), |(name, title)| (name, Some(title)));
     let name = name.split(':').next().unwrap_or(name);
     let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
     let found = COLUMNS.iter().find(|(keyword, ..)| *keyword == name);
-    let (_, own, _) = found.ok_or_else(|| format!("ps: unknown column {name:?}"))?;
+    let (_, own, _) = found.ok_or_else(|| ApiError::bad_request(format!("ps: unknown column {name:?}")))?;
     Ok((name.to_owned(), title.unwrap_or(own).to_owned()))
 }
 
@@ -205,8 +201,12 @@ fn machine() -> Machine {
     }
 }
 
-async fn top(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Json<Value>, ApiError> {
-    let columns = columns(params.text("ps_args")).map_err(ApiError::bad_request)?;
+pub(crate) async fn top(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let columns = columns(params.text("ps_args"))?;
     let processes = engine.processes(&name).await?;
     let machine = machine();
     let rows: Vec<_> = processes.iter().map(|process| row(process, &machine, &columns)).collect();
@@ -218,7 +218,7 @@ async fn top(State(engine): State<Engine>, Path(name): Path, params: Params) -> 
 mod tests {
     use super::*;
 
-    fn titles(arguments: &str) -> Result<String, String> {
+    fn titles(arguments: &str) -> Result<String, ApiError> {
         Ok(columns(arguments)?.into_iter().map(|(_, title)| title).collect::<Vec<_>>().join(" "))
     }
 
@@ -240,7 +240,7 @@ mod tests {
                 Err(error) => assert!(expected.is_empty(), "{arguments}: {error}"),
             }
         }
-        assert!(titles("-o size").is_err_and(|error| error.contains("\"size\"")));
+        assert!(titles("-o size").is_err_and(|error| error.message.contains("\"size\"")));
     }
 
     #[test]

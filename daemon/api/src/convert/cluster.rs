@@ -3,7 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard_stubs::models::{self, SwarmSpecCaConfigExternalCasProtocolEnum as Protocol};
-use serde_json::{Value, json};
+use serde_json::Value;
+use skep_model::swarm::UnlockKey;
 use skep_proto::v1;
 
 use crate::swarm::unlock_key;
@@ -177,6 +178,6 @@ pub fn availability_in(word: &str) -> Result<v1::Availability, Error> {
 }
 
 /// The unlock key of managers; empty if they are not locked.
-pub fn unlock_key_out(cluster: &v1::Cluster) -> Value {
-    json!({ "UnlockKey": unlock_key::text(&cluster.unlock_key) })
+pub fn unlock_key_out(cluster: &v1::Cluster) -> UnlockKey {
+    UnlockKey { unlock_key: unlock_key::text(&cluster.unlock_key) }
 }

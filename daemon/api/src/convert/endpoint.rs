@@ -2,6 +2,7 @@
 
 use bollard_stubs::models;
 use skep_common::labels::{InvalidLabel, Labels};
+use skep_model::service::{Endpoint, Port};
 use skep_proto::v1;
 
 use super::network::{self, Networks};
@@ -63,7 +64,7 @@ pub(crate) fn port_in(model: models::EndpointPortConfig) -> Result<v1::PortConfi
     })
 }
 
-pub(super) fn port_out(port: &v1::PortConfig) -> models::EndpointPortConfig {
+fn port_out(port: &v1::PortConfig) -> models::EndpointPortConfig {
     use models::{EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as Mode};
     models::EndpointPortConfig {
         name: some_text(&port.name),
@@ -81,8 +82,13 @@ pub(super) fn port_out(port: &v1::PortConfig) -> models::EndpointPortConfig {
     }
 }
 
+/// A port that is published now, with its addresses.
+pub(super) fn published_out(port: &v1::PortConfig) -> Port {
+    Port { config: port_out(port), host_ips: port.host_ips.clone() }
+}
+
 /// The ports of a service's endpoint. Ports in host mode are not allocated, so they are taken from the spec.
-pub(super) fn ports_of<'a>(
+fn ports_of<'a>(
     endpoint: &'a v1::Endpoint,
     spec: Option<&'a v1::ServiceSpec>,
 ) -> impl Iterator<Item = &'a v1::PortConfig> {
@@ -94,16 +100,9 @@ pub(super) fn ports_of<'a>(
 }
 
 /// The endpoint of a service.
-pub(super) fn out(
-    endpoint: Option<&v1::Endpoint>,
-    spec: Option<&v1::ServiceSpec>,
-    networks: &Networks,
-) -> models::ServiceEndpoint {
-    let Some(endpoint) = endpoint else {
-        return models::ServiceEndpoint { spec: Some(Default::default()), ports: None, virtual_ips: None };
-    };
-    let ports: Vec<_> = ports_of(endpoint, spec).map(port_out).collect();
-    let addresses: Vec<_> = endpoint
+pub(super) fn out(endpoint: Option<&v1::Endpoint>, spec: Option<&v1::ServiceSpec>, networks: &Networks) -> Endpoint {
+    let Some(endpoint) = endpoint else { return Endpoint::default() };
+    let virtual_ips = endpoint
         .virtual_ips
         .iter()
         .filter(|vip| !vip.address.is_empty())
@@ -112,21 +111,9 @@ pub(super) fn out(
             addr: network::with_prefix(networks, &vip.network_id, &vip.address).into_iter().next(),
         })
         .collect();
-    models::ServiceEndpoint {
-        spec: Some(endpoint.spec.as_ref().or(spec.and_then(|s| s.endpoint.as_ref())).map(spec_out).unwrap_or_default()),
-        ports: (!ports.is_empty()).then_some(ports),
-        virtual_ips: (!addresses.is_empty()).then_some(addresses),
-    }
-}
-
-/// Adds the addresses of ports to their list in an answer. Docker's model has no member for them.
-pub(super) fn add_host_ips(
-    shown: Option<&mut serde_json::Value>,
-    ports: impl IntoIterator<Item = impl std::borrow::Borrow<v1::PortConfig>>,
-) {
-    for (entry, port) in shown.and_then(|list| list.as_array_mut()).into_iter().flatten().zip(ports) {
-        if port.borrow().is_bound() {
-            entry["HostIPs"] = port.borrow().host_ips.clone().into();
-        }
+    Endpoint {
+        spec: endpoint.spec.as_ref().or(spec.and_then(|s| s.endpoint.as_ref())).map(spec_out).unwrap_or_default(),
+        ports: ports_of(endpoint, spec).map(published_out).collect(),
+        virtual_ips,
     }
 }

@@ -1,8 +1,8 @@
 //! Converts the runs of jobs with a schedule.
 
 use bollard_stubs::models;
-use serde_json::{Value, json};
 use skep_common::labels::{SCHEDULE, TIME_ZONE};
+use skep_model::service::{JobRun, JobRunState, JobRuns};
 use skep_proto::v1;
 
 use crate::protocol::clock::rfc3339;
@@ -27,28 +27,34 @@ pub(super) fn status(service: &v1::Service) -> models::ServiceJobStatus {
 }
 
 /// The schedule of a service with its runs, the newest first.
-pub fn out(service: &v1::Service) -> Value {
-    let runs = service.runs().runs.iter().map(|run| {
-        json!({
-            "Number": run.number, "State": word(run.state()), "DueAt": time(run.due_ns), "StartedAt": time(run.started_ns),
-            "EndedAt": time(run.ended_ns), "ExitCode": run.exit_code, "Message": run.message, "TaskID": run.task_id,
-            "Count": run.count,
-        })
+pub fn out(service: &v1::Service) -> JobRuns {
+    let runs = service.runs().runs.iter().map(|run| JobRun {
+        number: run.number,
+        state: state_out(run.state()),
+        due_at: time(run.due_ns),
+        started_at: time(run.started_ns),
+        ended_at: time(run.ended_ns),
+        exit_code: run.exit_code,
+        message: run.message.clone(),
+        task_id: run.task_id.clone(),
+        count: run.count,
     });
     let next_ns = if skep_plan::orchestrate::runs::is_paused(service) { 0 } else { service.runs().next_ns };
-    json!({
-        "Schedule": SCHEDULE.text(service.labels()), "TimeZone": TIME_ZONE.read(service.labels()).to_string(),
-        "NextRun": time(next_ns), "Runs": runs.collect::<Vec<_>>(),
-    })
+    JobRuns {
+        schedule: SCHEDULE.text(service.labels()).map(str::to_owned),
+        time_zone: TIME_ZONE.read(service.labels()).to_string(),
+        next_run: time(next_ns),
+        runs: runs.collect(),
+    }
 }
 
-fn word(state: v1::JobRunState) -> &'static str {
+fn state_out(state: v1::JobRunState) -> JobRunState {
     match state {
-        v1::JobRunState::Running => "running",
-        v1::JobRunState::Succeeded => "succeeded",
-        v1::JobRunState::Failed => "failed",
-        v1::JobRunState::Replaced => "replaced",
-        v1::JobRunState::Skipped => "skipped",
-        v1::JobRunState::Missed => "missed",
+        v1::JobRunState::Running => JobRunState::Running,
+        v1::JobRunState::Succeeded => JobRunState::Succeeded,
+        v1::JobRunState::Failed => JobRunState::Failed,
+        v1::JobRunState::Replaced => JobRunState::Replaced,
+        v1::JobRunState::Skipped => JobRunState::Skipped,
+        v1::JobRunState::Missed => JobRunState::Missed,
     }
 }

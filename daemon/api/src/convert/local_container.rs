@@ -12,7 +12,7 @@ use skep_proto::v1::{
     PublishMode,
 };
 
-use super::mounts::mounts_in;
+use super::mounts::{mounts_in, same_path};
 use super::{Error, container_spec, lossless, map_in, write};
 
 /// Default network of containers.
@@ -332,11 +332,6 @@ pub fn add_mounts(container: &mut LocalContainer, mounts: Vec<v1::Mount>, read_o
         }
         mount
     }));
-}
-
-/// Whether two mounts have the same path in a container.
-pub fn same_path(one: &str, other: &str) -> bool {
-    one.trim_end_matches('/') == other.trim_end_matches('/')
 }
 
 /// A number of rows or columns; 0 if it is too large.

@@ -11,7 +11,7 @@ pub(crate) mod inspect;
 pub mod job_runs;
 pub mod local_container;
 pub mod lossless;
-mod mounts;
+pub(crate) mod mounts;
 pub mod network;
 pub mod node;
 pub(crate) mod refusals;
@@ -27,6 +27,7 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_proto::v1;
 
+use crate::ApiError;
 use crate::protocol::clock::rfc3339;
 
 /// Why a request can't be converted.
@@ -56,6 +57,12 @@ pub enum Error {
 impl Error {
     fn value(field: &str, message: impl Into<String>) -> Self {
         Self::Value { field: field.to_owned(), message: message.into() }
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        Self::bad_request(error.to_string())
     }
 }
 

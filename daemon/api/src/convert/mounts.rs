@@ -4,7 +4,6 @@ use bollard_stubs::models;
 use skep_common::container::{TmpfsOption, tmpfs_option};
 use skep_proto::v1;
 
-use super::local_container::same_path;
 use super::{Error, container_spec};
 
 /// All mounts of a request.
@@ -96,4 +95,9 @@ fn tmpfs_in(target: String, options: &str) -> Result<v1::Mount, Error> {
         }
     }
     Ok(v1::Mount { target, ..mount })
+}
+
+/// Whether two mounts have the same path in a container.
+pub(crate) fn same_path(one: &str, other: &str) -> bool {
+    one.trim_end_matches('/') == other.trim_end_matches('/')
 }

@@ -1,12 +1,12 @@
 //! Converts services.
 
 use bollard_stubs::models;
-use serde_json::{Map, Value, json};
+use skep_model::service::{Progress, Revision, Service, TaskProgress};
 use skep_proto::v1::{self, service_spec::Mode};
 
 use super::network::Networks;
 use super::{
-    Error, annotations, created, endpoint, job_runs, labels_of, lossless, name_of, signed, task_spec, unsigned,
+    Error, annotations, created, endpoint, job_runs, labels_of, lossless, name_of, signed, task, task_spec, unsigned,
     updated, version, write,
 };
 use crate::protocol::clock::rfc3339;
@@ -19,30 +19,8 @@ pub fn spec_in(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
     let model = normalised(model);
     let given = write(&model);
     let spec = from_model(model)?;
-    lossless::check(&given, &write(&to_model(&spec)))?;
+    lossless::check(&given, &write(&spec_out(&spec)))?;
     Ok(spec)
-}
-
-/// The spec of a service as in `GET /services/{id}`.
-pub fn spec_out(spec: &v1::ServiceSpec) -> Value {
-    let mut value = write(&to_model(spec));
-    if let Some(task) = value.get_mut("TaskTemplate") {
-        rename_health_check(task);
-    }
-    value
-}
-
-/// Renames `HealthCheck` to `Healthcheck`, as Docker writes it. The models differ, and not all clients ignore case.
-pub(super) fn rename_health_check(task: &mut Value) {
-    if let Some(container) = task.get_mut("ContainerSpec").and_then(Value::as_object_mut) {
-        rename(container, "HealthCheck", "Healthcheck");
-    }
-}
-
-fn rename(members: &mut Map<String, Value>, from: &str, to: &str) {
-    if let Some(value) = members.remove(from) {
-        members.insert(to.to_owned(), value);
-    }
 }
 
 /// Moves `Networks` into the task template, where older clients do not put it, and removes fields without a meaning in Skep.
@@ -87,7 +65,8 @@ fn from_model(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
     })
 }
 
-fn to_model(spec: &v1::ServiceSpec) -> models::ServiceSpec {
+/// The spec of a service as in `GET /services/{id}`.
+pub fn spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
     models::ServiceSpec {
         name: name_of(spec.annotations.as_ref()),
         labels: labels_of(spec.annotations.as_ref()),
@@ -233,16 +212,17 @@ pub fn service_out(
     networks: &Networks,
     defaults: bool,
     counts: Option<&v1::ServiceView>,
-) -> Value {
+) -> Service {
     let meta = service.meta.as_ref();
-    let shown = |spec: &v1::ServiceSpec| if defaults { with_defaults(spec) } else { spec.clone() };
-    let model = models::Service {
-        id: Some(service.id.clone()),
-        version: version(meta),
-        created_at: created(meta),
-        updated_at: updated(meta),
-        spec: None,
-        endpoint: Some(endpoint::out(service.endpoint.as_ref(), service.spec.as_ref(), networks)),
+    let shown = |spec: &v1::ServiceSpec| if defaults { spec_out(&with_defaults(spec)) } else { spec_out(spec) };
+    Service {
+        id: service.id.clone(),
+        version: version(meta).unwrap_or_default(),
+        created_at: created(meta).unwrap_or_default(),
+        updated_at: updated(meta).unwrap_or_default(),
+        spec: service.spec.as_ref().map(shown).unwrap_or_default(),
+        previous_spec: service.previous_spec.as_ref().map(shown),
+        endpoint: endpoint::out(service.endpoint.as_ref(), service.spec.as_ref(), networks),
         update_status: service.update_status.as_ref().and_then(status_out),
         service_status: counts.map(|view| models::ServiceServiceStatus {
             running_tasks: Some(view.running),
@@ -250,36 +230,29 @@ pub fn service_out(
             completed_tasks: Some(view.completed),
         }),
         job_status: service.is_job().then(|| job_runs::status(service)),
-    };
-    let mut value = write(&model);
-    let ports = endpoint::ports_of(service.endpoint(), service.spec.as_ref());
-    endpoint::add_host_ips(value.pointer_mut("/Endpoint/Ports"), ports);
-    if let Some(members) = value.as_object_mut() {
-        for (name, spec) in [("Spec", &service.spec), ("PreviousSpec", &service.previous_spec)] {
-            if let Some(spec) = spec {
-                members.insert(name.to_owned(), spec_out(&shown(spec)));
-            }
-        }
     }
-    value
 }
 
 /// The progress of a service, for clients that wait until it has converged.
-pub fn progress_out(progress: &v1::ServiceProgress) -> Value {
-    let task = |task: &v1::TaskProgress| json!({ "Slot": task.slot, "State": task.state().word(), "Err": task.error });
-    json!({
-        "Wanted": progress.wanted,
-        "Running": progress.running,
-        "Completed": progress.completed,
-        "Converged": progress.converged,
-        "Stopped": progress.stopped,
-        "UpdateStatus": progress.update.as_ref().and_then(status_out).map(|status| write(&status)),
-        "Monitor": progress.monitor_ns,
+pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
+    let task = |task: &v1::TaskProgress| TaskProgress {
+        slot: task.slot,
+        state: task::state_out(task.state()),
+        err: task.error.clone(),
+    };
+    Progress {
+        wanted: progress.wanted,
+        running: progress.running,
+        completed: progress.completed,
+        converged: progress.converged,
+        stopped: progress.stopped.clone(),
+        update_status: progress.update.as_ref().and_then(status_out),
+        monitor: progress.monitor_ns,
         // Revisions are shown starting at 1.
-        "Revision": progress.revision + 1,
-        "NextRun": (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
-        "Tasks": progress.tasks.iter().map(task).collect::<Vec<_>>(),
-    })
+        revision: progress.revision + 1,
+        next_run: (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
+        tasks: progress.tasks.iter().map(task).collect(),
+    }
 }
 
 fn status_out(status: &v1::UpdateStatus) -> Option<models::ServiceUpdateStatus> {
@@ -315,7 +288,7 @@ fn with_defaults(spec: &v1::ServiceSpec) -> v1::ServiceSpec {
 }
 
 /// The present and the earlier specifications of a service, the newest first.
-pub fn history_out(service: &v1::Service) -> Vec<Value> {
+pub fn history_out(service: &v1::Service) -> Vec<Revision> {
     let present = v1::ServiceRevision {
         revision: service.revision,
         spec: service.spec.clone(),
@@ -323,13 +296,18 @@ pub fn history_out(service: &v1::Service) -> Vec<Value> {
         result: service.update_status.clone(),
         changed_by: service.changed_by.clone(),
     };
-    let revisions = std::iter::once(&present).chain(&service.history).map(|revision| {
-        json!({
-            // Revisions are shown starting at 1.
-            "Revision": revision.revision + 1, "At": rfc3339(revision.at_ns), "ChangedBy": revision.changed_by,
-            "ImageDigest": revision.spec.as_ref().and_then(|spec| skep_proto::image::digest(spec.task().container())),
-            "Spec": revision.spec.as_ref().map(spec_out), "Result": revision.result.as_ref().and_then(status_out).map(|status| write(&status)),
-        })
+    let revisions = std::iter::once(&present).chain(&service.history).map(|revision| Revision {
+        // Revisions are shown starting at 1.
+        revision: revision.revision + 1,
+        at: rfc3339(revision.at_ns),
+        changed_by: revision.changed_by.clone(),
+        image_digest: revision
+            .spec
+            .as_ref()
+            .and_then(|spec| skep_proto::image::digest(spec.task().container()))
+            .map(str::to_owned),
+        spec: revision.spec.as_ref().map(spec_out),
+        result: revision.result.as_ref().and_then(status_out),
     });
     revisions.collect()
 }
@@ -342,9 +320,4 @@ pub fn mode_word(spec: Option<&v1::ServiceSpec>) -> &'static str {
         Some(Mode::GlobalJob(_)) => "global-job",
         _ => "replicated",
     }
-}
-
-/// The response to a create request.
-pub fn created_out(response: &v1::CreateServiceResponse) -> Value {
-    json!({ "ID": response.id, "Warnings": super::some_list(&response.warnings) })
 }

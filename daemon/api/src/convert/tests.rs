@@ -11,7 +11,13 @@ use crate::protocol::json;
 
 /// Parses JSON like a request body, and converts it.
 fn parsed<M: DeserializeOwned, T>(convert: fn(M) -> Result<T, Error>, given: &Value) -> Result<T, String> {
-    convert(json::read(given.clone(), &json::UnknownFields::default())?).map_err(|error| error.to_string())
+    let model = json::read(given.clone(), &json::UnknownFields::default()).map_err(|error| error.to_string())?;
+    convert(model).map_err(|error| error.to_string())
+}
+
+/// A spec as a client receives it in a service.
+fn spec_json(spec: &v1::ServiceSpec) -> Value {
+    write(&skep_model::service::Service { spec: service::spec_out(spec), ..Default::default() })["Spec"].take()
 }
 
 /// The request of docker 20.10 for `service create --name web --replicas 3 -p 8080:80 busybox`.
@@ -41,7 +47,7 @@ fn a_service_of_docker_20_is_converted_and_back() {
     assert_eq!(spec.update, None);
     assert_eq!(spec.task.as_ref().unwrap().restart, None);
     // The response must contain the same spec, because an update starts from it.
-    assert_eq!(parsed(service::spec_in, &service::spec_out(&spec)).unwrap(), spec);
+    assert_eq!(parsed(service::spec_in, &spec_json(&spec)).unwrap(), spec);
 }
 
 /// A service with all supported fields.
@@ -110,8 +116,8 @@ fn full_service() -> Value {
 #[test]
 fn a_full_service_survives_a_round_trip() {
     let spec = parsed(service::spec_in, &full_service()).unwrap();
-    lossless::check(&full_service(), &service::spec_out(&spec)).unwrap();
-    assert_eq!(parsed(service::spec_in, &service::spec_out(&spec)).unwrap(), spec);
+    lossless::check(&full_service(), &spec_json(&spec)).unwrap();
+    assert_eq!(parsed(service::spec_in, &spec_json(&spec)).unwrap(), spec);
 }
 
 #[test]
@@ -129,7 +135,7 @@ fn all_service_modes_survive_a_round_trip() {
         let mut given = created_by_docker_20();
         given["Mode"] = mode.clone();
         let spec = parsed(service::spec_in, &given).unwrap();
-        assert_eq!(service::spec_out(&spec)["Mode"], shown.unwrap_or(mode));
+        assert_eq!(spec_json(&spec)["Mode"], shown.unwrap_or(mode));
     }
 }
 
@@ -163,7 +169,7 @@ fn a_service_can_name_the_bridge_network_of_its_nodes() {
     given["TaskTemplate"]["Networks"] = json!([{ "Target": "bridge" }, { "Target": "n" }]);
     let spec = parsed(service::spec_in, &given).unwrap();
     assert_eq!(spec.task().networks.len(), 1);
-    let shown = service::spec_out(&spec);
+    let shown = spec_json(&spec);
     assert_eq!(shown["TaskTemplate"]["Networks"], json!([{ "Target": "n" }, { "Target": "bridge" }]));
     assert_eq!(parsed(service::spec_in, &shown).unwrap(), spec);
 }
@@ -242,9 +248,9 @@ fn invalid_service_values_are_refused_with_the_field() {
 fn defaults_are_filled_in_on_request_only() {
     let spec = parsed(service::spec_in, &created_by_docker_20()).unwrap();
     let service = v1::Service { id: "s".to_owned(), spec: Some(spec), ..Default::default() };
-    let plain = service::service_out(&service, &Networks::new(), false, None);
+    let plain = write(&service::service_out(&service, &Networks::new(), false, None));
     assert_eq!(plain["Spec"]["UpdateConfig"], Value::Null);
-    let filled = service::service_out(&service, &Networks::new(), true, None);
+    let filled = write(&service::service_out(&service, &Networks::new(), true, None));
     assert_eq!(filled["Spec"]["UpdateConfig"]["Parallelism"], json!(1));
     assert_eq!(filled["Spec"]["UpdateConfig"]["Monitor"], json!(5_000_000_000_u64));
     assert_eq!(filled["Spec"]["TaskTemplate"]["RestartPolicy"]["Condition"], json!("any"));
@@ -269,7 +275,7 @@ fn a_service_shows_its_counts_its_previous_spec_and_its_update() {
         ..Default::default()
     };
     let view = v1::ServiceView { service: Some(service.clone()), running: 2, desired: 3, completed: 0 };
-    let out = service::service_out(&service, &Networks::new(), false, Some(&view));
+    let out = write(&service::service_out(&service, &Networks::new(), false, Some(&view)));
     assert_eq!(out["ServiceStatus"], json!({ "RunningTasks": 2, "DesiredTasks": 3, "CompletedTasks": 0 }));
     assert_eq!(out["Version"], json!({ "Index": 7 }));
     assert_eq!(out["PreviousSpec"]["Name"], json!("web"));
@@ -516,7 +522,7 @@ fn tasks_show_their_state_their_ports_and_their_addresses() {
         ..Default::default()
     };
     let network = v1::Network { id: "net".to_owned(), subnet: "10.0.1.0/26".to_owned(), ..Default::default() };
-    let out = task::task_out(&view, &BTreeMap::from([("net".to_owned(), network)]));
+    let out = write(&task::task_out(&view, &BTreeMap::from([("net".to_owned(), network)])));
     assert_eq!((&out["Slot"], &out["DesiredState"]), (&json!(2), &json!("shutdown")));
     assert_eq!(out["Status"]["State"], json!("failed"));
     assert_eq!(out["Status"]["ContainerStatus"]["ExitCode"], json!(3));
@@ -567,7 +573,7 @@ proptest! {
                 }).collect(),
             }),
         };
-        prop_assert_eq!(parsed(service::spec_in, &service::spec_out(&spec)).unwrap(), spec);
+        prop_assert_eq!(parsed(service::spec_in, &spec_json(&spec)).unwrap(), spec);
     }
 
     /// Conversions never panic on any JSON.

@@ -1,15 +1,14 @@
 //! `/events`: streams events of this node and, on a manager, of the swarm as JSON lines.
 
+pub(crate) mod cluster;
 pub(crate) mod hub;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
@@ -17,7 +16,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::facilities::BoxStream;
-use super::{ApiError, Event, EventHub, Scope, images};
+use super::{ApiError, Event, EventHub, EventKind, Scope, images};
 use crate::protocol::clock;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::Params;
@@ -42,12 +41,20 @@ const FILTERS: [&str; 16] = [
     "reload",
 ];
 
-/// `/events`. Cancelling `ending` ends the streams.
-pub fn routes(hub: Arc<EventHub>, ending: CancellationToken) -> Router {
-    Router::new().route("/events", get(events)).with_state((hub, ending))
-}
+/// The kinds of objects that a filter can select by id or name.
+const OBJECT_FILTERS: [EventKind; 9] = [
+    EventKind::Container,
+    EventKind::Image,
+    EventKind::Network,
+    EventKind::Node,
+    EventKind::Service,
+    EventKind::Secret,
+    EventKind::Config,
+    EventKind::Daemon,
+    EventKind::Volume,
+];
 
-async fn events(
+pub(crate) async fn events(
     State((hub, ending)): State<(Arc<EventHub>, CancellationToken)>,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -92,39 +99,29 @@ fn matches_filters(event: &Event, filters: &Filters) -> bool {
     let action = event.action.split(':').next().unwrap_or_default();
     let name = event.attributes.get("name").map(String::as_str).unwrap_or_default();
     let is_image = |wanted: &str, named: &str| wanted == named || wanted == images::repository(named);
-    let object = |kind: &str| {
+    let object = |of: EventKind| {
+        let kind = of.name();
         !filters.has(kind)
-            || match (kind, event.kind.as_str()) {
-                ("image", "image") => filters.any(kind, |wanted| is_image(wanted, &event.id) || is_image(wanted, name)),
+            || match (of, event.kind) {
+                (EventKind::Image, EventKind::Image) => {
+                    filters.any(kind, |wanted| is_image(wanted, &event.id) || is_image(wanted, name))
+                }
                 // The filter `image` also matches events of the image's containers.
-                ("image", _) => {
+                (EventKind::Image, _) => {
                     let image = event.attributes.get("image").map(String::as_str).unwrap_or_default();
                     filters.any(kind, |wanted| is_image(wanted, image))
                 }
-                (kind, own) if kind == own => {
-                    filters.any(kind, |wanted| event.id.starts_with(wanted) || wanted == name)
-                }
+                _ if of == event.kind => filters.any(kind, |wanted| event.id.starts_with(wanted) || wanted == name),
                 _ => false,
             }
     };
-    filters.exact("type", &event.kind)
+    filters.exact("type", event.kind.name())
         && filters.any("event", |wanted| wanted == event.action || wanted == action)
         && filters.exact("scope", scope)
         && filters.labels("label", &event.attributes)
-        && ["container", "image", "network", "node", "service", "secret", "config", "daemon", "volume", "plugin"]
-            .iter()
-            .all(|kind| object(kind))
-}
-
-/// Publishes that unused objects of a kind were removed. `reclaimed`: bytes.
-pub(super) fn pruned(hub: &EventHub, kind: &str, reclaimed: u64) {
-    hub.publish(Event {
-        at_ns: clock::now_ns(),
-        kind: kind.to_owned(),
-        action: "prune".to_owned(),
-        attributes: [("reclaimed".to_owned(), reclaimed.to_string())].into(),
-        ..Event::default()
-    });
+        && OBJECT_FILTERS.into_iter().all(object)
+        // Skep has no plugins.
+        && !filters.has("plugin")
 }
 
 fn scope_name(scope: Scope) -> &'static str {
@@ -136,12 +133,12 @@ fn scope_name(scope: Scope) -> &'static str {
 
 pub(super) fn out(event: &Event) -> Value {
     let mut value = json!({
-        "Type": event.kind, "Action": event.action,
+        "Type": event.kind.name(), "Action": event.action,
         "Actor": { "ID": event.id, "Attributes": event.attributes },
         "scope": scope_name(event.scope), "time": event.at_ns / 1_000_000_000, "timeNano": event.at_ns,
     });
     // Older clients read these members.
-    if let (Some(members), "container" | "image") = (value.as_object_mut(), event.kind.as_str()) {
+    if let (Some(members), EventKind::Container | EventKind::Image) = (value.as_object_mut(), event.kind) {
         members.insert("status".to_owned(), json!(event.action));
         members.insert("id".to_owned(), json!(event.id));
         if let Some(image) = event.attributes.get("image") {
@@ -160,7 +157,7 @@ mod tests {
     #[test]
     fn filters_select_events() {
         let event = Event {
-            kind: "container".to_owned(),
+            kind: EventKind::Container,
             action: "die".to_owned(),
             id: "abcdef".to_owned(),
             attributes: BTreeMap::from([

@@ -15,19 +15,21 @@ use bytes::Bytes;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use skep_common::text;
+use skep_model::ErrorBody;
 use skep_proto::id::is_container_id;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::Forwarder;
-use super::entries::Owners;
-use super::target::{is_id, parameter};
+use super::entries::{Owners, is_id};
+use super::forwarder::Forwarder;
 use crate::ApiError;
 use crate::facilities::EngineNode;
+use crate::protocol::query::parameter;
+use crate::routes::route::{Reply, Route, TimeLimit};
+use crate::routes::target::Target;
 
 /// The statuses of errors that a node's API has. Clients react to others, such as redirects, with further requests.
 const ERRORS: [u16; 9] = [400, 403, 404, 408, 409, 413, 500, 501, 503];
@@ -50,12 +52,6 @@ const MAX_LINE: usize = 256 << 10;
 const MAX_PARSED: usize = 96 << 20;
 /// The most characters of an error message, a warning, or a text in a list.
 const MAX_TEXT_CHARS: usize = 8192;
-/// How long a node may take for a request that only reads its state. It may be starved of CPU time.
-const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node may take to measure, change or remove something.
-const WORK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Time limit for requests whose duration the client chooses: uploads, and stops with a grace period.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// What the body of a successful response contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,36 +89,27 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    pub(super) fn of(method: &Method, uri: &Uri, may_upgrade: bool) -> Self {
-        let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
-        let request = (method.as_str(), segments.as_slice());
-        let content = match request {
-            (_, ["containers", _, "logs" | "export" | "attach" | "port-forward", ..] | ["exec", _, "start"])
-            | ("GET" | "HEAD", ["containers", _, "archive"]) => Content::Bytes,
-            (_, ["containers", _, "stats" | "wait"] | ["events"]) | ("POST", ["volumes", _, "backup" | "restore"]) => {
-                Content::Lines
-            }
-            _ => Content::Document,
+    /// What the route of a request declares. `None`: no other node may get this request.
+    pub(super) fn of(table: &[Route], method: &Method, uri: &Uri, may_upgrade: bool) -> Option<Self> {
+        let Target { route, name, .. } = Target::find(table, method, uri.path())?;
+        let (reply, limit) = route.forwarding.expected()?;
+        let message = |text: &str| text::message(text, MAX_TEXT_CHARS);
+        let (content, printable, subject): (_, fn(&str) -> String, _) = match reply {
+            Reply::Json => (Content::Document, one_line, None),
+            Reply::JsonLines => (Content::Lines, one_line, None),
+            Reply::Details => (Content::Document, text::lines, None),
+            Reply::ContainerDetails => (Content::Document, text::lines, Some(Subject::Container(name))),
+            Reply::VolumeDetails => (Content::Document, text::lines, Some(Subject::Volume(name))),
+            Reply::NewExec => (Content::Document, one_line, Some(Subject::NewExec)),
+            Reply::Report => (Content::Document, message, None),
+            Reply::ReportLines => (Content::Lines, message, None),
+            Reply::Bytes => (Content::Bytes, one_line, None),
         };
-        let subject = match request {
-            ("GET", ["containers", container, "json"]) => Some(Subject::Container((*container).to_owned())),
-            ("GET", ["volumes", name]) => Some(Subject::Volume((*name).to_owned())),
-            ("POST", ["containers", _, "exec"]) => Some(Subject::NewExec),
-            _ => None,
-        };
-        let printable: fn(&str) -> String = match request {
-            (_, ["containers" | "exec", _, "json"] | ["volumes", _]) => text::lines,
-            (_, ["volumes", _, _]) => |text| text::message(text, MAX_TEXT_CHARS),
-            _ => one_line,
-        };
+        // The answer to `HEAD` has no body that could name the subject.
+        let subject = subject.filter(|_| method != Method::HEAD);
         let measures = parameter(uri, "size").is_some_and(|size| !["0", "false"].contains(&&*size.to_lowercase()));
-        let timeout = match request {
-            ("PUT", _) | ("POST", ["program"] | ["containers", _, "stop" | "restart"]) => CLIENT_TIMEOUT,
-            (_, ["system", "df"] | ["containers", _, "changes"]) => WORK_TIMEOUT,
-            ("GET" | "HEAD", _) | (_, ["containers", _, "exec" | "wait"]) if !measures => READ_TIMEOUT,
-            _ => WORK_TIMEOUT,
-        };
-        Self { content, subject, printable, may_upgrade, timeout }
+        let limit = if measures && limit == TimeLimit::Quick { TimeLimit::Work } else { limit };
+        Some(Self { content, subject, printable, may_upgrade, timeout: limit.duration() })
     }
 }
 
@@ -148,10 +135,6 @@ pub(super) async fn check(
     let (parts, body) = answer.into_parts();
     let status = parts.status;
     if ERRORS.contains(&status.as_u16()) {
-        #[derive(Deserialize)]
-        struct ErrorBody {
-            message: String,
-        }
         let error = serde_json::from_slice::<ErrorBody>(&read(node, body, MAX_LINE).await?);
         let message = error.map_or_else(|_| status.to_string(), |error| text::message(&error.message, MAX_TEXT_CHARS));
         return Err(ApiError::new(status, message));

@@ -1,7 +1,5 @@
 //! Sends requests to the Engine API of another node, and passes on its validated responses, streams included.
 
-use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -12,13 +10,13 @@ use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::Forwarder;
 use super::answer::{self, Expected};
+use super::forwarder::Forwarder;
 use crate::containers::attach::copy_streams;
 use crate::facilities::EngineNode;
+use crate::system::unsupported::page_not_found;
 use crate::{ApiError, ApiVersion};
 
 /// The headers of a client that another node gets. Others may have credentials for the manager, or for a proxy before it.
@@ -38,27 +36,6 @@ const MAX_BUFFERED: usize = 64 << 10;
 /// Time limit for discarding the body of a request that can't be forwarded, so that a large upload does not delay the
 /// error.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a connection attempt took longer than this to fail, its error is cached for the same duration.
-const SILENCE: Duration = Duration::from_millis(250);
-
-/// The time and the error of recent failed connections, by node id. Commands such as `docker cp` ignore the error of
-/// their first request, and would wait twice.
-#[derive(Clone, Debug, Default)]
-pub(super) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
-
-impl SilentNodes {
-    fn check(&self, node_id: &str, now: Instant) -> Result<(), ApiError> {
-        let mut silent = self.0.lock();
-        silent.retain(|_, (at, _)| now.duration_since(*at) < SILENCE);
-        silent.get(node_id).map_or(Ok(()), |(_, error)| Err(ApiError::unavailable(error.clone())))
-    }
-
-    fn record(&self, node_id: &str, error: &str, began: Instant, now: Instant) {
-        if now.duration_since(began) > SILENCE {
-            self.0.lock().insert(node_id.to_owned(), (now, error.to_owned()));
-        }
-    }
-}
 
 /// Sends a request to a node. A stream is passed on as it arrives, in both directions after an upgrade.
 ///
@@ -71,7 +48,11 @@ pub(super) async fn forward(
     uri: &Uri,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let expected = Expected::of(request.method(), uri, request.extensions().get::<OnUpgrade>().is_some());
+    let may_upgrade = request.extensions().get::<OnUpgrade>().is_some();
+    // The URI that the node gets decides, because a name in it may have changed its route.
+    let Some(expected) = Expected::of(&forwarder.table, request.method(), uri, may_upgrade) else {
+        return Err(page_not_found(request).await);
+    };
     let timeout = expected.timeout;
     let late = |_| ApiError::unavailable(format!("node {} did not answer within {timeout:?}", node.name));
     let answer = Box::pin(exchange(forwarder, node, version, uri, request, &expected));
@@ -142,22 +123,4 @@ pub(super) async fn document(node: &EngineNode, response: Response) -> Result<Va
         return Ok(value);
     }
     Err(ApiError::new(status, value["message"].as_str().unwrap_or_default()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_slow_failure_is_remembered_and_only_for_a_moment() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
-        for (failed, asked, node, expected) in
-            [(800, 810, "a", true), (800, 810, "b", false), (800, 1100, "a", false), (1, 2, "a", false)]
-        {
-            let nodes = SilentNodes::default();
-            nodes.record("a", "no answer", began, at(failed));
-            assert_eq!(nodes.check(node, at(asked)).is_err(), expected, "{failed} {asked} {node}");
-        }
-    }
 }

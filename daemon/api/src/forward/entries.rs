@@ -6,18 +6,21 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bollard_stubs::models::ContainerSummary;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde::Deserialize;
+use serde_json::Value;
+use skep_model::usage::ContainerUsage;
+use skep_model::volume::Volume;
 use skep_proto::id::is_container_id;
 
-use super::Forwarder;
-use super::target::SHORT_ID;
+use super::forwarder::Forwarder;
 use crate::facilities::EngineNode;
 use crate::protocol::clock;
-use crate::{Event, Scope};
+use crate::{Event, EventKind, Scope};
 
 /// The most elements of one node's list.
 pub(super) const MAX_ENTRIES: usize = 10_000;
+/// The shortest prefix of an id that identifies a container of another node: lists show that many characters.
+const SHORT_ID: usize = 12;
 /// The longest name of a container or volume, in bytes.
 const MAX_NAME: usize = 255;
 /// The largest number of bytes or processes. Clients add up those of many containers.
@@ -48,6 +51,11 @@ fn short(id: &str) -> &str {
     id.get(..SHORT_ID).unwrap_or(id)
 }
 
+/// Whether a text can be a container's id, or the start of one as lists show it.
+pub(super) fn is_id(text: &str) -> bool {
+    text.len() >= SHORT_ID && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 fn is_name(name: &str) -> bool {
     (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
 }
@@ -66,53 +74,20 @@ pub(super) fn container(owners: &Owners, node: &EngineNode, entry: Value) -> Opt
 }
 
 /// An element of `GET /volumes`.
-pub(super) fn volume(entry: Value) -> Option<Value> {
-    #[derive(Deserialize, Serialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct ListedVolume {
-        name: String,
-        driver: String,
-        mountpoint: String,
-        scope: String,
-        created_at: String,
-        labels: Option<BTreeMap<String, String>>,
-        options: Option<BTreeMap<String, String>>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        status: Option<Map<String, Value>>,
-    }
-    let volume: ListedVolume = serde_json::from_value(entry).ok()?;
-    is_name(&volume.name).then(|| serde_json::to_value(volume).ok())?
+pub(super) fn volume(entry: Value) -> Option<Volume> {
+    let volume: Volume = serde_json::from_value(entry).ok()?;
+    is_name(&volume.name).then_some(Volume { usage_data: None, ..volume })
 }
 
 /// An element of `GET /usage`.
-pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<Value> {
-    /// Unix seconds, and four counters.
-    type HistoryPoint = (u32, u64, u64, u64, u64);
-    #[derive(Deserialize, Serialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct ListedUsage {
-        id: String,
-        name: String,
-        image: String,
-        service: Option<String>,
-        #[serde(rename = "CPUPercent")]
-        cpu_percent: f64,
-        memory: u64,
-        memory_limit: u64,
-        #[serde(rename = "PIDs")]
-        pids: u64,
-        received: u64,
-        sent: u64,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        history: Option<Vec<HistoryPoint>>,
-    }
-    let mut usage: ListedUsage = serde_json::from_value(entry).ok()?;
+pub(super) fn usage(owners: &Owners, node: &EngineNode, entry: Value) -> Option<ContainerUsage> {
+    let mut usage: ContainerUsage = serde_json::from_value(entry).ok()?;
     for amount in [&mut usage.memory, &mut usage.memory_limit, &mut usage.pids, &mut usage.received, &mut usage.sent] {
         *amount = MAX_AMOUNT.min(*amount);
     }
     usage.cpu_percent = usage.cpu_percent.clamp(0.0, f64::from(u32::MAX));
     usage.service = usage.service.map(|name| skep_common::text::line(&name, MAX_NAME));
-    (is_name(&usage.name) && owners.allows(node, &usage.id)).then(|| serde_json::to_value(usage).ok())?
+    (is_name(&usage.name) && owners.allows(node, &usage.id)).then_some(usage)
 }
 
 /// An event of one of the node's containers, and its time by the node's clock in Unix nanoseconds.
@@ -120,7 +95,7 @@ pub(super) fn event(forwarder: &Forwarder, node: &EngineNode, line: &str) -> Opt
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct SentEvent {
-        r#type: String,
+        r#type: EventKind,
         action: String,
         actor: Actor,
         #[serde(rename = "timeNano")]
@@ -136,7 +111,8 @@ pub(super) fn event(forwarder: &Forwarder, node: &EngineNode, line: &str) -> Opt
     let SentEvent { r#type: kind, action, actor: Actor { id, mut attributes }, at_ns } =
         serde_json::from_str(line).ok()?;
     // The event `prune` has no id.
-    if kind != "container" || !(node.is_self || id.is_empty() || Owners::of(forwarder, &id).allows(node, &id)) {
+    if kind != EventKind::Container || !(node.is_self || id.is_empty() || Owners::of(forwarder, &id).allows(node, &id))
+    {
         return None;
     }
     if let Some(node_id) = attributes.get_mut(NODE_ID_LABEL) {

@@ -17,15 +17,15 @@ use tokio::time::{Instant, Interval};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::Forwarder;
 use super::connection::forward;
 use super::entries;
+use super::forwarder::Forwarder;
 use super::lists::{NODE_LABEL, failure};
-use super::target::{change_filters, has_parameter, parameter, set_parameter, take_filter};
 use crate::facilities::{BoxStream, EngineNode};
 use crate::protocol::clock;
+use crate::protocol::query::{change_filters, has_parameter, parameter, set_parameter, take_filter};
 use crate::protocol::warning::with_warning;
-use crate::{ApiError, ApiVersion};
+use crate::{ApiError, ApiVersion, EventKind};
 
 /// The longest event, in bytes.
 const MAX_EVENT: usize = 1 << 20;
@@ -57,10 +57,10 @@ pub(super) async fn events(
     }
     let swarm = lines(swarm).map(|line| Bytes::from(line + "\n"));
     let with_containers =
-        take_filter(uri, "type").is_none_or(|(types, _)| types.iter().any(|kind| kind == "container"));
+        take_filter(uri, "type").is_none_or(|(types, _)| types.iter().any(|kind| kind == EventKind::Container.name()));
     let local = change_filters(uri, |filters| {
         filters.insert("scope".to_owned(), json!(["local"]));
-        filters.insert("type".to_owned(), json!(["container"]));
+        filters.insert("type".to_owned(), json!([EventKind::Container.name()]));
     });
     let (true, Some(uri)) = (with_containers, local) else {
         return Ok(stream_of(Body::from_stream(swarm.map(Ok::<_, io::Error>))));

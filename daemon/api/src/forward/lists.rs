@@ -2,17 +2,21 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::{FromRequestParts, Request};
 use axum::response::Response;
 use futures::future::join_all;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use skep_model::usage::ContainerUsage;
+use skep_model::volume::VolumeList;
 
-use super::Forwarder;
 use super::answer::invalid;
 use super::connection::{document, get};
 use super::entries::{self, MAX_ENTRIES, Owners};
+use super::forwarder::Forwarder;
 use crate::facilities::EngineNode;
+use crate::protocol::body::SortedJson;
 use crate::protocol::params::Params;
 use crate::protocol::warning::with_warning;
 use crate::{ApiError, ApiVersion};
@@ -45,7 +49,10 @@ pub(super) async fn containers(
     let (mut all, missing) = gathered.await?;
     for (listed, container) in &mut all {
         let names = container["Names"].as_array_mut().into_iter().flatten();
-        names.for_each(|name| *name = json!(format!("/{}", full_name(listed, name).trim_start_matches('/'))));
+        for name in names {
+            let full = full_name(listed, name.as_str().unwrap_or_default());
+            *name = json!(format!("/{}", full.trim_start_matches('/')));
+        }
         container["Labels"][NODE_LABEL] = json!(listed.node.name);
     }
     let mut all: Vec<Value> = all.into_iter().map(|(_, container)| container).collect();
@@ -53,7 +60,7 @@ pub(super) async fn containers(
     if let Ok(limit @ 1..) = limit {
         all.truncate(limit);
     }
-    Ok(list(json!(all), &missing))
+    Ok(list(all, &missing))
 }
 
 /// The volumes of these nodes.
@@ -66,43 +73,43 @@ pub(super) async fn volumes(
     let check = |_: &EngineNode, entry| entries::volume(entry);
     let (all, missing) = gather(forwarder, version, nodes, request, "/Volumes", &check).await?;
     let named = all.into_iter().map(|(listed, mut volume)| {
-        volume["Name"] = json!(full_name(&listed, &volume["Name"]));
-        volume["Labels"][NODE_LABEL] = json!(listed.node.name);
+        volume.name = full_name(&listed, &volume.name);
+        volume.labels.get_or_insert_default().insert(NODE_LABEL.to_owned(), listed.node.name.clone());
         volume
     });
-    let all: Vec<Value> = named.collect();
-    Ok(list(json!({ "Volumes": all, "Warnings": missing }), &missing))
+    Ok(list(VolumeList { volumes: named.collect(), warnings: Some(missing.clone()) }, &missing))
 }
 
-/// The resource usage of the containers of all nodes.
-pub(super) async fn usage(forwarder: &Forwarder, version: ApiVersion, request: Request) -> Result<Response, ApiError> {
-    let nodes = forwarder.others.nodes();
+/// The resource usage of the containers of these nodes.
+pub(super) async fn usage(
+    forwarder: &Forwarder,
+    version: ApiVersion,
+    nodes: Vec<EngineNode>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let owners = Owners::of(forwarder, "");
     let check = |node: &EngineNode, entry| entries::usage(&owners, node, entry);
     let (all, missing) = gather(forwarder, version, nodes, request, "", &check).await?;
-    let with_node = all.into_iter().map(|(listed, mut entry)| {
-        entry["Node"] = json!(listed.prefix);
-        entry
-    });
-    Ok(list(with_node.collect(), &missing))
+    let with_node =
+        all.into_iter().map(|(listed, usage)| ContainerUsage { node: Some(listed.prefix.clone()), ..usage });
+    Ok(list(with_node.collect::<Vec<_>>(), &missing))
 }
 
 /// The name of a container or volume in lists of several nodes: `n2/web.1.…`. Those of this node keep their names.
-fn full_name(listed: &ListedNode, name: &Value) -> String {
-    let name = name.as_str().unwrap_or_default();
+fn full_name(listed: &ListedNode, name: &str) -> String {
     if listed.node.is_self { name.to_owned() } else { format!("{}/{}", listed.prefix, name.trim_start_matches('/')) }
 }
 
 /// Collects the elements of a list from these nodes. Also returns why nodes are missing. Fails if the only node can't answer.
 /// `pointer`: where the list is in an answer. `check` validates an element of another node.
-async fn gather(
+async fn gather<T: DeserializeOwned>(
     forwarder: &Forwarder,
     version: ApiVersion,
     nodes: Vec<EngineNode>,
     request: Request,
     pointer: &str,
-    check: &(dyn Fn(&EngineNode, Value) -> Option<Value> + Sync),
-) -> Result<(Vec<(Arc<ListedNode>, Value)>, Vec<String>), ApiError> {
+    check: &(dyn Fn(&EngineNode, Value) -> Option<T> + Sync),
+) -> Result<(Vec<(Arc<ListedNode>, T)>, Vec<String>), ApiError> {
     let (uri, is_only) = (request.uri().clone(), nodes.len() == 1);
     let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.is_self);
     let mut answers = Vec::new();
@@ -130,7 +137,9 @@ async fn gather(
                 let is_unique = forwarder.others.node(&node.name).is_ok_and(|named| named.id == node.id);
                 let prefix = if is_unique { node.name.clone() } else { node.id.clone() };
                 let (listed, expected) = (Arc::new(ListedNode { node, prefix }), all.len() + found.len());
-                let check = |entry| if listed.node.is_self { Some(entry) } else { check(&listed.node, entry) };
+                let check = |entry| {
+                    if listed.node.is_self { serde_json::from_value(entry).ok() } else { check(&listed.node, entry) }
+                };
                 all.extend(found.into_iter().filter_map(check).map(|entry| (Arc::clone(&listed), entry)));
                 if all.len() < expected {
                     missing.push(format!("node {} sent {} invalid elements", listed.node.name, expected - all.len()));
@@ -150,7 +159,7 @@ pub(super) fn failure(node: &EngineNode, error: &ApiError) -> String {
 }
 
 /// A response with a list, and a warning that names what is missing.
-fn list(all: Value, missing: &[String]) -> Response {
+fn list(all: impl Serialize, missing: &[String]) -> Response {
     let warning = format!("the list is not complete: {}", missing.join("; "));
-    with_warning(Json(all), (!missing.is_empty()).then_some(&warning))
+    with_warning(SortedJson(all), (!missing.is_empty()).then_some(&warning))
 }

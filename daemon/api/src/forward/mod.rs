@@ -1,80 +1,42 @@
 //! On a manager, requests about a container or volume of another node go to that node.
 //!
 //! The manager finds the node, and passes the request and the validated response on. The node accepts such requests
-//! from managers only, and answers for its own containers.
+//! from managers only, and answers for its own containers. The table of routes declares how each route is forwarded.
 
 mod answer;
 mod connection;
 mod entries;
 mod events;
+mod forwarder;
 mod lists;
 mod search;
-mod target;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Extension, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{Method, StatusCode, Uri, header};
-use parking_lot::Mutex;
 use serde_json::Value;
 use skep_common::Hinted;
 use skep_engine::Engine;
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt;
 
 use crate::facilities::{EngineNode, OtherNodes};
 use crate::protocol::body::JsonBody;
+use crate::protocol::query::{parameter, set_parameter, take_filter, with_path};
+use crate::routes::route::{Forwarding, Merged, Reply, Route};
+use crate::routes::target::{Target, split_container};
 use crate::{ApiError, ApiVersion};
-use connection::{SilentNodes, forward};
-use target::{
-    ContainerPath, exec_id, is_id, is_network_change, parameter, set_parameter, split_node, take_filter, volume_path,
-    with_path,
-};
+use connection::forward;
+use entries::is_id;
+use forwarder::{ExecNodes, Forwarder, SilentNodes};
 
-/// Lists, removals of unused objects, and requests about the daemon's program: with the filter `node`, another node answers them, as
-/// all requests about one volume. The lists of containers and volumes are in [`lists`].
-const NODE_PATHS: [&str; 8] = [
-    "/build/prune",
-    "/containers/prune",
-    "/images/json",
-    "/images/prune",
-    "/networks/prune",
-    "/program",
-    "/system/df",
-    "/volumes/prune",
-];
 /// The value of the filter `scope` that selects the containers of all nodes. Lists accept `swarm` too, but for events Docker has given
 /// that value another meaning.
 const CLUSTER_SCOPE: &str = "cluster";
-/// The most processes of other nodes' containers whose node is remembered.
-const MAX_EXECS: usize = 1000;
 /// The most names of tasks in a hint; more would not fit on a line or two.
 const MAX_LISTED_TASKS: usize = 10;
-
-/// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
-#[derive(Clone, Debug, Default)]
-struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
-
-impl ExecNodes {
-    /// Returns `false` if another node has a process with this id.
-    fn insert(&self, exec_id: &str, node_id: &str) -> bool {
-        let mut known = self.0.lock();
-        if known.iter().any(|(id, owner)| id == exec_id && owner != node_id) {
-            return false;
-        }
-        known.truncate(MAX_EXECS - 1);
-        known.push_front((exec_id.to_owned(), node_id.to_owned()));
-        true
-    }
-
-    fn get(&self, exec_id: &str) -> Option<String> {
-        let known = self.0.lock();
-        known.iter().find(|(id, _)| id == exec_id).map(|(_, node_id)| node_id.clone())
-    }
-}
 
 /// Where a request is answered.
 enum Destination {
@@ -83,37 +45,23 @@ enum Destination {
     Node(EngineNode, Uri),
 }
 
-/// The state of the router that passes requests on. Clones share it.
-#[derive(Clone)]
-struct Forwarder {
-    /// The routes that answer on this node.
-    local: Router,
-    engine: Engine,
-    others: Arc<dyn OtherNodes>,
-    /// Lists of containers have those of all nodes unless the client asks for another scope.
-    list_all_containers: bool,
-    execs: ExecNodes,
-    silent_nodes: SilentNodes,
-    /// Cancelled when the daemon stops; closes the connections to other nodes.
-    ending: CancellationToken,
-}
-
-impl Forwarder {
-    /// Answers a request on this node.
-    async fn here(&self, request: Request) -> Response {
-        self.local.clone().oneshot(request).await.into_response()
+impl Destination {
+    fn of(node: EngineNode, uri: Uri) -> Self {
+        if node.is_self { Self::Here(Some(uri)) } else { Self::Node(node, uri) }
     }
 }
 
-pub(crate) fn routes(
+/// A router that passes requests on as `table` declares, and gives the others to `local`.
+pub(crate) fn router(
     local: Router,
+    table: Arc<[Route]>,
     engine: Engine,
     others: Arc<dyn OtherNodes>,
     list_all_containers: bool,
     ending: CancellationToken,
 ) -> Router {
     let (execs, silent_nodes) = (ExecNodes::default(), SilentNodes::default());
-    let forwarder = Forwarder { local, engine, others, list_all_containers, execs, silent_nodes, ending };
+    let forwarder = Forwarder { local, table, engine, others, list_all_containers, execs, silent_nodes, ending };
     Router::new().fallback(answer).with_state(forwarder)
 }
 
@@ -123,51 +71,23 @@ async fn answer(
     Extension(version): Extension<ApiVersion>,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let forwarder = &forwarder;
-    let nodes = forwarder.others.nodes();
-    let uri = request.uri().clone();
-    let is_list = request.method() == Method::GET && ["/containers/json", "/volumes"].contains(&uri.path());
-    let scope = take_filter(&uri, "scope");
-    let all_nodes = match &scope {
-        Some((scopes, _)) => scopes.iter().any(|scope| scope == CLUSTER_SCOPE || is_list && scope == "swarm"),
-        None => uri.path() == "/containers/json" && !nodes.is_empty() && forwarder.list_all_containers,
-    };
-    if is_list && let Some((_, without_scope)) = scope {
-        *request.uri_mut() = without_scope;
-    }
-    if nodes.is_empty() {
-        let asks_all_nodes = all_nodes && (is_list || uri.path() == "/events");
-        if asks_all_nodes || uri.path() == "/system/df" && take_filter(&uri, "node").is_some() {
-            return Err(ApiError::unavailable(
-                "This node is not a swarm manager. Only managers answer for the containers and volumes of other nodes.",
-            ));
-        }
-        if let Some(object) = named_with_node(request.method(), &uri) {
-            // 404, because clients try the names of images as containers and volumes, too.
-            let text = format!("No such {object}. Only managers answer for the objects of other nodes.");
-            return Err(ApiError::not_found(text));
-        }
+    let (forwarder, uri) = (&forwarder, request.uri().clone());
+    let Some(target) = Target::find(&forwarder.table, request.method(), uri.path()) else {
         return Ok(forwarder.here(request).await);
-    }
-    let of_node = take_filter(request.uri(), "node").filter(|_| is_list);
-    let listed = match of_node {
-        Some((names, uri)) => {
-            *request.uri_mut() = uri;
-            names.iter().map(|name| forwarder.others.node(name)).collect::<Result<_, _>>()?
-        }
-        None if is_list && all_nodes => nodes,
-        None => Vec::new(),
     };
-    match (request.method(), uri.path()) {
-        (&Method::GET, "/events") if all_nodes => return events::events(forwarder, version, &uri, request).await,
-        (&Method::GET, "/usage") => return lists::usage(forwarder, version, request).await,
-        (&Method::POST, path) if is_network_change(path) => return change_network(forwarder, version, request).await,
-        (_, "/volumes") if !listed.is_empty() => return lists::volumes(forwarder, version, listed, request).await,
-        _ if !listed.is_empty() => return lists::containers(forwarder, version, listed, request).await,
-        _ => {}
-    }
-    let uri = request.uri().clone();
-    match place(forwarder, version, request.method(), &uri).await? {
+    let is_get = request.method() == Method::GET;
+    let destination = match target.route.forwarding {
+        Forwarding::Merged(merged) if is_get => return merge(forwarder, version, merged, request).await,
+        Forwarding::Never | Forwarding::Merged(_) => Destination::Here(None),
+        _ if forwarder.others.nodes().is_empty() => without_manager(&target)?,
+        Forwarding::Node(..) => filter_place(forwarder, &uri)?.unwrap_or(Destination::Here(None)),
+        Forwarding::Container(reply, _) => container_place(forwarder, version, &target, reply, &uri).await?,
+        Forwarding::Exec(..) => exec_place(forwarder, version, &target.name, &uri).await?,
+        Forwarding::Volume(..) => volume_place(forwarder, &target, &uri)?,
+        Forwarding::ContainerInBody => return change_network(forwarder, version, request).await,
+        Forwarding::OwnContainer => commit_place(forwarder, version, &uri).await?,
+    };
+    match destination {
         Destination::Here(renamed) => {
             if let Some(renamed) = renamed {
                 *request.uri_mut() = renamed;
@@ -175,59 +95,107 @@ async fn answer(
             Ok(forwarder.here(request).await)
         }
         Destination::Node(node, renamed) => {
-            let named = volume_path(request.method(), uri.path()).filter(|_| request.method() == Method::GET);
             let response = forward(forwarder, &node, version, &renamed, request).await?;
-            let Some((node_name, path)) = named else { return Ok(response) };
-            let Some(name) = path.strip_prefix("/volumes/").filter(|name| !name.contains('/')) else {
-                return Ok(response);
-            };
+            let describes_volume =
+                is_get && matches!(target.route.forwarding, Forwarding::Volume(Reply::VolumeDetails, _));
+            let Some(node_name) = target.node.filter(|_| describes_volume) else { return Ok(response) };
             // SDKs use the name in the answer for their next request. Without the node, it would select a volume of this node.
             let mut volume = connection::document(&node, response).await?;
             debug_assert!(volume.is_object(), "`answer::check` has validated the volume");
-            volume["Name"] = format!("{node_name}/{name}").into();
+            volume["Name"] = format!("{node_name}/{}", target.name).into();
             Ok(axum::Json(volume).into_response())
         }
     }
 }
 
-/// Finds the node that answers a request.
-async fn place(
+/// Answers a request for a list or for events with those of the nodes that it selects.
+async fn merge(
     forwarder: &Forwarder,
     version: ApiVersion,
-    method: &Method,
+    merged: Merged,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let (nodes, uri) = (forwarder.others.nodes(), request.uri().clone());
+    let is_list = matches!(merged, Merged::Containers | Merged::Volumes);
+    let all_nodes = match (merged, take_filter(&uri, "scope")) {
+        (Merged::Usage, _) => !nodes.is_empty(),
+        (_, Some((scopes, without_scope))) => {
+            if is_list {
+                *request.uri_mut() = without_scope;
+            }
+            scopes.iter().any(|scope| scope == CLUSTER_SCOPE || is_list && scope == "swarm")
+        }
+        (_, None) => merged == Merged::Containers && !nodes.is_empty() && forwarder.list_all_containers,
+    };
+    if all_nodes && nodes.is_empty() {
+        return Err(ApiError::only_managers_forward());
+    }
+    let selected = match take_filter(request.uri(), "node").filter(|_| is_list && !nodes.is_empty()) {
+        Some((names, uri)) => {
+            *request.uri_mut() = uri;
+            names.iter().map(|name| forwarder.others.node(name)).collect::<Result<_, _>>()?
+        }
+        None if all_nodes => nodes,
+        None => Vec::new(),
+    };
+    match merged {
+        _ if selected.is_empty() => Ok(forwarder.here(request).await),
+        Merged::Containers => lists::containers(forwarder, version, selected, request).await,
+        Merged::Volumes => lists::volumes(forwarder, version, selected, request).await,
+        Merged::Usage => lists::usage(forwarder, version, selected, request).await,
+        Merged::Events => events::events(forwarder, version, &uri, request).await,
+    }
+}
+
+/// Places a request on a node that is not a manager. Such a node answers only for its own objects.
+fn without_manager(target: &Target) -> Result<Destination, ApiError> {
+    let Some(node) = &target.node else { return Ok(Destination::Here(None)) };
+    let object = match target.route.forwarding {
+        Forwarding::Volume(..) => {
+            format!("volume: {node}/{}", target.path_with(&target.name).trim_start_matches("/volumes/"))
+        }
+        _ => format!("container: {node}/{}", target.name),
+    };
+    // 404, because clients try the names of images as containers and volumes, too.
+    Err(ApiError::not_found(format!("No such {object}. Only managers answer for the objects of other nodes.")))
+}
+
+/// Places a request on the node that the filter `node` names. `None`: the request has no such filter.
+fn filter_place(forwarder: &Forwarder, uri: &Uri) -> Result<Option<Destination>, ApiError> {
+    let Some((names, uri)) = take_filter(uri, "node") else { return Ok(None) };
+    let [name] = names.as_slice() else {
+        return Err(ApiError::bad_request("invalid filter 'node': name one node"));
+    };
+    Ok(Some(Destination::of(forwarder.others.node(name)?, uri)))
+}
+
+fn volume_place(forwarder: &Forwarder, target: &Target, uri: &Uri) -> Result<Destination, ApiError> {
+    if let Some(destination) = filter_place(forwarder, uri)? {
+        return Ok(destination);
+    }
+    let Some(name) = &target.node else { return Ok(Destination::Here(None)) };
+    let node = forwarder.others.node(name)?;
+    let uri = with_path(uri, &target.path_with(&target.name));
+    Ok(Destination::of(node, uri.ok_or_else(|| ApiError::bad_request("invalid volume name"))?))
+}
+
+async fn container_place(
+    forwarder: &Forwarder,
+    version: ApiVersion,
+    target: &Target,
+    reply: Reply,
     uri: &Uri,
 ) -> Result<Destination, ApiError> {
-    if (NODE_PATHS.contains(&uri.path()) || uri.path().starts_with("/volumes/"))
-        && let Some((names, uri)) = take_filter(uri, "node")
-    {
-        let [name] = names.as_slice() else {
-            return Err(ApiError::bad_request("invalid filter 'node': name one node"));
-        };
-        let node = forwarder.others.node(name)?;
-        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
-    }
-    if let Some((name, path)) = volume_path(method, uri.path()) {
-        let node = forwarder.others.node(&name)?;
-        let uri = with_path(uri, &path).ok_or_else(|| ApiError::bad_request("invalid volume name"))?;
-        return Ok(if node.is_self { Destination::Here(Some(uri)) } else { Destination::Node(node, uri) });
-    }
-    if method == Method::POST && uri.path() == "/commit" {
-        return commit_place(forwarder, version, uri).await;
-    }
-    if let Some(id) = exec_id(uri.path()) {
-        return exec_place(forwarder, version, id, uri).await;
-    }
-    let Some(path) = ContainerPath::parse(method, uri.path()) else { return Ok(Destination::Here(None)) };
-    if path.action == "/json" && path.node.is_none() && is_task_id(forwarder, &path.container) {
+    if reply == Reply::ContainerDetails && target.node.is_none() && is_task_id(forwarder, &target.name) {
         // `docker inspect` tries a name as a container first, and goes on to tasks only after "not found".
         return Ok(Destination::Here(None));
     }
     // Only for `exec`: `rm web` or `kill web` must not reach a task by mistake.
-    let is_exec = path.action == "/exec" && path.node.is_none();
-    let task = if is_exec { only_task(forwarder, &path.container)? } else { None };
-    let wanted = task.as_ref().unwrap_or(&path.container);
-    let (node, container) = locate(forwarder, version, path.node.as_deref(), wanted).await?;
-    let uri = with_path(uri, &path.with_container(&container));
+    let is_exec = reply == Reply::NewExec && target.node.is_none();
+    let task = if is_exec { only_task(forwarder, &target.name)? } else { None };
+    let wanted = task.as_ref().unwrap_or(&target.name);
+    let (node, container) = locate(forwarder, version, target.node.as_deref(), wanted).await?;
+    let uri = with_path(uri, &target.path_with(&container));
     let uri = uri.ok_or_else(|| ApiError::bad_request(format!("invalid container name {container:?}")))?;
     Ok(match node {
         Some(node) => Destination::Node(node, uri),
@@ -298,7 +266,7 @@ async fn change_network(forwarder: &Forwarder, version: ApiVersion, request: Req
     let mut node = None;
     let mut fields = body.as_object_mut().into_iter().flatten();
     if let Some((_, Value::String(name))) = fields.find(|(field, _)| field.eq_ignore_ascii_case("Container")) {
-        let (node_name, container) = split_node(name);
+        let (node_name, container) = split_container(name);
         (node, *name) = locate(forwarder, version, node_name, container).await?;
     }
     parts.headers.remove(header::CONTENT_LENGTH);
@@ -314,7 +282,7 @@ async fn change_network(forwarder: &Forwarder, version: ApiVersion, request: Req
 /// older image of this node with the same name.
 async fn commit_place(forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> Result<Destination, ApiError> {
     let name = parameter(uri, "container").unwrap_or_default();
-    let (node_name, container) = split_node(&name);
+    let (node_name, container) = split_container(&name);
     match locate(forwarder, version, node_name, container).await? {
         (None, container) => Ok(Destination::Here(set_parameter(uri, "container", &container))),
         (Some(node), container) => Err(ApiError::bad_request(Hinted::new(
@@ -325,7 +293,7 @@ async fn commit_place(forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> 
 }
 
 async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {
-    if forwarder.engine.inspect_exec(id).await.is_ok() {
+    if !is_id(id) || forwarder.engine.inspect_exec(id).await.is_ok() {
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {
@@ -333,13 +301,4 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         None => search::exec(forwarder, version, id).await?,
     };
     Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))
-}
-
-/// The kind and name of the object that a request is about, if the name contains that of its node: `container: n2/web`.
-fn named_with_node(method: &Method, uri: &Uri) -> Option<String> {
-    if let Some((node, path)) = volume_path(method, uri.path()) {
-        return Some(format!("volume: {node}/{}", path.trim_start_matches("/volumes/")));
-    }
-    let ContainerPath { node, container, .. } = ContainerPath::parse(method, uri.path())?;
-    node.map(|node| format!("container: {node}/{container}"))
 }

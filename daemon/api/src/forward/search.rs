@@ -10,11 +10,11 @@ use http::{StatusCode, Uri};
 use serde_json::json;
 use skep_common::Hinted;
 
-use super::Forwarder;
 use super::connection::get;
+use super::forwarder::Forwarder;
 use super::lists::failure;
-use super::target::set_parameter;
 use crate::facilities::EngineNode;
+use crate::protocol::query::set_parameter;
 use crate::{ApiError, ApiVersion};
 
 /// The characters of a container's id that nodes learn from a search. They can't guess the other 40 bits of a short id.

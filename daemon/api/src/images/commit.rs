@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Request, State};
-use axum::routing::post;
-use axum::{Json, Router};
 use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::Engine;
@@ -14,17 +13,13 @@ use tokio::task::spawn_blocking;
 use crate::convert::inspect;
 use crate::protocol::clock;
 use crate::protocol::params::Params;
-use crate::{ApiError, Event, Images, Scope};
+use crate::{ApiError, Event, EventKind, Images, Scope};
 
 /// Maximum size in bytes of the configuration in a commit request. It becomes part of the image's configuration, which
 /// nodes read into memory.
 const MAX_CONFIG: usize = 1 << 20;
 
-pub(crate) fn routes(images: Images) -> Router {
-    Router::new().route("/commit", post(commit)).with_state(images)
-}
-
-async fn commit(
+pub(crate) async fn commit(
     State(images): State<Images>,
     params: Params,
     request: Request,
@@ -85,7 +80,7 @@ async fn commit(
     ];
     images.events.publish(Event {
         at_ns: clock::now_ns(),
-        kind: "container".to_owned(),
+        kind: EventKind::Container,
         action: "commit".to_owned(),
         id: container.id.clone(),
         attributes: spec.labels.into_iter().chain(more.map(|(name, value)| (name.to_owned(), value))).collect(),

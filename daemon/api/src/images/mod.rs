@@ -12,11 +12,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{HeaderMap, StatusCode, header};
@@ -28,7 +27,7 @@ use skep_engine::ContainerInfo;
 use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
 
 use super::facilities::Upload;
-use super::{ApiError, ApiVersion, events};
+use super::{ApiError, ApiVersion, EventKind};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::{body, clock, pipe};
@@ -36,23 +35,11 @@ pub use store::Images;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 
-pub(super) fn routes(images: Images) -> Router {
-    Router::new()
-        .route("/images/json", get(list))
-        .route("/images/load", post(load))
-        .route("/images/create", post(create))
-        .route("/images/get", get(save))
-        .route("/images/prune", post(prune))
-        .route("/images/", get(nameless).post(nameless).delete(nameless))
-        .route("/images/{*name}", get(about).post(change).delete(remove))
-        .with_state(images)
-}
-
-async fn nameless() -> ApiError {
+pub(crate) async fn nameless() -> ApiError {
     ApiError::bad_request("image name cannot be blank")
 }
 
-async fn list(State(images): State<Images>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(State(images): State<Images>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     let dangling = filters.flag("dangling")?;
     if let Some(pattern) = filters.get("reference").iter().find(|pattern| Pattern::parse(pattern, false).is_none()) {
@@ -174,7 +161,7 @@ impl SharedBody {
     }
 }
 
-async fn load(State(images): State<Images>, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn load(State(images): State<Images>, request: Request) -> Result<Response, ApiError> {
     let body = SharedBody::new(request);
     let result = images.load(body.upload()).await;
     let loaded = match body.drain_on_error(result).await {
@@ -193,7 +180,11 @@ async fn load(State(images): State<Images>, request: Request) -> Result<Response
 }
 
 /// `POST /images/create`: `docker import`, or `docker pull` if `fromImage` is given.
-async fn create(State(images): State<Images>, params: Params, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn create(
+    State(images): State<Images>,
+    params: Params,
+    request: Request,
+) -> Result<Response, ApiError> {
     if let Some(name) = params.get("fromImage") {
         return registries::pull(&images, name, &params, request.headers()).await;
     }
@@ -224,7 +215,7 @@ async fn create(State(images): State<Images>, params: Params, request: Request) 
     Ok(json_lines([json!({ "status": id })]))
 }
 
-async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn save(State(images): State<Images>, params: Params) -> Result<Response, ApiError> {
     let names: Vec<String> = params.all("names").flat_map(|n| n.split(',')).map(str::to_owned).collect();
     if names.is_empty() {
         return Err(ApiError::bad_request("no image is named; give names"));
@@ -247,7 +238,7 @@ fn json_lines(lines: impl IntoIterator<Item = Value>) -> Response {
 /// Before this version, an image also names the container that it was created from.
 const CONTAINER_UNTIL: ApiVersion = ApiVersion(1, 45);
 
-async fn about(
+pub(crate) async fn about(
     State(images): State<Images>,
     Extension(version): Extension<ApiVersion>,
     Path(path): Path,
@@ -273,7 +264,7 @@ async fn about(
     }
 }
 
-async fn change(
+pub(crate) async fn change(
     State(images): State<Images>,
     Path(path): Path,
     params: Params,
@@ -299,7 +290,11 @@ async fn change(
     }
 }
 
-async fn remove(State(images): State<Images>, Path(name): Path, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn remove(
+    State(images): State<Images>,
+    Path(name): Path,
+    params: Params,
+) -> Result<Json<Vec<Value>>, ApiError> {
     let removed = images.remove(&name, params.flag("force")).await?;
     Ok(Json(removed.iter().map(removed_out).collect()))
 }
@@ -312,7 +307,7 @@ fn removed_out(removed: &Removed) -> Value {
 }
 
 /// Removes unnamed images; with `dangling=false`, all images that no container uses.
-async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["dangling", "label", "label!", "until"])?;
     let all = filters.flag("dangling")? == Some(false);
     let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
@@ -330,7 +325,7 @@ async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Valu
         all_removed.extend(images.remove(&image.id, true).await.unwrap_or_default());
     }
     let reclaimed = disk_usage::reclaimed(&layers, &all_removed);
-    events::pruned(&images.events, "image", reclaimed);
+    images.events.pruned(EventKind::Image, reclaimed);
     let deleted: Option<Vec<Value>> = (!all_removed.is_empty()).then(|| all_removed.iter().map(removed_out).collect());
     Ok(Json(json!({ "ImagesDeleted": deleted, "SpaceReclaimed": reclaimed })))
 }

@@ -1,10 +1,9 @@
 //! Requests that use registries: pull, push, login, search and the digest of an image name.
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use futures::StreamExt;
 use http::{HeaderMap, StatusCode, header};
 use serde_json::{Value, json};
@@ -17,14 +16,6 @@ use crate::{ApiError, Images};
 
 /// Default number of search results.
 const DEFAULT_SEARCH_LIMIT: u64 = 25;
-
-pub(crate) fn routes(images: Images) -> Router {
-    Router::new()
-        .route("/auth", post(login))
-        .route("/images/search", get(search))
-        .route("/distribution/{*name}", get(distribution))
-        .with_state(images)
-}
 
 /// The client's credentials for a registry, JSON in base64; empty: none.
 pub(crate) fn auth(headers: &HeaderMap) -> &str {
@@ -100,7 +91,7 @@ fn message(update: &Update) -> Value {
 }
 
 /// `GET /distribution/{name}/json`: the digest of an image name. Clients use it to pin a service's image.
-async fn distribution(
+pub(crate) async fn distribution(
     State(images): State<Images>,
     Path(name): Path,
     headers: HeaderMap,
@@ -116,7 +107,7 @@ async fn distribution(
     })))
 }
 
-async fn login(
+pub(crate) async fn login(
     State(images): State<Images>,
     JsonBody(credentials): JsonBody<Credentials>,
 ) -> Result<Json<Value>, ApiError> {
@@ -124,7 +115,11 @@ async fn login(
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
 }
 
-async fn search(State(images): State<Images>, params: Params, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn search(
+    State(images): State<Images>,
+    params: Params,
+    headers: HeaderMap,
+) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["is-automated", "is-official", "stars"])?;
     let (official, automated) = (filters.flag("is-official")?, filters.flag("is-automated")?);
     let stars: u64 = match filters.get("stars").first() {

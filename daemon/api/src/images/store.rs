@@ -13,7 +13,7 @@ use skep_registry::Registries;
 
 use crate::facilities::{OtherNodes, Upload};
 use crate::protocol::pipe;
-use crate::{ApiError, Event, EventHub, Scope};
+use crate::{ApiError, Event, EventHub, EventKind, Scope};
 
 /// The images of this node. A `name` is a reference, an id or a prefix of an id.
 #[derive(Clone)]
@@ -189,7 +189,7 @@ fn event(action: &str, id: &str, name: &str, labels: BTreeMap<String, String>) -
     let name = [("name".to_owned(), name.to_owned())];
     Event {
         at_ns: unix_ns(SystemTime::now()),
-        kind: "image".to_owned(),
+        kind: EventKind::Image,
         action: action.to_owned(),
         id: id.to_owned(),
         attributes: labels.into_iter().chain(name).collect(),

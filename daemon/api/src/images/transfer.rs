@@ -144,7 +144,7 @@ impl Images {
     async fn fetch(&self, name: &Reference, digest: &Digest, progress: &Progress) -> Result<(), ApiError> {
         let familiar = name.familiar();
         progress.line(format!("Pulling {familiar} from another node of the swarm")).await;
-        self.nodes.fetch_image(&familiar, digest).await.map_err(ApiError::internal)?;
+        self.nodes.fetch_image(&familiar, digest).await?;
         progress.line(format!("Digest: {digest}")).await;
         progress.line(format!("Status: Downloaded newer image for {familiar}")).await;
         self.emit("pull", &familiar, &name.familiar_repository()).await;

@@ -1,14 +1,16 @@
-//! Reads JSON request bodies: limits their size, checks the content type, and reports which field is invalid.
+//! JSON bodies. For a request: limits its size, checks the content type, and reports which field is invalid.
 
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::{FromRequest, Request};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Body;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::json::{self, UnknownFields};
@@ -90,7 +92,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for OptionalJson<T> {
 
 /// Converts a JSON body to the type that a request needs.
 pub(crate) fn convert<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -> Result<T, ApiError> {
-    json::read(value, ignored).map_err(|why| ApiError::bad_request(parse_error_message(&why)))
+    json::read(value, ignored).map_err(|why| ApiError::bad_request(parse_error_message(&why.to_string())))
 }
 
 /// Rewrites a parser error for the client. For an unknown enum value, names the field and the allowed values.
@@ -141,6 +143,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
         match OptionalJson::from_request(request, state).await? {
             OptionalJson(Some(value)) => Ok(Self(value)),
             OptionalJson(None) => Err(ApiError::bad_request("invalid JSON: the request has no body")),
+        }
+    }
+}
+
+/// A JSON answer whose members are sorted by name, so that its text does not depend on the order of a hash map.
+pub(crate) struct SortedJson<T>(pub(crate) T);
+
+impl<T: Serialize> IntoResponse for SortedJson<T> {
+    fn into_response(self) -> Response {
+        match serde_json::to_value(self.0) {
+            Ok(sorted) => Json(sorted).into_response(),
+            Err(error) => ApiError::internal(format!("the answer can't be written as JSON: {error}")).into_response(),
         }
     }
 }

@@ -49,28 +49,42 @@ impl UnknownFields {
     }
 }
 
+/// Why a JSON value is not of the expected type.
+#[derive(Debug, thiserror::Error)]
+pub enum Mismatch {
+    /// The value as a whole is not an object.
+    #[error("a JSON object, {{\"Name\": value, …}}, is expected and {0} was sent")]
+    NoObject(&'static str),
+    /// A field is invalid.
+    #[error("{path}: {why}")]
+    Field {
+        /// The path of the field in the API's terms.
+        path: String,
+        /// The parser's message.
+        why: serde_json::Error,
+    },
+    /// The object is invalid, for example because it lacks a field.
+    #[error(transparent)]
+    Object(serde_json::Error),
+}
+
 /// Deserializes a value. An error names the field in the API's terms.
-pub(crate) fn read<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -> Result<T, String> {
+pub(crate) fn read<T: DeserializeOwned>(value: Value, ignored: &UnknownFields) -> Result<T, Mismatch> {
     let found = match &value {
         Value::Object(_) | Value::Null => {
             let failed = OnceCell::new();
             let reader = ValueDeserializer { value, path: String::new(), ignored, failed: &failed };
-            return T::deserialize(reader).map_err(|error| with_path(failed.get(), &error));
+            return T::deserialize(reader).map_err(|why| match failed.into_inner() {
+                Some(path) if !path.is_empty() => Mismatch::Field { path, why },
+                _ => Mismatch::Object(why),
+            });
         }
         Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
         Value::String(_) => "a string",
         Value::Array(_) => "a list",
     };
-    Err(format!("a JSON object, {{\"Name\": value, …}}, is expected and {found} was sent"))
-}
-
-/// Prefixes the parser's message with the path of the field.
-fn with_path(path: Option<&String>, error: &serde_json::Error) -> String {
-    match path {
-        Some(path) if !path.is_empty() => format!("{path}: {error}"),
-        _ => error.to_string(),
-    }
+    Err(Mismatch::NoObject(found))
 }
 
 /// The path of a member of the object at `path`.
@@ -212,7 +226,7 @@ mod tests {
 
     fn read_service(given: Value) -> Result<(Value, String), String> {
         let ignored = UnknownFields::default();
-        let spec: ServiceSpec = read(given, &ignored)?;
+        let spec: ServiceSpec = read(given, &ignored).map_err(|error| error.to_string())?;
         let mut headers = HeaderMap::new();
         ignored.announce(&mut headers);
         let warning = headers.get(header::WARNING).map(|value| value.to_str().unwrap().to_owned());

@@ -16,16 +16,27 @@ const MAX_VALUES: usize = 65_536;
 /// Values of one published port: its entry, a list, an address and a port.
 const VALUES_OF_PORT: usize = 4;
 
+/// What is too large in a body.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TooLarge {
+    #[error("{name} has {entries} entries; {most} are allowed")]
+    Entries { name: String, entries: usize, most: usize },
+    #[error("the name `{start}…` has {bytes} bytes; {MAX_NAME_BYTES} are allowed")]
+    Name { start: String, bytes: usize },
+    #[error("the body has more than {MAX_VALUES} values")]
+    Values,
+}
+
 /// Checks a parsed body.
 ///
 /// # Errors
 /// The value that is too large, and the limit.
-pub(crate) fn check(body: &Value) -> Result<(), String> {
+pub(crate) fn check(body: &Value) -> Result<(), TooLarge> {
     let mut left = MAX_VALUES;
     check_value("the body", body, &mut left)
 }
 
-fn check_value(name: &str, value: &Value, left: &mut usize) -> Result<(), String> {
+fn check_value(name: &str, value: &Value, left: &mut usize) -> Result<(), TooLarge> {
     let entries = match value {
         Value::Object(members) => members.len(),
         Value::Array(items) => items.len(),
@@ -33,17 +44,16 @@ fn check_value(name: &str, value: &Value, left: &mut usize) -> Result<(), String
     };
     let most = if PORTS.contains(&name) { MAX_PORTS } else { MAX_ENTRIES };
     if entries > most {
-        return Err(format!("{name} has {entries} entries; {most} are allowed"));
+        return Err(TooLarge::Entries { name: name.to_owned(), entries, most });
     }
     if most == MAX_PORTS {
         *left += entries * VALUES_OF_PORT;
     }
-    *left = left.checked_sub(entries).ok_or_else(|| format!("the body has more than {MAX_VALUES} values"))?;
+    *left = left.checked_sub(entries).ok_or(TooLarge::Values)?;
     match value {
         Value::Object(members) => members.iter().try_for_each(|(name, member)| {
             if name.len() > MAX_NAME_BYTES {
-                let begin: String = name.chars().take(40).collect();
-                return Err(format!("the name `{begin}…` has {} bytes; {MAX_NAME_BYTES} are allowed", name.len()));
+                return Err(TooLarge::Name { start: name.chars().take(40).collect(), bytes: name.len() });
             }
             check_value(name, member, left)
         }),
@@ -70,7 +80,7 @@ mod tests {
             (json!({ "ExposedPorts": labels(MAX_PORTS) }), None),
             (json!({ "ExposedPorts": labels(MAX_PORTS + 1) }), Some("ExposedPorts has 65536 entries")),
         ] {
-            let found = check(&body).err();
+            let found = check(&body).err().map(|error| error.to_string());
             assert_eq!(found.is_some(), wrong.is_some(), "{found:?}");
             assert!(found.unwrap_or_default().contains(wrong.unwrap_or_default()), "{wrong:?}");
         }

@@ -1,6 +1,7 @@
 //! What all resources share: API versions, parameters, filters, bodies and their limits.
 
 pub(crate) mod body;
+pub(crate) mod caller;
 pub(crate) mod clock;
 pub(crate) mod filters;
 pub(crate) mod json;
@@ -8,5 +9,6 @@ pub(crate) mod limits;
 pub(crate) mod negotiate;
 pub(crate) mod params;
 pub(crate) mod pipe;
+pub(crate) mod query;
 pub(crate) mod request_line;
 pub(crate) mod warning;

@@ -2,9 +2,16 @@
 
 use axum::extract::{self, FromRequestParts, Query};
 use http::request::Parts;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
+use serde::de::value::{self, MapDeserializer, SeqDeserializer};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Visitor};
+use serde::forward_to_deserialize_any;
 
 use super::filters::Filters;
 use crate::ApiError;
+
+/// The characters that are percent-encoded in a value: all except the unreserved ones of RFC 3986.
+pub(crate) const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// The query parameters of a request, in order.
 #[derive(Clone, Debug, Default)]
@@ -67,11 +74,79 @@ impl Params {
     pub(crate) fn filters(&self, accepted: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(self.get("filters"), accepted)
     }
+
+    /// The parameters that are fields of a struct, each by the rules of the method above for its type.
+    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+        T::deserialize(Parameter { params: self, name: "" }).map_err(|error| ApiError::bad_request(error.to_string()))
+    }
+}
+
+/// One parameter, or for a struct all of them; implements `Deserializer`.
+struct Parameter<'a> {
+    params: &'a Params,
+    name: &'static str,
+}
+
+impl<'de> Deserializer<'de> for Parameter<'_> {
+    type Error = value::Error;
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Self::Error> {
+        visitor.visit_map(MapDeserializer::new(fields.iter().map(|&name| (name, Self { name, ..self }))))
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        visitor.visit_str(self.params.text(self.name))
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        visitor.visit_bool(self.params.flag(self.name))
+    }
+
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        visitor.visit_u64(self.params.number(self.name).map_err(Self::Error::custom)?)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+        visitor.visit_seq(SeqDeserializer::new(self.params.all(self.name)))
+    }
+
+    forward_to_deserialize_any! {
+        i8 i16 i32 i64 i128 u8 u16 u32 u128 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct tuple
+        tuple_struct map enum identifier ignored_any
+    }
+}
+
+impl IntoDeserializer<'_> for Parameter<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_model::container::PortForwardQuery;
+    use skep_model::service::RebalanceQuery;
+    use skep_model::swarm::RestoreQuery;
+
     use super::*;
+
+    #[test]
+    fn a_query_becomes_a_struct() {
+        let pairs = [("with", "a"), ("listenAddr", "x"), ("with", "b"), ("dryRun", "yes"), ("port", "http")];
+        let params = Params(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+        let with = vec!["a".to_owned(), "b".to_owned()];
+        assert_eq!(params.read(), Ok(RestoreQuery { listen_addr: "x".to_owned(), with, ..RestoreQuery::default() }));
+        assert_eq!(params.read(), Ok(RebalanceQuery { dry_run: true }));
+        let no_number = ApiError::bad_request("invalid port \"http\": give a whole number");
+        assert_eq!(params.read::<PortForwardQuery>(), Err(no_number));
+    }
 
     #[test]
     fn boolean_parameters_follow_docker_s_rules() {

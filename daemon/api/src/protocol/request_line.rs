@@ -11,7 +11,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::serve::MAX_BUFFERED;
+/// Maximum size of the request headers, and of response data that is buffered for a slow client, in bytes.
+pub(crate) const MAX_BUFFERED: usize = 64 << 10;
 
 /// A client's connection whose request lines are percent-encoded.
 pub(crate) struct Escaping<T> {
@@ -108,7 +109,7 @@ impl Scanner {
             // Docker's server does not treat `#` as the start of a fragment, and accepts text that is not UTF-8.
             if self.part == RequestPart::RequestLine && matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..) {
                 output.extend_from_slice(&input[copied..at]);
-                output.extend_from_slice(format!("%{byte:02X}").as_bytes());
+                output.extend_from_slice(percent_encoding::percent_encode_byte(byte).as_bytes());
                 copied = at + 1;
             }
             at += 1;

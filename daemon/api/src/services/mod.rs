@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models::ServiceSpec;
 use http::{HeaderMap, StatusCode};
-use serde_json::{Value, json};
 use skep_common::Hinted;
+use skep_model::service::{
+    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, TaskMove, UnreachableVolume, Updated,
+};
 use skep_proto::v1;
 
 use super::facilities::{ImageResolver, TaskLogs};
-use super::serve::Caller;
 use super::{ApiError, ApiVersion, Swarm, convert, networks};
 use crate::containers::logs;
-use crate::protocol::body::{JsonBody, OptionalJson};
+use crate::protocol::body::{JsonBody, OptionalJson, SortedJson};
+use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
@@ -27,22 +27,7 @@ use crate::services::image as service_image;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
-pub(super) fn routes(swarm: Swarm, logs: Arc<dyn TaskLogs>, resolver: Arc<dyn ImageResolver>) -> Router {
-    Router::new()
-        .route("/services", get(list))
-        .route("/services/create", post(create).with_state((swarm.clone(), Arc::clone(&resolver))))
-        .route("/services/{id}", get(inspect).delete(remove))
-        .route("/services/{id}/update", post(update).with_state((swarm.clone(), resolver)))
-        .route("/services/{id}/logs", get(service_logs).with_state((swarm.clone(), logs)))
-        .route("/services/{id}/progress", get(progress))
-        .route("/services/{id}/history", get(history))
-        .route("/services/{id}/runs", get(runs))
-        .route("/services/{id}/rebalance", post(rebalance))
-        .route("/services/{id}/unreachable-volumes", post(unreachable_volumes))
-        .with_state(swarm)
-}
-
-async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<SortedJson<Vec<Service>>, ApiError> {
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let counts = params.flag("status");
@@ -53,7 +38,7 @@ async fn list(State(swarm): State<Swarm>, params: Params) -> Result<Json<Vec<Val
         let service = view.service.as_ref().filter(|s| matches_filters(s, &filters))?;
         Some(convert::service::service_out(service, &networks, false, counts.then_some(view)))
     });
-    Ok(Json(chosen.collect()))
+    Ok(SortedJson(chosen.collect()))
 }
 
 fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
@@ -102,8 +87,9 @@ async fn check_ports(
     }))
 }
 
-async fn create(
-    State((swarm, resolver)): State<(Swarm, Arc<dyn ImageResolver>)>,
+pub(crate) async fn create(
+    State(swarm): State<Swarm>,
+    State(resolver): State<Arc<dyn ImageResolver>>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     JsonBody(body): JsonBody<ServiceSpec>,
@@ -120,59 +106,103 @@ async fn create(
     let request = v1::CreateServiceRequest { spec: Some(spec), id };
     let mut response = control.create_service(swarm.call_by(&caller, request).await).await?.into_inner();
     response.warnings.extend(port_warning);
-    Ok(with_warning((StatusCode::CREATED, Json(convert::service::created_out(&response))), warning.as_deref()))
+    let created = Created { id: response.id, warnings: (!response.warnings.is_empty()).then_some(response.warnings) };
+    Ok(with_warning((StatusCode::CREATED, SortedJson(created)), warning.as_deref()))
 }
 
-async fn inspect(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<SortedJson<Service>, ApiError> {
     let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let networks = networks::by_id(&swarm).await?;
-    Ok(Json(convert::service::service_out(&service, &networks, params.flag("insertDefaults"), None)))
+    Ok(SortedJson(convert::service::service_out(&service, &networks, params.flag("insertDefaults"), None)))
 }
 
-/// Progress of a service. Not part of Docker's API: `skep` polls it while it waits for a service.
-async fn progress(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+/// Tells how far the tasks of a service match its spec.
+///
+/// Clients poll it while they wait for a service.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/services/{id}/progress", operation_id = "ServiceProgress",
+    responses((status = 200, description = "The progress.", body = Progress)),
+))]
+pub(crate) async fn progress(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<Progress>, ApiError> {
     let control = swarm.control().await?;
     let progress = control.get_service_progress(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::service::progress_out(&progress)))
+    Ok(SortedJson(convert::service::progress_out(&progress)))
 }
 
-/// The specifications that a service has and had, the newest first. Not part of Docker's API.
-async fn history(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Vec<Value>>, ApiError> {
+/// Lists the specs that a service has and had.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/services/{id}/history", operation_id = "ServiceHistory",
+    responses((status = 200, description = "The revisions, the newest first.", body = Vec<Revision>)),
+))]
+pub(crate) async fn history(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<Vec<Revision>>, ApiError> {
     let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::service::history_out(&service)))
+    Ok(SortedJson(convert::service::history_out(&service)))
 }
 
-/// The runs of a job with a schedule, the newest first. Not part of Docker's API.
-async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
+/// Lists the runs of a job with a schedule.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/services/{id}/runs", operation_id = "ServiceRuns",
+    responses((status = 200, description = "The schedule and the runs.", body = JobRuns)),
+))]
+pub(crate) async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<JobRuns>, ApiError> {
     let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::job_runs::out(&service)))
+    Ok(SortedJson(convert::job_runs::out(&service)))
 }
 
-/// Spreads the tasks of a service over the nodes again; with `dryRun`, only lists the moves. Not part of Docker's API.
-async fn rebalance(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<Json<Value>, ApiError> {
-    let request = v1::RebalanceServiceRequest { reference, dry_run: params.flag("dryRun") };
+/// Spreads the tasks of a service over the nodes again.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/services/{id}/rebalance", operation_id = "ServiceRebalance",
+    params(RebalanceQuery),
+    responses((status = 200, description = "The moves.", body = Rebalance)),
+))]
+pub(crate) async fn rebalance(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<SortedJson<Rebalance>, ApiError> {
+    let RebalanceQuery { dry_run } = params.read()?;
+    let request = v1::RebalanceServiceRequest { reference, dry_run };
     let answer = swarm.control().await?.rebalance_service(swarm.call(request)).await?.into_inner();
-    let moves = answer.moves.iter().map(
-        |task| json!({ "TaskID": task.task_id, "Slot": task.slot, "From": task.from_node_id, "To": task.to_node_id }),
-    );
-    Ok(Json(json!({ "Moves": moves.collect::<Vec<_>>(), "Reason": answer.reason })))
+    let moves = answer.moves.into_iter().map(|task| TaskMove {
+        task_id: task.task_id,
+        slot: task.slot,
+        from: task.from_node_id,
+        to: task.to_node_id,
+    });
+    Ok(SortedJson(Rebalance { moves: moves.collect(), reason: answer.reason }))
 }
 
-/// The volumes of a service on nodes on which its tasks could not run with another spec. Not part of Docker's API.
-async fn unreachable_volumes(
+/// Lists the volumes of a service that its tasks could not reach with another spec.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/services/{id}/unreachable-volumes", operation_id = "ServiceUnreachableVolumes",
+    request_body(content = Object, description = "The spec, as for an update of the service."),
+    responses((status = 200, description = "The volumes with their nodes.", body = Vec<UnreachableVolume>)),
+))]
+pub(crate) async fn unreachable_volumes(
     State(swarm): State<Swarm>,
     Path(reference): Path,
     JsonBody(body): JsonBody<ServiceSpec>,
-) -> Result<Json<Vec<Value>>, ApiError> {
+) -> Result<SortedJson<Vec<UnreachableVolume>>, ApiError> {
     let (control, spec) = (swarm.control().await?, convert::service::spec_in(body)?);
     let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     let found = skep_plan::unreachable_volumes(&service, &spec, &nodes);
-    Ok(Json(found.into_iter().map(|(volume, node)| json!({ "Volume": volume, "Node": node })).collect()))
+    Ok(SortedJson(found.into_iter().map(|(volume, node)| UnreachableVolume { volume, node }).collect()))
 }
 
-async fn update(
-    State((swarm, resolver)): State<(Swarm, Arc<dyn ImageResolver>)>,
+pub(crate) async fn update(
+    State(swarm): State<Swarm>,
+    State(resolver): State<Arc<dyn ImageResolver>>,
     Extension(caller): Extension<Caller>,
     Path(reference): Path,
     params: Params,
@@ -210,18 +240,19 @@ async fn update(
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
     let mut response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();
     response.warnings.extend(port_warning);
-    let warnings = if response.warnings.is_empty() { Value::Null } else { json!(response.warnings) };
+    let warnings = (!response.warnings.is_empty()).then_some(response.warnings);
     // The revision is an extension. Revisions are shown starting at 1.
-    Ok(with_warning(Json(json!({ "Warnings": warnings, "Revision": response.revision + 1 })), warning.as_deref()))
+    Ok(with_warning(SortedJson(Updated { warnings, revision: response.revision + 1 }), warning.as_deref()))
 }
 
-async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
     swarm.control().await?.remove_service(swarm.call(v1::GetRequest { reference })).await?;
     Ok(StatusCode::OK)
 }
 
-async fn service_logs(
-    State((swarm, logs)): State<(Swarm, Arc<dyn TaskLogs>)>,
+pub(crate) async fn service_logs(
+    State(swarm): State<Swarm>,
+    State(logs): State<Arc<dyn TaskLogs>>,
     Extension(version): Extension<ApiVersion>,
     Path(reference): Path,
     params: Params,

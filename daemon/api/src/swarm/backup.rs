@@ -5,29 +5,26 @@
 //! requests that read does not give the keys away.
 
 use axum::extract::{Request, State};
-use axum::routing::post;
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use http::{StatusCode, header};
 use http_body_util::{BodyExt, Limited};
+use skep_model::swarm::RestoreQuery;
 
 use crate::facilities::{Addresses, NodeChoices, Restore, Restored};
 use crate::protocol::body;
+use crate::protocol::caller::Caller;
 use crate::protocol::params::Params;
-use crate::serve::Caller;
 use crate::{ApiError, Swarm, convert, swarm};
 
 /// Size limit of a backup in bytes. The client accepts as much.
 const MAX_BACKUP: usize = 256 << 20;
 
-pub(crate) fn routes(swarm: Swarm) -> Router {
-    Router::new()
-        .route("/swarm/backup", post(backup))
-        .route("/swarm/restore", post(restore))
-        .route("/swarm/follow", post(follow))
-        .with_state(swarm)
-}
-
-async fn backup(
+/// Returns the whole state of the swarm, with the key of its CA and all secrets.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/backup", operation_id = "SwarmBackup",
+    responses((status = 200, description = "The backup, which is not encrypted.", content_type = "application/octet-stream")),
+))]
+pub(crate) async fn backup(
     State(swarm): State<Swarm>,
     Extension(Caller(user)): Extension<Caller>,
 ) -> Result<([(header::HeaderName, &'static str); 1], Vec<u8>), ApiError> {
@@ -40,7 +37,18 @@ async fn backup(
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], backup))
 }
 
-async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -> Result<Json<Restored>, ApiError> {
+/// Creates a swarm from a backup, with this node as its only manager.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/restore", operation_id = "SwarmRestore",
+    params(RestoreQuery),
+    request_body(content_type = "application/octet-stream", description = "The backup, at most 256 MiB."),
+    responses((status = 200, description = "The swarm is restored.", body = Restored)),
+))]
+pub(crate) async fn restore(
+    State(swarm): State<Swarm>,
+    params: Params,
+    request: Request,
+) -> Result<Json<Restored>, ApiError> {
     if let Err(refused) = swarm::refuse_member(&swarm).await {
         body::discard(request.into_body()).await;
         return Err(refused);
@@ -49,16 +57,15 @@ async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -
         let text = format!("the backup is incomplete, or larger than {} MiB", MAX_BACKUP >> 20);
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     })?;
-    let text = |name: &str| params.text(name).to_owned();
-    let all = |name: &str| params.all(name).map(str::to_owned).collect();
+    let query: RestoreQuery = params.read()?;
     let restore = Restore {
-        nodes: NodeChoices { with: all("with"), without: all("without") },
+        nodes: NodeChoices { with: query.with, without: query.without },
         addresses: Addresses {
-            listen: text("listenAddr"),
-            advertise: text("advertiseAddr"),
-            data_path: text("dataPathAddr"),
+            listen: query.listen_addr,
+            advertise: query.advertise_addr,
+            data_path: query.data_path_addr,
         },
-        availability: convert::cluster::availability_in(params.text("availability"))?,
+        availability: convert::cluster::availability_in(&query.availability)?,
         backup: backup.to_bytes(),
     };
     let restored = swarm.cluster.restore(restore).await?;
@@ -66,6 +73,11 @@ async fn restore(State(swarm): State<Swarm>, params: Params, request: Request) -
     Ok(Json(restored))
 }
 
-async fn follow(State(swarm): State<Swarm>) -> Result<(), ApiError> {
+/// Stops this manager, so that its node becomes a worker of the swarm that has replaced this one.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/follow", operation_id = "SwarmFollow",
+    responses((status = 200, description = "The manager stops.")),
+))]
+pub(crate) async fn follow(State(swarm): State<Swarm>) -> Result<(), ApiError> {
     swarm.cluster.follow_successor()
 }

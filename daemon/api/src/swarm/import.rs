@@ -4,92 +4,65 @@
 //! same fields are supported.
 
 use axum::extract::{Request, State};
-use axum::routing::post;
-use axum::{Json, Router};
 use bollard_stubs::models;
 use http::StatusCode;
 use http_body_util::{BodyExt, Limited};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
+use skep_model::import::{ImportRequest, Imported, ImportedObject, ImportedSwarm, ObjectKind, Refused};
 use skep_proto::v1;
 
 use super::unlock_key;
-use crate::facilities::{Addresses, Import, Init, Refused};
+use crate::facilities::{Addresses, Import, Init};
+use crate::protocol::body::SortedJson;
 use crate::protocol::json::{self, UnknownFields};
 use crate::{ApiError, Images, Swarm, convert, swarm};
 
 /// Size limit of the body in bytes: secrets and configs of a large swarm.
 const MAX_BODY: usize = 256 << 20;
 
-pub(crate) fn routes(swarm: Swarm, images: Images) -> Router {
-    Router::new().route("/swarm/import", post(import)).with_state((swarm, images))
+/// Why a swarm can't be imported at all. The texts contain no secret.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The parser's message is left out, because it would contain parts of the body.
+    #[error("the request's body has a field with a wrong type")]
+    WrongType,
+    /// Skep does not support the settings of the swarm.
+    #[error("settings of the swarm: {0}")]
+    Settings(Reason),
+    /// The availability of the first manager is invalid.
+    #[error(transparent)]
+    Availability(convert::Error),
 }
 
-/// The body of the request.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Body {
-    listen_addr: String,
-    advertise_addr: String,
-    data_path_addr: String,
-    availability: String,
-    skip_refused: bool,
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    swarm: Properties,
-    nodes: Vec<Object>,
-    networks: Vec<Object>,
-    secrets: Vec<Object>,
-    configs: Vec<Object>,
-    services: Vec<Object>,
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        Self::bad_request(error.to_string())
+    }
 }
 
-/// The properties of the swarm.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Properties {
-    #[serde(rename = "ID")]
-    id: String,
-    spec: Value,
-    data_path_port: u32,
-    default_addr_pool: Vec<String>,
-    subnet_size: u32,
-    unlock_key: String,
-    #[serde(rename = "RootCA")]
-    root_ca: RootCa,
-    join_tokens: JoinTokens,
+/// Why an object is not supported.
+#[derive(Debug, thiserror::Error)]
+pub enum Reason {
+    /// It is not an object of the Engine API.
+    #[error(transparent)]
+    Json(#[from] json::Mismatch),
+    /// It has an invalid value, or a field that Skep does not support.
+    #[error(transparent)]
+    Value(#[from] convert::Error),
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RootCa {
-    certificate: String,
-    key: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct JoinTokens {
-    worker: String,
-    manager: String,
-}
-
-/// An object. Each kind has only some of these fields.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Object {
-    #[serde(rename = "ID")]
-    id: String,
-    spec: Value,
-    hostname: String,
-    address: String,
-    ports: Vec<Value>,
-    registry_auth: String,
-    volume_nodes: std::collections::BTreeMap<String, String>,
-}
-
-async fn import(State((swarm, images)): State<(Swarm, Images)>, request: Request) -> Result<Json<Value>, ApiError> {
+/// Creates a swarm with the objects of another one.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/import", operation_id = "SwarmImport",
+    request_body = ImportRequest,
+    responses((status = 200, description = "The swarm is created.", body = Imported)),
+))]
+pub(crate) async fn import(
+    State(swarm): State<Swarm>,
+    State(images): State<Images>,
+    request: Request,
+) -> Result<SortedJson<Imported>, ApiError> {
     swarm::refuse_member(&swarm).await?;
     let body = Limited::new(request.into_body(), MAX_BODY).collect().await;
     let body = body.map_err(|_| {
@@ -99,13 +72,13 @@ async fn import(State((swarm, images)): State<(Swarm, Images)>, request: Request
     let bytes = body.to_bytes();
     // The error would contain parts of the body, and therefore secrets.
     let body = serde_json::from_slice(&bytes).map_err(|_| ApiError::bad_request("the request's body is not JSON"))?;
-    let mut import = read(body).map_err(ApiError::bad_request)?;
+    let mut import = read(body)?;
     for service in &mut import.services {
         resolve_image(&images, service).await;
     }
     let refused = swarm.cluster.import(import).await?;
     swarm.follower.catch_up().await;
-    Ok(Json(json!({ "Refused": refused })))
+    Ok(SortedJson(Imported { refused }))
 }
 
 /// Notes the digest of an image that only this node has, so that other nodes can copy it from here.
@@ -123,16 +96,14 @@ async fn resolve_image(images: &Images, service: &mut v1::Service) {
 ///
 /// # Errors
 /// The body is invalid. The text contains no secret.
-pub fn read(body: Value) -> Result<Import, String> {
-    let body: Body = serde_json::from_value(body).map_err(|error| match error.classify() {
-        serde_json::error::Category::Data => "the request's body has a field with a wrong type".to_owned(),
-        _ => "the request's body is not JSON".to_owned(),
-    })?;
-    let Properties { id, spec, data_path_port, default_addr_pool, subnet_size, root_ca, join_tokens, .. } = body.swarm;
+pub fn read(body: Value) -> Result<Import, Error> {
+    let body: ImportRequest = serde_json::from_value(body).map_err(|_| Error::WrongType)?;
+    let ImportedSwarm { id, spec, data_path_port, default_addr_pool, subnet_size, root_ca, join_tokens, .. } =
+        body.swarm;
     let spec = model::<models::SwarmSpec>(spec).and_then(|spec| Ok(convert::cluster::spec_in(spec)?));
     let cluster = v1::Cluster {
         id,
-        spec: Some(spec.map_err(|why| format!("settings of the swarm: {why}"))?),
+        spec: Some(spec.map_err(Error::Settings)?),
         root_ca: Some(v1::RootCa {
             certificate_pem: root_ca.certificate,
             key_pem: root_ca.key,
@@ -153,39 +124,39 @@ pub fn read(body: Value) -> Result<Import, String> {
                 advertise: body.advertise_addr,
                 data_path: body.data_path_addr,
             },
-            availability: convert::cluster::availability_in(&body.availability).map_err(|error| error.to_string())?,
+            availability: convert::cluster::availability_in(&body.availability).map_err(Error::Availability)?,
             ..Init::default()
         },
         node_id: body.node_id,
         cluster,
         skip_refused: body.skip_refused,
-        nodes: convert_all("node", body.nodes, &mut refused, |object| {
+        nodes: convert_all(ObjectKind::Node, body.nodes, &mut refused, |object| {
             let spec = convert::node::spec_in(model(object.spec)?)?;
             let description = v1::NodeDescription { hostname: object.hostname, ..v1::NodeDescription::default() };
             let status = v1::NodeStatus { address: object.address, ..v1::NodeStatus::default() };
             let (description, status) = (Some(description), Some(status));
             Ok(v1::Node { id: object.id, spec: Some(spec), description, status, ..v1::Node::default() })
         }),
-        networks: convert_all("network", body.networks, &mut refused, |object| {
+        networks: convert_all(ObjectKind::Network, body.networks, &mut refused, |object| {
             let spec = convert::network::request_in(model(object.spec)?)?;
             Ok(v1::Network { id: object.id, spec: Some(spec), ..v1::Network::default() })
         }),
-        secrets: convert_all("secret", body.secrets, &mut refused, |object| {
+        secrets: convert_all(ObjectKind::Secret, body.secrets, &mut refused, |object| {
             let spec = convert::secret::secret_in(model(object.spec)?)?;
             Ok(v1::Secret { id: object.id, spec: Some(spec), ..v1::Secret::default() })
         }),
-        configs: convert_all("config", body.configs, &mut refused, |object| {
+        configs: convert_all(ObjectKind::Config, body.configs, &mut refused, |object| {
             let spec = convert::secret::config_in(model(object.spec)?)?;
             Ok(v1::Config { id: object.id, spec: Some(spec), ..v1::Config::default() })
         }),
-        services: convert_all("service", body.services, &mut refused, service),
+        services: convert_all(ObjectKind::Service, body.services, &mut refused, service),
         refused: Vec::new(),
     };
     import.refused = refused;
     Ok(import)
 }
 
-fn service(object: Object) -> Result<v1::Service, Reason> {
+fn service(object: ImportedObject) -> Result<v1::Service, Reason> {
     let mut spec = convert::service::spec_in(model(object.spec)?)?;
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.registry_auth = object.registry_auth;
@@ -202,30 +173,15 @@ fn service(object: Object) -> Result<v1::Service, Reason> {
     })
 }
 
-/// Why an object is not supported.
-struct Reason(String);
-
-impl std::fmt::Display for Reason {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl From<convert::Error> for Reason {
-    fn from(error: convert::Error) -> Self {
-        Self(error.to_string())
-    }
-}
-
 fn model<T: DeserializeOwned>(value: Value) -> Result<T, Reason> {
-    json::read(value, &UnknownFields::default()).map_err(Reason)
+    Ok(json::read(value, &UnknownFields::default())?)
 }
 
 fn convert_all<T>(
-    kind: &'static str,
-    objects: Vec<Object>,
+    kind: ObjectKind,
+    objects: Vec<ImportedObject>,
     refused: &mut Vec<Refused>,
-    convert: impl Fn(Object) -> Result<T, Reason>,
+    convert: impl Fn(ImportedObject) -> Result<T, Reason>,
 ) -> Vec<T> {
     let mut converted = Vec::with_capacity(objects.len());
     for object in objects {
@@ -234,7 +190,7 @@ fn convert_all<T>(
             name.or(Some(object.hostname.as_str()).filter(|name| !name.is_empty())).unwrap_or(&object.id).to_owned();
         match convert(object) {
             Ok(object) => converted.push(object),
-            Err(Reason(reason)) => refused.push(Refused { kind, name, reason }),
+            Err(reason) => refused.push(Refused { kind, name, reason: reason.to_string() }),
         }
     }
     converted

@@ -5,14 +5,13 @@ pub mod import;
 pub(crate) mod state;
 pub mod unlock_key;
 
+use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
-use serde::Deserialize;
 use serde_json::Value;
+use skep_model::swarm::{InitRequest, JoinRequest, UnlockKey};
 use skep_proto::v1;
 
 use super::facilities::{Addresses, Init, Join, SwarmState};
@@ -21,52 +20,15 @@ use crate::protocol::body::JsonBody;
 use crate::protocol::params::Params;
 use crate::protocol::warning::with_warning;
 
-pub(super) fn routes(swarm: Swarm) -> Router {
-    Router::new()
-        .route("/swarm", get(inspect))
-        .route("/swarm/init", post(init))
-        .route("/swarm/join", post(join))
-        .route("/swarm/leave", post(leave))
-        .route("/swarm/update", post(update))
-        .route("/swarm/unlockkey", get(unlock_key))
-        .route("/swarm/unlock", post(unlock))
-        .with_state(swarm)
-}
-
-/// The body of `POST /swarm/init`. Defined here because the model lacks `Availability`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct InitBody {
-    listen_addr: Option<String>,
-    advertise_addr: Option<String>,
-    data_path_addr: Option<String>,
-    data_path_port: Option<u32>,
-    default_addr_pool: Option<Vec<String>>,
-    subnet_size: Option<u32>,
-    force_new_cluster: Option<bool>,
-    auto_lock_managers: Option<bool>,
-    availability: Option<String>,
-    spec: Option<SwarmSpec>,
-}
-
-/// The body of `POST /swarm/join`. Defined here because the model lacks `Availability`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct JoinBody {
-    listen_addr: Option<String>,
-    advertise_addr: Option<String>,
-    data_path_addr: Option<String>,
-    remote_addrs: Option<Vec<String>>,
-    join_token: Option<String>,
-    availability: Option<String>,
-}
-
-async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
     let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
     Ok(Json(convert::cluster::cluster_out(&cluster, true)))
 }
 
-async fn init(State(swarm): State<Swarm>, JsonBody(body): JsonBody<InitBody>) -> Result<Response, ApiError> {
+pub(crate) async fn init(
+    State(swarm): State<Swarm>,
+    JsonBody(body): JsonBody<InitRequest>,
+) -> Result<Response, ApiError> {
     let force_new_cluster = body.force_new_cluster.unwrap_or(false);
     if !force_new_cluster {
         refuse_member(&swarm).await?;
@@ -99,7 +61,10 @@ fn new_ca(mut spec: SwarmSpec) -> SwarmSpec {
     spec
 }
 
-async fn join(State(swarm): State<Swarm>, JsonBody(body): JsonBody<JoinBody>) -> Result<Response, ApiError> {
+pub(crate) async fn join(
+    State(swarm): State<Swarm>,
+    JsonBody(body): JsonBody<JoinRequest>,
+) -> Result<Response, ApiError> {
     refuse_member(&swarm).await?;
     let request = Join {
         addresses: addresses(body.listen_addr, body.advertise_addr, body.data_path_addr)?,
@@ -120,7 +85,7 @@ async fn join(State(swarm): State<Swarm>, JsonBody(body): JsonBody<JoinBody>) ->
     Ok(with_warning(StatusCode::OK, swarm.node.address_warning().as_deref()))
 }
 
-async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode, ApiError> {
     if swarm.node.facts().await.swarm.state == SwarmState::Inactive {
         return Err(ApiError::unavailable("This node is not part of a swarm"));
     }
@@ -128,7 +93,7 @@ async fn leave(State(swarm): State<Swarm>, params: Params) -> Result<StatusCode,
     Ok(StatusCode::OK)
 }
 
-async fn update(
+pub(crate) async fn update(
     State(swarm): State<Swarm>,
     params: Params,
     JsonBody(mut body): JsonBody<SwarmSpec>,
@@ -147,19 +112,15 @@ async fn update(
     Ok(StatusCode::OK)
 }
 
-async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<UnlockKey>, ApiError> {
     let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
     Ok(Json(convert::cluster::unlock_key_out(&cluster)))
 }
 
-/// The body of `POST /swarm/unlock`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct UnlockBody {
-    unlock_key: String,
-}
-
-async fn unlock(State(swarm): State<Swarm>, JsonBody(body): JsonBody<UnlockBody>) -> Result<StatusCode, ApiError> {
+pub(crate) async fn unlock(
+    State(swarm): State<Swarm>,
+    JsonBody(body): JsonBody<UnlockKey>,
+) -> Result<StatusCode, ApiError> {
     swarm.cluster.unlock(body.unlock_key).await?;
     swarm.follower.catch_up().await;
     Ok(StatusCode::OK)

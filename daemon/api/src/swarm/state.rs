@@ -1,22 +1,24 @@
-//! [`Swarm`]: the state of all routers that call the cluster's API or change the node's membership.
+//! [`Swarm`]: the state of all handlers that call the cluster's API or change the node's membership.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skep_proto::{AUTHOR, DRAINING};
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use crate::ApiError;
-use crate::events::hub::Follower;
 use crate::facilities::{Cluster, Control, NodeInfo, SwarmFacts, SwarmState};
-use crate::serve::Caller;
+use crate::protocol::caller::Caller;
 
 /// How long a removal waits for tasks that are stopping: longer than most stop grace periods.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the response to `swarm init` waits until the event stream is open.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node's access to its swarm. Clones share their state.
 #[derive(Clone)]
@@ -79,6 +81,27 @@ impl Swarm {
                 }
                 done => return done,
             }
+        }
+    }
+}
+
+/// Lets requests wait until the node receives the swarm's events.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Follower {
+    /// Whether the event stream is open; `None` while [`crate::follow_cluster`] is not running.
+    pub(crate) follows: Arc<watch::Sender<Option<bool>>>,
+    /// Makes [`crate::follow_cluster`] retry now.
+    pub(crate) wake: Arc<Notify>,
+}
+
+impl Follower {
+    /// Waits until the event stream of a swarm that the node has just joined is open, so that a client receives all events
+    /// that happen after the response.
+    pub(crate) async fn catch_up(&self) {
+        let mut follows = self.follows.subscribe();
+        if follows.borrow().is_some() {
+            self.wake.notify_one();
+            let _ = tokio::time::timeout(FOLLOW_TIMEOUT, follows.wait_for(|follows| *follows == Some(true))).await;
         }
     }
 }

@@ -1,8 +1,7 @@
 //! `/info`: describes the node and its swarm.
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::v1;
 
@@ -10,11 +9,7 @@ use crate::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
 use crate::protocol::clock;
 use crate::{ApiError, Swarm, convert};
 
-pub(crate) fn routes(swarm: Swarm) -> Router {
-    Router::new().route("/info", get(info)).with_state(swarm)
-}
-
-async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
     let facts = swarm.node.facts().await;
     let Counts { containers, running, images } = swarm.node.counts().await?;
     let membership = membership(&swarm, &facts.swarm).await;

@@ -7,9 +7,9 @@ pub(crate) mod unsupported;
 pub(crate) mod usage;
 pub(crate) mod version;
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
+use http::Uri;
 use serde_json::{Value, json};
 use skep_backup::Backups;
 use skep_image::Store;
@@ -17,15 +17,19 @@ use skep_image::Store;
 use super::containers::Containers;
 use super::{ApiError, Images, build, containers, images, volumes};
 use crate::images::disk_usage;
-
-pub(super) fn routes(containers: Containers, images: Images, backups: Backups) -> Router {
-    Router::new().route("/system/df", get(usage)).with_state((containers, images, backups))
-}
+use crate::protocol::query::take_filter;
 
 /// Since version 1.52, clients read totals such as `ImageUsage`. Older ones compute them from the lists.
-async fn usage(
-    State((containers, store, backups)): State<(Containers, Images, Backups)>,
+pub(crate) async fn usage(
+    State(containers): State<Containers>,
+    State(store): State<Images>,
+    State(backups): State<Backups>,
+    uri: Uri,
 ) -> Result<Json<Value>, ApiError> {
+    // A manager has removed this filter.
+    if take_filter(&uri, "node").is_some() {
+        return Err(ApiError::only_managers_forward());
+    }
     let images = store.list().await?;
     let (records, containers) = (store.engine.list(), containers.list().await);
     let is_used = |image: &str| containers.iter().any(|container| container.record.image_id == image);

@@ -2,19 +2,13 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use http::header;
 
 use crate::facilities::{NodeInfo, SwarmFacts, SwarmState};
 
-pub(crate) fn routes(node: Arc<dyn NodeInfo>) -> Router {
-    Router::new().route("/_ping", get(ping)).with_state(node)
-}
-
-async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {
+pub(crate) async fn ping(State(node): State<Arc<dyn NodeInfo>>) -> Response {
     let facts = node.facts().await;
     let headers = [
         (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),

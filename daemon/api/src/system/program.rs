@@ -1,97 +1,18 @@
 //! `/program`: describes and replaces the program of the node's daemon. Only Skep has this request; `skep upgrade` sends it.
 
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Request, State};
-use axum::routing::get;
-use axum::{Json, Router};
 use futures::future::BoxFuture;
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
 use skep_image::Digest;
+use skep_model::program::{ProgramFacts, ReplaceQuery};
 
 use crate::ApiError;
 use crate::facilities::Upload;
 use crate::images::SharedBody;
 use crate::protocol::params::Params;
-
-/// A program's version and the versions of the formats that it knows. `skep --version` prints them after the program's name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ProgramVersion {
-    /// Version of the release.
-    pub version: String,
-    /// The commit from which the program was built. Empty: not known.
-    pub commit: String,
-    /// Version of the messages between nodes, and of the objects that managers replicate.
-    pub wire_version: u32,
-    /// Version of the files in the data directory.
-    pub disk_version: u32,
-}
-
-impl fmt::Display for ProgramVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let commit = if self.commit.is_empty() { String::new() } else { format!("commit {}, ", self.commit) };
-        write!(f, "{} ({commit}wire {}, disk {})", self.version, self.wire_version, self.disk_version)
-    }
-}
-
-impl FromStr for ProgramVersion {
-    type Err = String;
-
-    /// Parses the output of `skep --version`. Older programs print only the version of the release.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid =
-            || format!("{:?} is not the version of a skep program", text.chars().take(100).collect::<String>());
-        let text = text.trim().strip_prefix("skep ").ok_or_else(invalid)?;
-        let (version, details) = text.split_once(" (").unwrap_or((text, ""));
-        let detail = |name: &str| {
-            let mut parts = details.trim_end_matches(')').split(", ").filter_map(|part| part.split_once(' '));
-            parts.find(|(found, _)| *found == name).map_or("", |(_, value)| value)
-        };
-        Ok(Self {
-            version: version.to_owned(),
-            commit: detail("commit").to_owned(),
-            wire_version: detail("wire").parse().unwrap_or(0),
-            disk_version: detail("disk").parse().unwrap_or(0),
-        })
-    }
-}
-
-/// The program that the node's daemon runs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ProgramFacts {
-    /// The versions of the program and of its formats.
-    #[serde(flatten)]
-    pub version: ProgramVersion,
-    /// The digest of the program file, `sha256:…`.
-    pub digest: String,
-    /// Architecture of the node, as `uname -m` prints it.
-    pub architecture: String,
-    /// The file from which the daemon was started.
-    pub path: String,
-    /// The file belongs to a Debian package.
-    pub packaged: bool,
-    /// The settings of the node do not allow others to replace its program.
-    pub refuses: bool,
-    /// The node has a session with a manager.
-    pub connected: bool,
-    /// On managers only.
-    pub manager: Option<ManagerFacts>,
-}
-
-/// The state of the node's manager.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ManagerFacts {
-    /// The wire version that all managers know.
-    pub cluster_wire_version: u32,
-    /// The manager has a vote and has applied all acknowledged changes.
-    pub in_step: bool,
-}
 
 /// The program file of the node's daemon.
 pub trait Program: Send + Sync + 'static {
@@ -103,49 +24,30 @@ pub trait Program: Send + Sync + 'static {
     fn replace(&self, digest: Digest, upload: Upload) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
-/// `/program`.
-pub fn routes(program: Arc<dyn Program>) -> Router {
-    Router::new().route("/program", get(facts).post(replace)).with_state(program)
-}
-
-async fn facts(State(program): State<Arc<dyn Program>>) -> Result<Json<ProgramFacts>, ApiError> {
+/// Describes the program that the node's daemon runs.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/program", operation_id = "ProgramInspect",
+    responses((status = 200, description = "The program.", body = ProgramFacts)),
+))]
+pub(crate) async fn facts(State(program): State<Arc<dyn Program>>) -> Result<Json<ProgramFacts>, ApiError> {
     Ok(Json(program.facts().await?))
 }
 
-async fn replace(
+/// Replaces the program of the node's daemon, and restarts the daemon.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/program", operation_id = "ProgramReplace",
+    params(ReplaceQuery),
+    request_body(content_type = "application/octet-stream", description = "The program file."),
+    responses((status = 204, description = "The file is replaced, and the daemon restarts.")),
+))]
+pub(crate) async fn replace(
     State(program): State<Arc<dyn Program>>,
     params: Params,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let digest = Digest::parse(params.text("digest")).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let ReplaceQuery { digest } = params.read()?;
+    let digest = Digest::parse(&digest).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let body = SharedBody::new(request);
     let result = program.replace(digest, body.upload()).await;
     body.drain_on_error(result).await.map(|()| StatusCode::NO_CONTENT)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::ProgramVersion;
-
-    #[test]
-    fn the_text_of_a_version_is_parsed_again() {
-        let version = |commit: &str, wire_version, disk_version| ProgramVersion {
-            version: "0.2.0".to_owned(),
-            commit: commit.to_owned(),
-            wire_version,
-            disk_version,
-        };
-        for (text, expected) in [
-            ("skep 0.2.0 (commit 82f8b1c, wire 3, disk 2)\n", Some(version("82f8b1c", 3, 2))),
-            ("skep 0.2.0 (wire 1, disk 1)", Some(version("", 1, 1))),
-            ("skep 0.2.0", Some(version("", 0, 0))),
-            ("Docker version 28.5.2, build ecc6942", None),
-            ("", None),
-        ] {
-            let found = text.parse::<ProgramVersion>().ok();
-            assert_eq!(found, expected, "{text}");
-            let shown = found.map(|found| format!("skep {found}"));
-            assert!(shown.is_none_or(|shown| shown == text.trim() || text == "skep 0.2.0"), "{text}");
-        }
-    }
 }

@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Value, json};
 use skep_common::timer;
 use skep_engine::{Engine, Phase};
+use skep_model::usage::{self, ContainerUsage, UsageQuery};
 use skep_proto::v1::LocalContainer;
 
 use crate::ApiError;
 use crate::containers::stats::{NetworkUse, Stats, network_use};
 use crate::facilities::NodeInfo;
+use crate::protocol::body::SortedJson;
 use crate::protocol::clock;
 use crate::protocol::params::Params;
 
@@ -91,10 +90,6 @@ impl UsageHistory {
     }
 }
 
-pub(crate) fn routes(engine: Engine, node: Arc<dyn NodeInfo>, history: UsageHistory) -> Router {
-    Router::new().route("/usage", get(usage)).with_state((engine, node, history))
-}
-
 /// The running containers with their counters.
 async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContainer>, Stats)> {
     let read = engine.list().into_iter().map(async |container| {
@@ -105,26 +100,28 @@ async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContaine
     join_all(read).await.into_iter().flatten().collect()
 }
 
-async fn usage(
-    State((engine, node, history)): State<(Engine, Arc<dyn NodeInfo>, UsageHistory)>,
+/// Lists the resources that the running containers use.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/usage", operation_id = "Usage",
+    params(UsageQuery),
+    responses((status = 200, description = "One entry for each container.", body = Vec<ContainerUsage>)),
+))]
+pub(crate) async fn usage(
+    State(engine): State<Engine>,
+    State(node): State<Arc<dyn NodeInfo>>,
+    State(history): State<UsageHistory>,
     params: Params,
-) -> Result<Json<Vec<Value>>, ApiError> {
-    let with_history = params.flag("history");
+) -> Result<SortedJson<Vec<ContainerUsage>>, ApiError> {
+    let query: UsageQuery = params.read()?;
     let (running, now) = (running(&engine, &*node).await, clock::now_ns());
     let history = history.readings();
     let entries = running.iter().map(|(container, stats)| {
         let readings = history.get(&container.id);
         let newest = Reading::new(now, stats.used.cpu_ns, stats.used.memory_bytes, &stats.networks);
-        let mut entry = entry(container, stats, rates(newest, readings.into_iter().flatten()));
-        if with_history {
-            let readings = readings.into_iter().flatten().rev();
-            let reading =
-                |r: &Reading| json!([r.at_ns / 1_000_000_000, r.cpu_ns, r.memory, r.network[0], r.network[1]]);
-            entry["History"] = readings.map(reading).collect();
-        }
-        entry
+        let history = query.history.then(|| readings.into_iter().flatten().rev().map(reading_out).collect());
+        ContainerUsage { history, ..entry(container, stats, rates(newest, readings.into_iter().flatten())) }
     });
-    Ok(Json(entries.collect()))
+    Ok(SortedJson(entries.collect()))
 }
 
 /// CPU time in percent of one CPU, and bytes received and sent per second. Zero without an earlier reading.
@@ -143,13 +140,31 @@ fn rates<'a>(newest: Reading, mut earlier: impl Iterator<Item = &'a Reading>) ->
     (cpu, [0, 1].map(|direction| per_second(newest.network[direction], before.network[direction])))
 }
 
-fn entry(container: &LocalContainer, stats: &Stats, (cpu, [received, sent]): (f64, [u64; 2])) -> Value {
+fn entry(
+    container: &LocalContainer,
+    stats: &Stats,
+    (cpu_percent, [received, sent]): (f64, [u64; 2]),
+) -> ContainerUsage {
     let spec = container.spec.clone().unwrap_or_default();
-    json!({
-        "Id": container.id, "Name": container.name, "Image": spec.image,
-        "Service": spec.labels.get(SERVICE_LABEL), "CPUPercent": cpu, "Memory": stats.used.memory_bytes,
-        "MemoryLimit": stats.memory_limit_bytes, "PIDs": stats.used.pids, "Received": received, "Sent": sent,
-    })
+    ContainerUsage {
+        id: container.id.clone(),
+        name: container.name.clone(),
+        service: spec.labels.get(SERVICE_LABEL).cloned(),
+        image: spec.image,
+        cpu_percent,
+        memory: stats.used.memory_bytes,
+        memory_limit: stats.memory_limit_bytes,
+        pids: stats.used.pids,
+        received,
+        sent,
+        history: None,
+        node: None,
+    }
+}
+
+fn reading_out(&Reading { at_ns, cpu_ns, memory, network: [received, sent] }: &Reading) -> usage::Reading {
+    let at = u32::try_from(at_ns / 1_000_000_000).unwrap_or_default();
+    usage::Reading { at, cpu_ns, memory, received, sent }
 }
 
 #[cfg(test)]

@@ -2,20 +2,15 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::State;
-use axum::routing::get;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_proto::formats;
 
 use crate::facilities::NodeInfo;
 use crate::{MAX_VERSION, MIN_VERSION};
 
-pub(crate) fn routes(node: Arc<dyn NodeInfo>) -> Router {
-    Router::new().route("/version", get(version)).with_state(node)
-}
-
-async fn version(State(node): State<Arc<dyn NodeInfo>>) -> Json<Value> {
+pub(crate) async fn version(State(node): State<Arc<dyn NodeInfo>>) -> Json<Value> {
     let facts = node.facts().await;
     let (max, min) = (MAX_VERSION.to_string(), MIN_VERSION.to_string());
     let arch = arch_word(&facts.architecture);

@@ -5,32 +5,23 @@ pub(crate) mod backups;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Extension, State};
-use axum::routing::{delete, get, post};
-use axum::{Json, Router};
-use bollard_stubs::models::VolumeCreateRequest;
+use bollard_stubs::models::{VolumeCreateRequest, VolumeUsageData};
 use http::StatusCode;
 use serde_json::{Value, json};
 use skep_backup::Backups;
 use skep_common::labels::{self, Object};
 use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
+use skep_model::volume::{self, VolumeList, VolumeStatus};
 use skep_proto::v1::LocalVolume;
 
 use super::convert::map_in;
-use super::{ApiError, ApiVersion, EventHub, events};
-use crate::protocol::body::JsonBody;
+use super::{ApiError, ApiVersion, EventHub, EventKind};
+use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
 use crate::volumes::backups as volume_backups;
-
-pub(super) fn routes(engine: Engine, backups: Backups, events: Arc<EventHub>) -> Router {
-    Router::new()
-        .route("/volumes", get(list))
-        .route("/volumes/create", post(create))
-        .route("/volumes/prune", post(prune).with_state((engine.clone(), backups.clone(), events)))
-        .route("/volumes/{name}", get(inspect).merge(delete(remove).with_state(engine.clone())))
-        .with_state((engine, backups))
-}
 
 /// A volume as the API shows it.
 pub(super) struct Volume {
@@ -43,7 +34,7 @@ pub(super) struct Volume {
     /// Used bytes, if requested.
     pub(super) size: Option<u64>,
     /// The results of its backups, if there are any.
-    status: Option<Value>,
+    status: Option<VolumeStatus>,
 }
 
 impl Volume {
@@ -65,24 +56,29 @@ pub(super) async fn load(engine: &Engine, backups: &Backups, sizes: bool) -> Vec
 }
 
 /// A volume as in `GET /volumes/{name}`.
-pub(super) fn describe(volume: &Volume) -> Value {
+pub(super) fn describe(volume: &Volume) -> volume::Volume {
     let record = &volume.record;
-    let options = if record.options.is_empty() { Value::Null } else { json!(record.options) };
-    let labels = if record.labels.is_empty() { Value::Null } else { json!(record.labels) };
-    let mut described = json!({
-        "Name": record.name, "Driver": VOLUME_DRIVER, "Mountpoint": volume.path, "Scope": "local",
-        "CreatedAt": clock::rfc3339(record.created_ns), "Labels": labels, "Options": options,
-    });
-    if let Some(status) = &volume.status {
-        described["Status"] = status.clone();
+    volume::Volume {
+        name: record.name.clone(),
+        driver: VOLUME_DRIVER.to_owned(),
+        mountpoint: volume.path.to_string_lossy().into_owned(),
+        scope: "local".to_owned(),
+        created_at: clock::rfc3339(record.created_ns),
+        labels: (!record.labels.is_empty()).then(|| record.labels.clone()),
+        options: (!record.options.is_empty()).then(|| record.options.clone()),
+        status: volume.status.clone(),
+        usage_data: volume.size.map(|size| VolumeUsageData {
+            size: i64::try_from(size).unwrap_or(i64::MAX),
+            ref_count: i64::try_from(volume.users.len()).unwrap_or(i64::MAX),
+        }),
     }
-    if let Some(size) = volume.size {
-        described["UsageData"] = json!({ "Size": size, "RefCount": volume.users.len() });
-    }
-    described
 }
 
-async fn list(State((engine, backups)): State<(Engine, Backups)>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn list(
+    State(engine): State<Engine>,
+    State(backups): State<Backups>,
+    params: Params,
+) -> Result<SortedJson<VolumeList>, ApiError> {
     let filters = params.filters(&["name", "label", "dangling", "driver"])?;
     let unused = filters.flag("dangling")?;
     let volumes = load(&engine, &backups, false).await;
@@ -92,14 +88,14 @@ async fn list(State((engine, backups)): State<(Engine, Backups)>, params: Params
             && filters.exact("driver", VOLUME_DRIVER)
             && unused.is_none_or(|unused| unused == volume.users.is_empty())
     };
-    let found: Vec<Value> = volumes.iter().filter(fits).map(describe).collect();
-    Ok(Json(json!({ "Volumes": found, "Warnings": null })))
+    Ok(SortedJson(VolumeList { volumes: volumes.iter().filter(fits).map(describe).collect(), warnings: None }))
 }
 
-async fn create(
-    State((engine, backups)): State<(Engine, Backups)>,
+pub(crate) async fn create(
+    State(engine): State<Engine>,
+    State(backups): State<Backups>,
     JsonBody(body): JsonBody<VolumeCreateRequest>,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<(StatusCode, SortedJson<volume::Volume>), ApiError> {
     if body.cluster_volume_spec.is_some() {
         return Err(ApiError::unsupported("Skep has no support for cluster volumes"));
     }
@@ -114,19 +110,26 @@ async fn create(
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
     checked.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
-    Ok((StatusCode::CREATED, Json(describe(&volume))))
+    Ok((StatusCode::CREATED, SortedJson(describe(&volume))))
 }
 
-async fn inspect(
-    State((engine, backups)): State<(Engine, Backups)>,
+pub(crate) async fn inspect(
+    State(engine): State<Engine>,
+    State(backups): State<Backups>,
     Path(name): Path,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<SortedJson<volume::Volume>, ApiError> {
     let volumes = load(&engine, &backups, false).await;
     let found = volumes.iter().find(|volume| volume.record.name == name);
-    found.map(|volume| Json(describe(volume))).ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
+    found
+        .map(|volume| SortedJson(describe(volume)))
+        .ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
 }
 
-async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(
+    State(engine): State<Engine>,
+    Path(name): Path,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
     match engine.remove_volume(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         removed => removed?,
@@ -138,8 +141,10 @@ async fn remove(State(engine): State<Engine>, Path(name): Path, params: Params) 
 const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
 
 /// Removes volumes that no container uses.
-async fn prune(
-    State((engine, backups, events)): State<(Engine, Backups, Arc<EventHub>)>,
+pub(crate) async fn prune(
+    State(engine): State<Engine>,
+    State(backups): State<Backups>,
+    State(events): State<Arc<EventHub>>,
     Extension(version): Extension<ApiVersion>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -157,6 +162,6 @@ async fn prune(
             freed += volume.size.unwrap_or(0);
         }
     }
-    events::pruned(&events, "volume", freed);
+    events.pruned(EventKind::Volume, freed);
     Ok(Json(json!({ "VolumesDeleted": deleted, "SpaceReclaimed": freed })))
 }

@@ -15,6 +15,8 @@ use skep_registry::redirect::Redirects;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+use super::errors::{cancelled, too_large};
+
 /// Maximum size of all answers before the pack, such as the list of branches and tags. `gix` holds them in memory.
 const MAX_BEFORE_PACK: u64 = 16 << 20;
 /// The end of the address of the first request. The repository has moved if that request is redirected.
@@ -57,7 +59,7 @@ impl HttpBackend {
         future: impl Future<Output = Result<T, E>>,
     ) -> io::Result<T> {
         let done = self.0.runtime.block_on(self.0.stop.run_until_cancelled(future));
-        done.ok_or_else(super::cancelled)?.map_err(|error| io::Error::other(skep_common::error_chain(&error)))
+        done.ok_or_else(cancelled)?.map_err(|error| io::Error::other(skep_common::error_chain(&error)))
     }
 
     fn exchange(
@@ -150,7 +152,7 @@ impl Read for ResponseBody {
         while self.1.is_empty() {
             let Some(chunk) = backend.wait(exchange.response()?.chunk())? else { return Ok(0) };
             let left = backend.0.allowance.get().checked_sub(chunk.len() as u64);
-            backend.allow(left.ok_or_else(|| super::too_large("the server's answer is too long"))?);
+            backend.allow(left.ok_or_else(|| too_large("the server's answer is too long"))?);
             self.1 = chunk;
         }
         let length = out.len().min(self.1.len());

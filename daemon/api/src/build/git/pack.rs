@@ -18,8 +18,9 @@ use gix::odb::pack::{cache, data};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{HASH, cancelled, failed, invalid, too_large};
+use super::errors::{cancelled, failed, invalid, too_large};
 
+pub(super) const HASH: gix::hash::Kind = gix::hash::Kind::Sha1;
 /// Maximum memory for a delta: its instructions, and twice the size of the file.
 pub(super) const MAX_DELTA_MEMORY: usize = 128 << 20;
 /// Maximum number of objects. The index needs about 50 bytes for each. Linux has 100,000.

@@ -17,8 +17,8 @@ use gix::protocol::transport::{Protocol, Service};
 use gix::protocol::{Command, Handshake, LsRefsCommand, command};
 use reqwest::Url;
 
+use super::errors::{failed, invalid};
 use super::http::HttpBackend;
-use super::{failed, invalid};
 
 /// Maximum size of the compressed files of a commit. They are written to disk.
 const MAX_PACK: u64 = 4 << 30;

@@ -5,9 +5,11 @@ use std::io;
 
 use reqwest::Url;
 
+use super::errors::failed;
+
 /// The addresses of the submodules by their paths.
 pub(super) fn parse(text: &[u8]) -> io::Result<BTreeMap<String, String>> {
-    let file = gix::submodule::File::from_bytes(text, None, &gix::config::File::default()).map_err(super::failed)?;
+    let file = gix::submodule::File::from_bytes(text, None, &gix::config::File::default()).map_err(failed)?;
     let value = |name, key: &str| Some(file.config().string_by("submodule", Some(name), key)?.to_string());
     Ok(file.names().filter_map(|name| value(name, "path").zip(value(name, "url"))).collect())
 }

@@ -1,0 +1,61 @@
+//! What the handlers of a group of routes can depend on. Each handler extracts only the parts that it needs, with `State`.
+
+use std::sync::Arc;
+
+use axum::extract::FromRef;
+use skep_backup::Backups;
+use skep_engine::Engine;
+use tokio_util::sync::CancellationToken;
+
+use crate::build::builder::Builder;
+use crate::containers::Containers;
+use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
+use crate::{EventHub, Images, Swarm, UsageHistory};
+
+/// The state of the routes that need no container engine.
+#[derive(Clone)]
+pub(super) struct SwarmContext {
+    pub(super) swarm: Swarm,
+    pub(super) logs: Arc<dyn TaskLogs>,
+    pub(super) resolver: Arc<dyn ImageResolver>,
+}
+
+/// The state of the routes that need the container engine.
+#[derive(Clone)]
+pub(super) struct EngineContext {
+    pub(super) swarm: Swarm,
+    pub(super) containers: Containers,
+    pub(super) builder: Builder,
+    pub(super) backups: Backups,
+    pub(super) usage: UsageHistory,
+}
+
+/// Lets handlers extract these parts of a context.
+macro_rules! parts {
+    ($context:ty { $($part:ty => $($field:ident).+,)+ }) => {$(
+        impl FromRef<$context> for $part {
+            fn from_ref(context: &$context) -> Self {
+                Self::clone(&context.$($field).+)
+            }
+        }
+    )+};
+}
+
+parts!(SwarmContext {
+    Swarm => swarm,
+    Arc<dyn TaskLogs> => logs,
+    Arc<dyn ImageResolver> => resolver,
+});
+
+parts!(EngineContext {
+    Swarm => swarm,
+    Arc<dyn NodeInfo> => swarm.node,
+    CancellationToken => swarm.ending,
+    Containers => containers,
+    Engine => containers.engine,
+    Builder => builder,
+    Images => builder.images,
+    Arc<EventHub> => builder.images.events,
+    Backups => backups,
+    UsageHistory => usage,
+});

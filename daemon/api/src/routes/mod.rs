@@ -1,0 +1,83 @@
+//! The routes of the API, in groups by what their handlers depend on. The daemon mounts all groups, and a test mounts those that
+//! it needs. `table.rs` lists the routes.
+
+mod context;
+#[cfg(test)]
+mod reference;
+pub(crate) mod route;
+mod table;
+pub(crate) mod target;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::Router;
+use skep_backup::Backups;
+use tokio_util::sync::CancellationToken;
+
+use crate::build::builder::Builder;
+use crate::containers::Containers;
+use crate::facilities::{ImageResolver, NodeInfo, TaskLogs};
+use crate::{EventHub, Images, Program, Swarm, UsageHistory};
+use context::{EngineContext, SwarmContext};
+use route::{Route, Row};
+
+/// Routes whose handlers have their state.
+#[derive(Debug, Default)]
+pub struct Routes {
+    pub(crate) router: Router,
+    pub(crate) table: Vec<Route>,
+}
+
+impl Routes {
+    fn mount<S: Clone + Send + Sync + 'static>(rows: Vec<Row<S>>, state: S) -> Self {
+        let table = rows.iter().map(|row| row.route).collect();
+        let router = rows.into_iter().fold(Router::new(), |router, row| router.route(row.route.path, row.handler));
+        Self { router: router.with_state(state), table }
+    }
+
+    /// The routes of both.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        self.table.extend(other.table);
+        Self { router: self.router.merge(other.router), table: self.table }
+    }
+}
+
+/// `/_ping` and `/version`.
+pub fn node(node: Arc<dyn NodeInfo>) -> Routes {
+    Routes::mount(table::node(), node)
+}
+
+/// `/events`. Cancelling `ending` ends the streams.
+pub fn events(hub: Arc<EventHub>, ending: CancellationToken) -> Routes {
+    Routes::mount(table::events(), (hub, ending))
+}
+
+/// `/program`.
+pub fn program(program: Arc<dyn Program>) -> Routes {
+    Routes::mount(table::program(), program)
+}
+
+/// `/info`, the node's membership, and the swarm's objects except networks. These routes need no container engine.
+pub fn swarm(swarm: &Swarm, logs: Arc<dyn TaskLogs>, resolver: Arc<dyn ImageResolver>) -> Routes {
+    Routes::mount(table::swarm(), SwarmContext { swarm: swarm.clone(), logs, resolver })
+}
+
+/// The routes that need the container engine: images, builds, containers, networks and volumes.
+pub fn engine(swarm: &Swarm, images: &Images, backups: &Backups, usage: UsageHistory) -> Routes {
+    let context = EngineContext {
+        swarm: swarm.clone(),
+        containers: Containers { engine: images.engine.clone(), cluster: Arc::clone(&swarm.cluster) },
+        builder: Builder::new(images.clone(), swarm.ending.clone()),
+        backups: backups.clone(),
+        usage,
+    };
+    Routes::mount(table::engine(), context)
+}
+
+/// The routes of Docker that Skep refuses.
+pub(crate) fn unsupported() -> Routes {
+    Routes::mount(table::unsupported(), ())
+}

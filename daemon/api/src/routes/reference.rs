@@ -1,0 +1,175 @@
+//! Generates the reference of the API in `docs/reference/`, and fails if the files there differ. `INSTA_UPDATE=always` writes them.
+
+#![allow(clippy::unwrap_used)]
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use skep_model::ErrorBody;
+use utoipa::OpenApi;
+
+use super::route::{Access, Forwarding, Merged, Route};
+use super::table;
+use super::target::pattern;
+use crate::{MAX_VERSION, MIN_VERSION, containers, services, swarm, system, volumes};
+
+/// The routes that Skep has in addition to those of the Docker Engine API.
+#[derive(OpenApi)]
+#[openapi(
+    paths(
+        containers::port_forward::connect,
+        services::progress,
+        services::history,
+        services::runs,
+        services::rebalance,
+        services::unreachable_volumes,
+        swarm::backup::backup,
+        swarm::backup::restore,
+        swarm::backup::follow,
+        swarm::import::import,
+        system::program::facts,
+        system::program::replace,
+        system::usage::usage,
+        volumes::backups::back_up,
+        volumes::backups::remove_plan,
+        volumes::backups::list,
+        volumes::backups::restore,
+    ),
+    components(schemas(ErrorBody))
+)]
+struct OwnRoutes;
+
+fn method(route: &Route) -> String {
+    format!("{:?}", route.verb).to_lowercase()
+}
+
+fn access(route: &Route) -> &'static str {
+    match route.access {
+        Access::Read => "read",
+        Access::Logs => "logs",
+        Access::ExecAndFiles => "exec and files",
+        Access::Change => "change",
+        Access::Administration => "administration",
+    }
+}
+
+fn answering_node(route: &Route) -> &'static str {
+    match route.forwarding {
+        Forwarding::Never => "this node",
+        Forwarding::Node(..) => "the node in the filter `node`",
+        Forwarding::Container(..) | Forwarding::ContainerInBody => "the container's node",
+        Forwarding::Exec(..) => "the process's node",
+        Forwarding::Volume(..) => "the volume's node",
+        Forwarding::OwnContainer => "this node, for its own containers",
+        Forwarding::Merged(Merged::Containers | Merged::Volumes) => "the nodes in the filters `scope` and `node`",
+        Forwarding::Merged(Merged::Usage) => "all nodes",
+        Forwarding::Merged(Merged::Events) => "all nodes, with the filter `scope=cluster`",
+    }
+}
+
+/// The descriptions of the handlers, with what the table declares about their routes.
+fn document() -> Value {
+    let mut document = serde_json::to_value(OwnRoutes::openapi()).unwrap();
+    document["info"] = json!({
+        "title": "Skep",
+        "description": "The routes that Skep has in addition to those of the Docker Engine API.",
+        "version": MAX_VERSION.to_string(),
+    });
+    for route in table::all().iter().filter(|route| route.is_own) {
+        let operation = &mut document["paths"][route.path][method(route)];
+        let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
+        let parameter = |name: &str, place: &str, description: &str| {
+            let (required, schema) = (place == "path", json!({ "type": "string" }));
+            json!({ "name": name, "in": place, "required": required, "description": description, "schema": schema })
+        };
+        if let Some((_, name, _)) = pattern(route.path) {
+            parameters.insert(0, parameter(name, "path", "The id or name of the object."));
+        }
+        if matches!(route.forwarding, Forwarding::Node(..) | Forwarding::Volume(..)) {
+            parameters.push(parameter("filters", "query", "On a manager, `{\"node\":[\"NAME\"]}` selects a node."));
+        }
+        operation["parameters"] = parameters.into();
+        operation["tags"] = json!([route.path.split('/').nth(1)]);
+        operation["x-access"] = access(route).into();
+        operation["responses"]["default"] = json!({
+            "description": "The request has failed.",
+            "content": { "application/json": { "schema": { "$ref": "#/components/schemas/ErrorBody" } } },
+        });
+    }
+    document
+}
+
+fn page() -> String {
+    let (document, mut own, mut of_docker) = (document(), String::new(), String::new());
+    for route in &table::all() {
+        let request = format!("`{} {}`", method(route).to_uppercase(), route.path);
+        let row = format!("| {request} | {} | {} |", access(route), answering_node(route));
+        match document["paths"][route.path][method(route)]["summary"].as_str() {
+            Some(summary) => own += &format!("{row} {summary} |\n"),
+            None => of_docker += &format!("{row}\n"),
+        }
+    }
+    format!(
+        "\
+# API
+
+<!-- Generated from daemon/api/src/routes/table.rs by `INSTA_UPDATE=always cargo test -p skep-api --lib reference`. -->
+
+Each node serves the [Docker Engine API](https://docs.docker.com/reference/api/engine/), versions {MIN_VERSION} to {MAX_VERSION}, and some routes of
+its own. A path may begin with a version, such as `/v{MAX_VERSION}`. An error has the body `{{\"message\": \"…\"}}`.
+
+**Access** says what a route lets its caller do. Skep has no roles: each client of the API can use all routes.
+
+| access | the caller can |
+|---|---|
+| read | read descriptions and counters of objects |
+| logs | read the output of containers |
+| exec and files | reach into a container, an image or a volume: its processes, ports and files |
+| change | create, change or remove objects |
+| administration | read the swarm's keys and tokens, or change its members, its settings or the program of a node |
+
+**Answered by** says where a manager sends a request. A container or volume of another node can be named `NODE/NAME`. A worker
+answers only for itself.
+
+## Skep's own routes
+
+[openapi.json](openapi.json) describes their parameters, bodies and answers.
+
+| route | access | answered by | purpose |
+|---|---|---|---|
+{own}
+## Docker's routes
+
+Skep has no plugins: their list is empty, and their other routes return an error.
+
+| route | access | answered by |
+|---|---|---|
+{of_docker}"
+    )
+}
+
+fn assert_is_current(name: &str, generated: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
+    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
+        std::fs::write(&path, generated).unwrap();
+    }
+    let is_current = std::fs::read_to_string(&path).is_ok_and(|stored| stored == generated);
+    assert!(is_current, "docs/reference/{name} is out of date; run this test with INSTA_UPDATE=always");
+}
+
+#[test]
+fn the_openapi_document_describes_exactly_skep_s_own_routes() {
+    let document = serde_json::to_value(OwnRoutes::openapi()).unwrap();
+    let described = document["paths"].as_object().unwrap().iter().flat_map(|(path, operations)| {
+        operations.as_object().unwrap().keys().map(move |method| format!("{method} {path}"))
+    });
+    let own = table::all().into_iter().filter(|route| route.is_own);
+    let own = own.map(|route| format!("{} {}", method(&route), route.path));
+    assert_eq!(described.collect::<BTreeSet<_>>(), own.collect());
+}
+
+#[test]
+fn the_reference_is_current() {
+    assert_is_current("openapi.json", &format!("{:#}\n", document()));
+    assert_is_current("api.md", &page());
+}

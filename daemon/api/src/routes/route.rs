@@ -1,0 +1,195 @@
+//! What a route declares. The router gets its handlers only from a [`Row`], and a row needs all of these declarations.
+
+use std::time::Duration;
+
+use axum::handler::Handler;
+use axum::routing::{self, MethodRouter};
+use http::Method;
+
+/// A route without its handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) verb: Verb,
+    /// The path without the version. It has at most one variable: `{name}` is one segment, and `{*name}` the rest of the path.
+    pub(crate) path: &'static str,
+    pub(crate) access: Access,
+    pub(crate) forwarding: Forwarding,
+    /// Docker lacks this route, so the OpenAPI document has to describe it.
+    pub(crate) is_own: bool,
+}
+
+/// The HTTP methods of a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verb {
+    /// Also answers `HEAD`, unless the path has a route for it.
+    Get,
+    Head,
+    Post,
+    Put,
+    Delete,
+    /// All methods for which the path has no other route.
+    Any,
+}
+
+impl Verb {
+    /// How closely this matches a method. Of the routes of a path, the highest one answers. `None`: it does not match.
+    pub(super) fn rank(self, method: &Method) -> Option<u8> {
+        match (self, method) {
+            (Self::Get, &Method::GET)
+            | (Self::Head, &Method::HEAD)
+            | (Self::Post, &Method::POST)
+            | (Self::Put, &Method::PUT)
+            | (Self::Delete, &Method::DELETE) => Some(2),
+            (Self::Get, &Method::HEAD) => Some(1),
+            (Self::Any, _) => Some(0),
+            _ => None,
+        }
+    }
+}
+
+/// What a route lets its caller do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Reads descriptions and counters of objects.
+    Read,
+    /// Reads the output of containers.
+    Logs,
+    /// Reaches into a container, an image or a volume: its processes, ports and files.
+    ExecAndFiles,
+    /// Creates, changes or removes objects.
+    Change,
+    /// Reads the swarm's keys and tokens, or changes its members, its settings or the program of a node.
+    Administration,
+}
+
+/// Which node answers a request that a manager has received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Forwarding {
+    /// The manager itself. Such a request is never sent to another node.
+    Never,
+    /// The node that the filter `node` names.
+    Node(Reply, TimeLimit),
+    /// The node of the container in the path, which may be given as `NODE/NAME`.
+    Container(Reply, TimeLimit),
+    /// The node of the process in the path.
+    Exec(Reply, TimeLimit),
+    /// The node that the filter `node` names, or that the path gives as `NODE/NAME`.
+    Volume(Reply, TimeLimit),
+    /// The node of the container in the field `Container` of the body.
+    ContainerInBody,
+    /// The manager itself, which refuses if the container in the parameter `container` is on another node.
+    OwnContainer,
+    /// Several nodes. The manager merges their answers.
+    Merged(Merged),
+}
+
+impl Forwarding {
+    /// What another node may answer, and how long it may take. `None`: no other node gets such a request.
+    pub(crate) fn expected(self) -> Option<(Reply, TimeLimit)> {
+        match self {
+            Self::Never | Self::OwnContainer => None,
+            Self::Node(reply, limit)
+            | Self::Container(reply, limit)
+            | Self::Exec(reply, limit)
+            | Self::Volume(reply, limit) => Some((reply, limit)),
+            Self::ContainerInBody => Some((Reply::Json, TimeLimit::Work)),
+            Self::Merged(Merged::Events) => Some((Reply::JsonLines, TimeLimit::Quick)),
+            Self::Merged(_) => Some((Reply::Json, TimeLimit::Quick)),
+        }
+    }
+}
+
+/// An answer that a manager merges from those of several nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Merged {
+    /// The containers of the nodes that the filters `scope` and `node` select.
+    Containers,
+    /// The volumes of the nodes that the filters `scope` and `node` select.
+    Volumes,
+    /// The resource usage of the containers of all nodes.
+    Usage,
+    /// With the filter `scope=cluster`, the events of the swarm and of the containers of all nodes.
+    Events,
+}
+
+/// What the body of a successful answer contains. A manager enforces this, because the node may be hostile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// One JSON text, or nothing. Each string has one line, so that it can't add rows to a table.
+    Json,
+    /// A stream of such JSON texts, one on each line.
+    JsonLines,
+    /// One JSON text, or nothing. Its strings may have several lines, as labels and commands do.
+    Details,
+    /// The details of the container that the path names.
+    ContainerDetails,
+    /// The details of the volume that the path names.
+    VolumeDetails,
+    /// The id of a process that the request creates.
+    NewExec,
+    /// One JSON text, or nothing. Its strings are messages, which may have a hint.
+    Report,
+    /// A stream of such JSON texts, one on each line.
+    ReportLines,
+    /// Output or files of a container, which pass unchanged. The connection may be upgraded.
+    Bytes,
+}
+
+/// How long a node may take for a document, or for the start of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TimeLimit {
+    /// The node only reads its state. It may be starved of CPU time.
+    Quick,
+    /// The node measures, changes or removes something.
+    Work,
+    /// The client chooses the duration: uploads, and stops with a grace period.
+    Client,
+}
+
+impl TimeLimit {
+    pub(crate) fn duration(self) -> Duration {
+        match self {
+            Self::Quick => Duration::from_secs(20),
+            Self::Work => Duration::from_secs(30 * 60),
+            Self::Client => Duration::from_secs(24 * 3600),
+        }
+    }
+}
+
+/// A route with its handler, which depends on a state `S`.
+pub(super) struct Row<S> {
+    pub(super) route: Route,
+    pub(super) handler: MethodRouter<S>,
+}
+
+/// A route of Docker's API.
+pub(super) fn docker<T: 'static, S: Clone + Send + Sync + 'static>(
+    verb: Verb,
+    path: &'static str,
+    handler: impl Handler<T, S>,
+    access: Access,
+    forwarding: Forwarding,
+) -> Row<S> {
+    let handler = match verb {
+        Verb::Get => routing::get(handler),
+        Verb::Head => routing::head(handler),
+        Verb::Post => routing::post(handler),
+        Verb::Put => routing::put(handler),
+        Verb::Delete => routing::delete(handler),
+        Verb::Any => routing::any(handler),
+    };
+    Row { route: Route { verb, path, access, forwarding, is_own: false }, handler }
+}
+
+/// A route that only Skep has.
+pub(super) fn skep<T: 'static, S: Clone + Send + Sync + 'static>(
+    verb: Verb,
+    path: &'static str,
+    handler: impl Handler<T, S>,
+    access: Access,
+    forwarding: Forwarding,
+) -> Row<S> {
+    let mut row = docker(verb, path, handler, access, forwarding);
+    row.route.is_own = true;
+    row
+}
