@@ -10,6 +10,7 @@ use skep_api::ApiError;
 use skep_api::facilities::{Import, ObjectKind, Refused};
 use skep_manager::ca::RootCa;
 use skep_plan::validate;
+use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::{
     Action, Availability, Command, Config, Network, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role,
     Secret, Service, ServiceSpec, object,
@@ -88,11 +89,11 @@ pub(crate) fn plan(
     for Network { id, spec, .. } in ingress.into_iter().chain(others) {
         let spec = spec.unwrap_or_default();
         let name = spec.annotations().name.clone();
-        let valid = validate::network(&draft.state, spec, &id);
+        let valid = validate::network(&draft.state, spec, NetworkId::new(&id));
         draft.add_valid(ObjectKind::Network, name, valid.map(object::Kind::Network));
     }
     if draft.state.ingress().is_none() {
-        let ingress = validate::network(&draft.state, validate::default_ingress(), &ids());
+        let ingress = validate::network(&draft.state, validate::default_ingress(), NetworkId::new(&ids()));
         draft.add_valid(ObjectKind::Network, "ingress".to_owned(), ingress.map(object::Kind::Network));
     }
     for Secret { id, spec, .. } in import.secrets {
@@ -114,7 +115,7 @@ pub(crate) fn plan(
         let name = spec.annotations().name.clone();
         let valid = validate::service(&draft.state, spec, None);
         let service = |spec: validate::Valid<ServiceSpec>| {
-            object::Kind::Service(Service { endpoint, volume_nodes, ..spec.into_service(id, "") })
+            object::Kind::Service(Service { endpoint, volume_nodes, ..spec.into_service(ServiceId::new(&id), "") })
         };
         draft.add_valid(ObjectKind::Service, name, valid.map(service));
     }
@@ -175,6 +176,7 @@ fn name_of(object: &object::Kind) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use serde_json::json;
+    use skep_proto::id::NodeId;
 
     use super::*;
 
@@ -233,16 +235,16 @@ mod tests {
         assert_eq!(reply.refusal, None);
         let cluster = state.cluster().unwrap();
         assert_eq!((cluster.id.as_str(), cluster.join_tokens.clone().unwrap().worker.as_str()), ("c1", "worker token"));
-        let (own, other) = (state.node("n1").unwrap(), state.node("n2").unwrap());
+        let (own, other) = (state.node(NodeId::new("n1")).unwrap(), state.node(NodeId::new("n2")).unwrap());
         assert_eq!((own.spec().annotations().labels["zone"].as_str(), own.expected), ("x", false));
         // The other node counts as a manager only after it has joined.
         assert_eq!(
             (other.spec().role(), other.spec().availability(), other.expected),
             (Role::Worker, Availability::Drain, true)
         );
-        assert_eq!(state.network("net").unwrap().subnet, "10.0.7.0/24");
+        assert_eq!(state.network(NetworkId::new("net")).unwrap().subnet, "10.0.7.0/24");
         assert!(state.ingress().is_some());
-        let web = state.service("s1").unwrap();
+        let web = state.service(ServiceId::new("s1")).unwrap();
         assert_eq!((web.endpoint().ports[0].published_port, web.volume_nodes["1/data"].as_str()), (30_005, "n2"));
     }
 

@@ -3,6 +3,7 @@
 use skep_manager::ca::{self, RootCa};
 use skep_plan::validate;
 use skep_proto::formats;
+use skep_proto::id::NetworkId;
 use skep_proto::v1::{
     Action, Annotations, Availability, Cluster, ClusterSpec, Command, JoinTokens, ManagerInfo, Node, NodeDescription,
     NodeSpec, NodeState, NodeStatus, Object, Role, action, object,
@@ -54,7 +55,7 @@ pub(crate) fn first_objects(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Vec<Action>, ApiError> {
     let (mut objects, state) = cluster_and_node(cluster_settings, root)?;
-    let ingress = validate::network(&state, validate::default_ingress(), &ids()).map_err(invalid)?;
+    let ingress = validate::network(&state, validate::default_ingress(), NetworkId::new(&ids())).map_err(invalid)?;
     objects.push(put(object::Kind::Network(ingress)));
     Ok(objects)
 }

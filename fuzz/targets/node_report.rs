@@ -10,15 +10,21 @@ use std::collections::BTreeSet;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use skep_plan::untrusted::{self, Reporter, Untrusted};
+use skep_proto::id::NodeId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use world::{World, put, spec};
 
-const HOSTILE: &str = "node0";
-const OTHER: &str = "node1";
+const HOSTILE: &NodeId = NodeId::new("node0");
+const OTHER: &NodeId = NodeId::new("node1");
 
 fn check<T: Untrusted + Message + Default>(input: &[u8], world: &World) -> Option<T::Content> {
-    let source =
-        Reporter { state: &world.state, node_id: HOSTILE, address: Some([192, 0, 2, 1].into()), now_ns: world.now };
+    let source = Reporter {
+        state: &world.state,
+        node_id: HOSTILE,
+        address: Some([192, 0, 2, 1].into()),
+        now: UnixTime::from_ns(world.now),
+    };
     T::decode(input).ok()?.check(&source).ok().map(untrusted::Checked::into_inner)
 }
 
@@ -47,7 +53,7 @@ fuzz_target!(|input: &[u8]| {
     }
     if let Some(registration) = check::<SessionRequest>(input, &world) {
         let (own, other) = (registration.description, world.state.node(OTHER).unwrap());
-        assert!(own.hostname != other.description().hostname && own.hostname != OTHER);
+        assert!(own.hostname != other.description().hostname && own.hostname != OTHER.as_str());
         assert_ne!(own.data_path_address, other.description().data_path_address);
         let texts = [&own.hostname, &own.engine_version, &own.certificate_subject, &registration.message];
         texts.into_iter().chain(own.engine_labels.values()).for_each(|text| assert_printable(text));
@@ -64,9 +70,9 @@ fuzz_target!(|input: &[u8]| {
     check::<ReportImageRequest>(input, &world);
     check::<AuthorizeImageRequest>(input, &world);
     if let Ok(message) = PublishLogsRequest::decode(input)
-        && let Ok(batch) = untrusted::log_batch(message, HOSTILE, &mut BTreeSet::from(["t000001".to_owned()]))
+        && let Ok(batch) = untrusted::log_batch(message, HOSTILE, &mut BTreeSet::from(["t000001".into()]))
     {
-        assert!(batch.lines.iter().all(|line| line.task_id == "t000001" && line.node_id == HOSTILE));
+        assert!(batch.lines.iter().all(|line| line.task_id == "t000001" && line.node_id == HOSTILE.as_str()));
     }
     if let Ok(answer) = FindPortOwnersResponse::decode(input)
         && let Some(found) =

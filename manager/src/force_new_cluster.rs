@@ -2,6 +2,8 @@
 //!
 //! The other managers become workers and keep their labels and tasks. They can be promoted again.
 
+use skep_proto::id::NodeId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ManagerInfo, Node, NodeChange, Role, action::Kind, object};
 use skep_state::State;
 
@@ -14,20 +16,20 @@ const GENERATION_OFFSET: u64 = 1 << 40;
 /// later cluster and never return to the earlier one.
 const GENERATIONS_PER_SECOND: u32 = 30;
 
-/// The actions that make this node the only manager. Empty if the state is correct. `now_ns`: the time since 1970.
-pub(crate) fn sole_manager(state: &State, node_id: &str, raft_id: u64, address: &str, now_ns: i64) -> Vec<Action> {
+/// The actions that make this node the only manager. Empty if the state is correct.
+pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, address: &str, now: UnixTime) -> Vec<Action> {
     // This node first, because the state refuses to remove the last manager.
     let own = state.node(node_id).into_iter().flat_map(|node| make_manager(&node, raft_id, address));
-    let others = state.nodes().filter(|node| node.id != node_id).flat_map(|node| make_worker(node));
-    raise_generations(state, node_id, raft_id, now_ns).into_iter().chain(own).chain(others).collect()
+    let others = state.nodes().filter(|node| node.id() != node_id).flat_map(|node| make_worker(node));
+    raise_generations(state, node_id, raft_id, now).into_iter().chain(own).chain(others).collect()
 }
 
 /// Raises the generations: nodes may have newer ones from the lost managers, and they refuse older ones. If the state has
 /// this manager's new Raft id, this was done before.
-fn raise_generations(state: &State, node_id: &str, raft_id: u64, now_ns: i64) -> Option<Action> {
+fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTime) -> Option<Action> {
     let is_done = state.node(node_id).is_some_and(|n| n.manager.as_ref().is_some_and(|m| m.raft_id == raft_id));
     let mut cluster = state.cluster().filter(|_| !is_done)?.as_ref().clone();
-    let seconds = u64::try_from(now_ns / 1_000_000_000).unwrap_or_default();
+    let seconds = now.since(UnixTime::EPOCH).as_secs();
     let higher = cluster.generation_base.saturating_add(GENERATION_OFFSET);
     cluster.generation_base = higher.max(seconds << GENERATIONS_PER_SECOND);
     cluster.restored = false;
@@ -95,7 +97,7 @@ mod tests {
             node("w", Role::Worker, 0),
         ];
         let _ = state.apply(1, &Command { actions, ..Command::default() });
-        let actions = sole_manager(&state, "a", 7, "new:2377", 0);
+        let actions = sole_manager(&state, NodeId::new("a"), 7, "new:2377", UnixTime::EPOCH);
         let (reply, _) = state.apply(2, &Command { actions, ..Command::default() });
         assert_eq!(reply.refusal, None);
         let shown: Vec<_> = state
@@ -115,11 +117,11 @@ mod tests {
         assert_eq!(shown, expected);
         let base = |state: &State| state.cluster().map(|c| c.generation_base);
         assert_eq!(base(&state), Some(GENERATION_OFFSET));
-        assert_eq!(sole_manager(&state, "a", 7, "new:2377", 0), Vec::new());
+        assert_eq!(sole_manager(&state, NodeId::new("a"), 7, "new:2377", UnixTime::EPOCH), Vec::new());
         // Forcing a new cluster again raises the generations again. Of two clusters with the same state, the later one has higher ones.
         let base_at = |state: &State, seconds: i64| {
             let (mut state, now_ns) = (state.clone(), seconds * 1_000_000_000);
-            let actions = sole_manager(&state, "a", 8, "new:2377", now_ns);
+            let actions = sole_manager(&state, NodeId::new("a"), 8, "new:2377", UnixTime::from_ns(now_ns));
             let _ = state.apply(3, &Command { actions, ..Command::default() });
             base(&state).unwrap_or_default()
         };

@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_proto::formats;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::control_server::ControlServer;
 use skep_proto::v1::dispatcher_server::DispatcherServer;
 use skep_proto::v1::peers_client::PeersClient;
@@ -43,7 +44,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor as _, Routes};
 
-use control::Control;
+use control::{Control, MAX_MESSAGE_BYTES};
 use dispatch::{Dispatcher, DispatcherService, heartbeat, relay};
 use leader::channel::LeaderChannel;
 use nodes::liveness::Liveness;
@@ -53,8 +54,8 @@ use peers::PeersService;
 use raft::{Dialer, Raft};
 use store::Store;
 
-/// Size limit for messages between nodes. The largest are assignments of nodes with many tasks, and lists of services.
-const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
+/// The number of clients that can read logs through one manager at a time. Each needs some hundred KiB of memory.
+const MAX_LOG_READERS: usize = 256;
 
 /// Deadline for updating the member list after `--force-new-cluster`.
 const FORCE_DEADLINE: Duration = Duration::from_secs(10);
@@ -79,7 +80,7 @@ pub struct Config {
     /// The directory for log, votes and snapshots.
     pub dir: PathBuf,
     /// The node's id in the cluster.
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// The manager's id in the Raft group. Random, never 0.
     pub raft_id: u64,
     /// This manager has had a log under this Raft id; see [`raft::Config::has_log`].
@@ -130,7 +131,7 @@ fn raft_dialer(config: &Config, store: &Arc<Store>, dialer: &Arc<dyn Dialer>) ->
 /// A running manager. Clones are handles of the same manager.
 #[derive(Debug, Clone)]
 pub struct Manager {
-    node_id: String,
+    node_id: OwnedNodeId,
     raft_id: u64,
     address: String,
     control: Control,
@@ -184,12 +185,12 @@ impl Manager {
                 &self.node_id,
                 self.raft_id,
                 &self.address,
-                control::now_ns(),
+                control::now(),
             );
             if actions.is_empty() {
                 return Ok(());
             }
-            match store::propose(&self.raft, control::now_ns(), actions, FORCE_DEADLINE).await {
+            match store::propose(&self.raft, control::now(), actions, FORCE_DEADLINE).await {
                 // Check the result, or try again because a node was changed at the same time.
                 Ok(_) | Err(store::Error::Refused(_)) if tokio::time::Instant::now() < until => {}
                 Ok(_) => return Ok(()),
@@ -229,7 +230,7 @@ impl Manager {
             stop.clone(),
         ));
         tasks.spawn(relay::run(items, Arc::clone(&raft), control.leader.clone(), Arc::clone(&reports), stop.clone()));
-        tasks.spawn(clocks::run(control.clone(), stop.clone()));
+        tasks.spawn(clocks::comparison::run(control.clone(), stop.clone()));
         tasks.spawn(leader::run(control.clone(), stop.clone()));
         let dispatcher =
             Arc::new(Dispatcher::new(Arc::clone(&raft), Arc::clone(&store), liveness, relay, stop.child_token()));
@@ -244,7 +245,7 @@ impl Manager {
             reports,
             raft,
             store,
-            log_readers: Arc::new(Semaphore::new(logs::MAX_READERS)),
+            log_readers: Arc::new(Semaphore::new(MAX_LOG_READERS)),
             tasks,
             stop,
         }
@@ -262,7 +263,7 @@ impl Manager {
             });
         }
         drop(led);
-        store::propose_all(&self.raft, control::now_ns(), first, JOIN_DEADLINE).await.map_err(Error::FirstState)
+        store::propose_all(&self.raft, control::now(), first, JOIN_DEADLINE).await.map_err(Error::FirstState)
     }
 
     /// Joins the Raft group of the managers at the given addresses. Returns once this manager is a voter. Can be repeated.
@@ -288,7 +289,7 @@ impl Manager {
     /// Asks the leader to make this manager a voter with its current address.
     async fn request_membership(&self, managers: &[String]) -> Result<(), Error> {
         let request = JoinRaftRequest {
-            node_id: self.node_id.clone(),
+            node_id: self.node_id.to_string(),
             address: self.address.clone(),
             raft_id: self.raft_id,
             wire_version: formats::WIRE,
@@ -323,7 +324,7 @@ impl Manager {
         managers.extend(others.iter().filter(|other| withdraw || **other != self.address).cloned());
         managers.sort_unstable();
         managers.dedup();
-        let request = LeaveRaftRequest { node_id: self.node_id.clone(), withdraw };
+        let request = LeaveRaftRequest { node_id: self.node_id.to_string(), withdraw };
         if self.raft.leadership().borrow().is_self {
             // A leader can't remove itself.
             self.raft.transfer_leadership().await?;
@@ -404,7 +405,7 @@ impl Manager {
         let view = self.store.view();
         view.state
             .nodes()
-            .filter(|n| n.id != self.node_id)
+            .filter(|n| self.node_id != n.id())
             .filter_map(|n| n.manager.as_ref().map(|m| m.address.clone()))
             .collect()
     }
@@ -417,6 +418,11 @@ impl Manager {
     /// The clocks of the swarm.
     pub fn clocks(&self) -> &clocks::Clocks {
         &self.control.clocks
+    }
+
+    /// Why this manager has stopped, if its program is too old for the cluster. Starting it again does not help.
+    pub fn outdated(&self) -> Option<String> {
+        outdated::reason(&self.store.view().state)
     }
 
     /// The replicated state.
@@ -437,7 +443,7 @@ impl Manager {
     }
 
     /// Announces this swarm to the leader of one that it has replaced. That leader may have an address that this swarm does not know.
-    pub async fn answer_predecessor(&self, node_id: &str, leader: &AnnounceLeaderRequest) {
+    pub async fn answer_predecessor(&self, node_id: &NodeId, leader: &AnnounceLeaderRequest) {
         let cluster = self.store.view().state.cluster();
         if cluster.is_some_and(|cluster| cluster.generation_base > leader.generation_base)
             && let Ok(address) = leader.address.parse::<std::net::SocketAddr>()

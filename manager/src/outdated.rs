@@ -7,23 +7,15 @@ use skep_plan::cluster::wire_version;
 use skep_proto::formats;
 use skep_state::State;
 
-use crate::Manager;
-
 /// Refuses a state of which this program would lose a part.
 pub(crate) fn check(state: &State) -> std::io::Result<()> {
     reason(state).map_or(Ok(()), |reason| Err(std::io::Error::other(reason)))
 }
 
-fn reason(state: &State) -> Option<String> {
+/// Why this program can't be a manager with this state. `None`: it can.
+pub(crate) fn reason(state: &State) -> Option<String> {
     let cluster = state.cluster().map_or(0, |cluster| cluster.wire_version);
     wire_version::refusal(cluster, formats::WIRE)
-}
-
-impl Manager {
-    /// Why this manager has stopped, if its program is too old for the cluster. Starting it again does not help.
-    pub fn outdated(&self) -> Option<String> {
-        reason(&self.store.view().state)
-    }
 }
 
 #[cfg(test)]
@@ -31,6 +23,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
+    use skep_proto::time::UnixTime;
     use skep_proto::v1::{Cluster, object};
 
     use super::*;
@@ -48,7 +41,7 @@ mod tests {
         let mut newer = manager.store().view().state.cluster().unwrap().as_ref().clone();
         newer.wire_version = formats::WIRE + 1;
         let raised = vec![put(object::Kind::Cluster(newer))];
-        assert!(store::propose(manager.raft(), 1, raised, Duration::from_secs(20)).await.is_err());
+        assert!(store::propose(manager.raft(), UnixTime::from_ns(1), raised, Duration::from_secs(20)).await.is_err());
         assert!(manager.outdated().is_some_and(|reason| reason.contains("newer version of Skep")));
         assert!(manager.raft().failure().is_some(), "it neither votes nor leads");
 

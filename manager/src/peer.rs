@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::Role;
 use tonic::service::Interceptor;
 use tonic::{Extensions, Request, Status};
@@ -16,7 +17,7 @@ use crate::store::Store;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The node's id (common name).
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// The role that the certificate grants (organisational unit).
     pub role: Role,
     /// The cluster's id (organisation).
@@ -101,7 +102,7 @@ mod tests {
     use std::task::{Context, Poll};
     use std::time::Duration;
 
-    use skep_proto::v1::{Node, ObjectKind, object};
+    use skep_proto::v1::{Node, object};
     use tonic::Code;
     use tonic::codegen::{Body, Bytes};
     use tower::ServiceExt as _;
@@ -148,8 +149,8 @@ mod tests {
     #[tokio::test]
     async fn every_call_checks_its_caller_before_it_reads_a_message() {
         let removed = Peer { node_id: "r".into(), role: Role::Manager, cluster_id: "c".into() };
-        let node = Node { id: removed.node_id.clone(), ..Node::default() };
-        let first = vec![put(object::Kind::Node(node)), remove(ObjectKind::Node, &removed.node_id, 0)];
+        let node = Node { id: removed.node_id.to_string(), ..Node::default() };
+        let first = vec![put(object::Kind::Node(node)), remove(&removed.node_id, 0)];
         let (_dir, manager) = start_single_manager(first).await;
         let routes = manager.routes().prepare();
         let calls = calls();

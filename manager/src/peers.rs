@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use skep_plan::cluster::wire_version;
 use skep_plan::validate;
+use skep_proto::id::NodeId;
 use skep_proto::v1::action::Kind;
 use skep_proto::v1::{
     Action, Empty, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LocateImageResponse, LogBatch, ManagerInfo,
@@ -15,7 +16,7 @@ use skep_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::control::{Control, invalid, now_ns, raft_error, store_error};
+use crate::control::{Control, invalid, now, raft_error, store_error};
 use crate::dispatch::Dispatcher;
 use crate::images::Images;
 use crate::nodes::reports::ReportHandler;
@@ -57,11 +58,11 @@ impl peers_server::Peers for PeersService {
         self.control.raft.read_barrier(MEMBERSHIP_DEADLINE).await.map_err(raft_error)?;
         let peer = self.control.require_current_manager(&request)?;
         let request = request.into_inner();
-        if peer.node_id != request.node_id {
+        if peer.node_id != request.node_id() {
             return Err(Status::permission_denied("a manager can join only as itself"));
         }
         let view = self.control.store.view();
-        let node = view.state.node(&request.node_id);
+        let node = view.state.node(request.node_id());
         let node = node.ok_or_else(|| Status::not_found(format!("node {} is not known", request.node_id)))?;
         let cluster_version = view.state.cluster().map_or(0, |cluster| cluster.wire_version);
         if let Some(reason) = wire_version::refusal(cluster_version, request.wire_version) {
@@ -90,7 +91,7 @@ impl peers_server::Peers for PeersService {
         let manager = ManagerInfo { raft_id, address: request.address.clone(), ..ManagerInfo::default() };
         let change = NodeChange { id: request.node_id.clone(), manager: Some(manager), ..NodeChange::default() };
         let action = Action { kind: Some(Kind::Node(change)) };
-        store::propose(&self.control.raft, now_ns(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
+        store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
         // Other members with this address or with the node's former Raft id are this node before it lost its log.
         let former = node.manager.as_ref().map(|manager| manager.raft_id);
         let members = self.control.raft.members().into_iter();
@@ -113,13 +114,13 @@ impl peers_server::Peers for PeersService {
         // The certificate is enough: a manager also leaves after its demotion.
         let peer = require_manager(&request)?;
         let request = request.into_inner();
-        if peer.node_id != request.node_id {
+        if peer.node_id != request.node_id() {
             return Err(Status::permission_denied("a manager can remove only itself"));
         }
         self.require_leader()?;
-        remove_member(&self.control, &request.node_id).await?;
+        remove_member(&self.control, request.node_id()).await?;
         if request.withdraw {
-            self.control.forget_node(&request.node_id).await?;
+            self.control.forget_node(request.node_id()).await?;
         }
         Ok(Response::new(Empty {}))
     }
@@ -165,8 +166,8 @@ impl peers_server::Peers for PeersService {
 
     async fn probe_node(&self, request: Request<ProbeNodeRequest>) -> Result<Response<ProbeNodeResponse>, Status> {
         self.control.require_current_manager(&request)?;
-        let id = request.into_inner().node_id;
-        let node = self.control.store.view().state.node(&id);
+        let id = request.get_ref().node_id();
+        let node = self.control.store.view().state.node(id);
         let node = node.ok_or_else(|| Status::not_found(format!("node {id} is not known")))?;
         let (answer, _) = silent_nodes::probe(&node).await;
         Ok(Response::new(ProbeNodeResponse { answer: answer.into() }))
@@ -191,7 +192,7 @@ impl PeersService {
             ..NodeChange::default()
         };
         let action = Action { kind: Some(Kind::Node(change)) };
-        let restored = store::propose(&self.control.raft, now_ns(), vec![action], MEMBERSHIP_DEADLINE).await;
+        let restored = store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await;
         if let Err(error) = restored {
             tracing::warn!(node.id = before.id, error = %error, "a manager that was not added is still listed");
         }
@@ -223,7 +224,7 @@ fn is_not_member(error: &raft::Error) -> bool {
 }
 
 /// Removes a manager from the Raft group, then from the state's list of managers.
-pub(crate) async fn remove_member(control: &Control, node_id: &str) -> Result<(), Status> {
+pub(crate) async fn remove_member(control: &Control, node_id: &NodeId) -> Result<(), Status> {
     let view = control.store.view();
     let Some(manager) = view.state.node(node_id).and_then(|n| n.manager.clone()) else { return Ok(()) };
     match tokio::time::timeout(MEMBERSHIP_DEADLINE, control.raft.remove_member(manager.raft_id)).await {
@@ -232,8 +233,8 @@ pub(crate) async fn remove_member(control: &Control, node_id: &str) -> Result<()
         Ok(Err(error)) => return Err(raft_error(error)),
         Err(_) => return Err(Status::deadline_exceeded("the change of members did not finish within 30 s")),
     }
-    let change = NodeChange { id: node_id.to_owned(), clear_manager: true, ..NodeChange::default() };
+    let change = NodeChange { id: node_id.to_string(), clear_manager: true, ..NodeChange::default() };
     let action = Action { kind: Some(Kind::Node(change)) };
-    store::propose(&control.raft, now_ns(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
+    store::propose(&control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
     Ok(())
 }

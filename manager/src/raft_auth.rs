@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::Node;
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Status};
@@ -33,7 +34,7 @@ const MAX_CACHED_PROOFS: usize = 64;
 pub(crate) struct ProvingDialer {
     pub(crate) dialer: Arc<dyn raft::Dialer>,
     pub(crate) store: Arc<Store>,
-    pub(crate) node_id: String,
+    pub(crate) node_id: OwnedNodeId,
     pub(crate) raft_id: u64,
     /// The last proof, and the root certificate for which it was made.
     pub(crate) proof: Mutex<Option<(String, HeaderValue)>>,
@@ -96,7 +97,7 @@ struct Accepted {
     /// The version of the CA for which the proofs were checked.
     ca_version: u64,
     /// Node id -> its Raft id and valid proof.
-    proofs: BTreeMap<String, (u64, HeaderValue)>,
+    proofs: BTreeMap<OwnedNodeId, (u64, HeaderValue)>,
 }
 
 impl MemberAuthorizer {
@@ -104,7 +105,7 @@ impl MemberAuthorizer {
         Self { store, dialer, accepted: Mutex::default() }
     }
 
-    fn is_proven(&self, node_id: &str, raft_id: u64, proof: &HeaderValue) -> bool {
+    fn is_proven(&self, node_id: &NodeId, raft_id: u64, proof: &HeaderValue) -> bool {
         let cluster = self.store.view().state.cluster().unwrap_or_default();
         let mut accepted = self.accepted.lock();
         if accepted.ca_version != cluster.ca_version || accepted.proofs.len() >= MAX_CACHED_PROOFS {
@@ -131,7 +132,7 @@ impl raft::Authorizer for MemberAuthorizer {
         let peer = peer::manager_of(caller)?;
         let state = self.store.view().state;
         let owner = state.managers().find(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == id));
-        if owner.is_some_and(|owner| owner.id != peer.node_id) {
+        if owner.is_some_and(|owner| peer.node_id != owner.id()) {
             let text = format!("the Raft id {id:x} belongs to another manager than node {}", peer.node_id);
             return Err(Status::permission_denied(text));
         }
@@ -196,8 +197,8 @@ mod tests {
         store.apply(1, &command.encode_to_vec()).unwrap();
         let authorizer = MemberAuthorizer::new(store, Arc::new(Knows(vec![pem(3)])));
         let accepted = roots.iter().map(|root| {
-            let proof = BASE64_STANDARD.encode(root.prove_member("a", 1).unwrap());
-            authorizer.is_proven("a", 1, &proof.parse().unwrap())
+            let proof = BASE64_STANDARD.encode(root.prove_member(NodeId::new("a"), 1).unwrap());
+            authorizer.is_proven(NodeId::new("a"), 1, &proof.parse().unwrap())
         });
         // The former, current and next CA, the CA of the node's own certificate, and an unknown CA.
         assert_eq!(accepted.collect::<Vec<_>>(), [true, true, true, true, false]);
@@ -220,7 +221,7 @@ mod tests {
         let ask = |node_id: &str, role: Role, id: u64, proof: Option<(&RootCa, &str, u64)>| {
             let mut request = Request::new(());
             if let Some((root, node_id, id)) = proof {
-                let proof = BASE64_STANDARD.encode(root.prove_member(node_id, id).unwrap());
+                let proof = BASE64_STANDARD.encode(root.prove_member(NodeId::new(node_id), id).unwrap());
                 request.metadata_mut().insert(raft::PROOF, proof.parse().unwrap());
             }
             let mut request = keep_proof(request);

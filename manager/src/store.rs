@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use prost::Message;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, Refusal, RefusalReason};
 use skep_state::{Change, State};
 use tokio::sync::{broadcast, watch};
@@ -93,6 +94,7 @@ impl raft::StateMachine for Store {
         };
         let (reply, changes) = {
             let mut current = self.current.write();
+            debug_assert!(outdated::reason(&current.state).is_none(), "an outdated manager applies entry {index}");
             let outcome = current.state.apply(index, &command);
             outdated::check(&current.state)?;
             current.index = index;
@@ -139,20 +141,27 @@ pub enum Error {
 /// Proposes a command, and returns the state machine's reply once this manager has applied it.
 pub async fn propose_command(raft: &raft::Raft, command: &Command, deadline: Duration) -> Result<CommandReply, Error> {
     let committed = raft.propose(command.encode_to_vec(), deadline).await?;
-    Ok(CommandReply::decode(committed.reply.as_slice())?)
+    let reply = CommandReply::decode(committed.reply.as_slice())?;
+    debug_assert!(reply.index <= committed.index, "the reply is for an entry that is not committed");
+    Ok(reply)
 }
 
 /// Proposes a command whose actions succeed or fail together, and waits until this manager has applied it. Returns its log
 /// index.
-pub async fn propose(raft: &raft::Raft, at_ns: i64, actions: Vec<Action>, deadline: Duration) -> Result<u64, Error> {
-    let command = Command { at_ns, actions, ..Command::default() };
+pub async fn propose(raft: &raft::Raft, at: UnixTime, actions: Vec<Action>, deadline: Duration) -> Result<u64, Error> {
+    let command = Command { at_ns: at.as_ns(), actions, ..Command::default() };
     accepted(propose_command(raft, &command, deadline).await?)
 }
 
 /// Proposes actions in their order, in commands that are small enough for the log. Ends at the first command that is refused.
-pub async fn propose_all(raft: &raft::Raft, at_ns: i64, actions: Vec<Action>, deadline: Duration) -> Result<(), Error> {
+pub async fn propose_all(
+    raft: &raft::Raft,
+    at: UnixTime,
+    actions: Vec<Action>,
+    deadline: Duration,
+) -> Result<(), Error> {
     for actions in split_by_size(actions, MAX_COMMAND_BYTES) {
-        propose(raft, at_ns, actions, deadline).await?;
+        propose(raft, at, actions, deadline).await?;
     }
     Ok(())
 }
@@ -169,13 +178,13 @@ pub fn accepted(reply: CommandReply) -> Result<u64, Error> {
 /// Returns the refusals. The caller does not repeat refused actions, but plans again from the newer state.
 pub async fn propose_plan(
     raft: &raft::Raft,
-    at_ns: i64,
+    at: UnixTime,
     actions: Vec<Action>,
     deadline: Duration,
 ) -> Result<Vec<Refusal>, Error> {
     let mut refusals = Vec::new();
     for actions in split_by_size(actions, MAX_COMMAND_BYTES) {
-        let command = Command { at_ns, actions, best_effort: true, ..Command::default() };
+        let command = Command { at_ns: at.as_ns(), actions, best_effort: true, ..Command::default() };
         refusals.extend(propose_command(raft, &command, deadline).await?.left_out);
     }
     Ok(refusals)

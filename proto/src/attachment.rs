@@ -1,6 +1,7 @@
 //! Attachments of users' containers to networks of the swarm. A service with one task on the container's node represents each of
 //! them.
 
+use crate::id::NodeId;
 use crate::v1::{Placement, Service, ServiceSpec};
 
 /// Prefix of the constraint with the node of an attachment.
@@ -8,7 +9,7 @@ const ON_NODE: &str = "node.id == ";
 
 impl Placement {
     /// The placement of an attachment on this node.
-    pub fn of_attachment(node_id: &str) -> Self {
+    pub fn of_attachment(node_id: &NodeId) -> Self {
         Self { constraints: vec![format!("{ON_NODE}{node_id}")], ..Self::default() }
     }
 }
@@ -20,10 +21,10 @@ impl ServiceSpec {
     }
 
     /// The id of the node of the attached container.
-    pub fn attached_node(&self) -> Option<&str> {
+    pub fn attached_node(&self) -> Option<&NodeId> {
         self.attached_container()?;
         match self.task().placement().constraints.as_slice() {
-            [constraint] => constraint.strip_prefix(ON_NODE),
+            [constraint] => constraint.strip_prefix(ON_NODE).map(NodeId::new),
             _ => None,
         }
     }
@@ -36,7 +37,7 @@ impl Service {
     }
 
     /// See [`ServiceSpec::attached_node`].
-    pub fn attached_node(&self) -> Option<&str> {
+    pub fn attached_node(&self) -> Option<&NodeId> {
         self.spec().attached_node()
     }
 }

@@ -1,15 +1,23 @@
 //! Getters for fields that hold a message, as other protobuf libraries generate them: an absent message reads as its
 //! default value. So a state that an older version wrote is read like a new one: what that version did not know has its
 //! default. Code that has to know whether a message is present uses the field.
+//!
+//! Ids and times, which are strings and integers in messages, have getters that return their types.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::time::Duration;
 
+use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+use crate::time::{UnixTime, duration};
 use crate::v1::{
-    Annotations, CertificateIssuer, Cluster, ClusterSpec, Config, ConfigSpec, ContainerSpec, Driver, Endpoint,
-    EndpointSpec, Ipam, JobRuns, Meta, Network, NetworkSpec, Node, NodeDescription, NodeSpec, NodeStatus, Placement,
-    Platform, Resources, RestartHistory, RestartPolicy, RootCa, RootRotation, Secret, SecretSpec, Service, ServiceSpec,
-    Task, TaskSpec, TaskStatus, UpdateStatus,
+    Annotations, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec,
+    ContainerSpec, Driver, Endpoint, EndpointSpec, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
+    LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkSpec, Node, NodeAttachment,
+    NodeBeat, NodeChange, NodeDescription, NodeSpec, NodeStatus, Placement, Platform, ProbeNodeRequest,
+    ReportImageRequest, Resources, RestartHistory, RestartPolicy, RootCa, RootRotation, Secret, SecretReference,
+    SecretSpec, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport,
+    UpdateConfig, UpdateStatus, VirtualIp,
 };
 
 macro_rules! getters {
@@ -41,6 +49,91 @@ getters! {
     SecretSpec { annotations: Annotations }
     Config { meta: Meta, spec: ConfigSpec }
     ConfigSpec { annotations: Annotations }
+}
+
+macro_rules! ids {
+    ($($message:ident { $($field:ident: $type:ident),* })*) => {$(
+        impl $message {$(
+            #[doc = concat!("The field `", stringify!($field), "` with its type.")]
+            pub fn $field(&self) -> &$type {
+                $type::new(&self.$field)
+            }
+        )*}
+    )*};
+}
+
+ids! {
+    Node { id: NodeId }
+    NodeAttachment { network_id: NetworkId }
+    NodeChange { id: NodeId }
+    Service { id: ServiceId }
+    VirtualIp { network_id: NetworkId }
+    NetworkAttachmentConfig { target: NetworkId }
+    SecretReference { secret_id: SecretId }
+    ConfigReference { config_id: ConfigId }
+    Task { id: TaskId, service_id: ServiceId }
+    TaskNetwork { network_id: NetworkId }
+    TaskChange { id: TaskId }
+    Network { id: NetworkId }
+    Secret { id: SecretId }
+    Config { id: ConfigId }
+    NodeBeat { node_id: NodeId }
+    TaskStatusReport { task_id: TaskId }
+    LogLine { task_id: TaskId }
+    LogFailure { task_id: TaskId }
+    JoinRaftRequest { node_id: NodeId }
+    LeaveRaftRequest { node_id: NodeId }
+    ProbeNodeRequest { node_id: NodeId }
+    LocateImageRequest { node_id: NodeId }
+    ReportImageRequest { node_id: NodeId }
+    AuthorizeImageRequest { node_id: NodeId }
+}
+
+impl Task {
+    /// The node of the task. `None`: it has none yet.
+    pub fn node_id(&self) -> Option<&NodeId> {
+        (!self.node_id.is_empty()).then(|| NodeId::new(&self.node_id))
+    }
+}
+
+macro_rules! times {
+    ($($message:ident { $($getter:ident: $field:ident),* })*) => {$(
+        impl $message {$(
+            #[doc = concat!("The moment in `", stringify!($field), "`.")]
+            pub fn $getter(&self) -> UnixTime {
+                UnixTime::from_ns(self.$field)
+            }
+        )*}
+    )*};
+}
+
+times! {
+    Meta { created_at: created_ns, updated_at: updated_ns }
+    NodeStatus { since: since_ns }
+    Task { drained_at: drain_ns, not_before: not_before_ns }
+    TaskStatus { at: at_ns }
+    RestartHistory { failed_at: failed_ns }
+    UpdateStatus { started_at: started_ns }
+    JobRuns { next_at: next_ns, decided_at: decided_ns }
+}
+
+impl UpdateConfig {
+    /// The pause between the updates of two slots.
+    pub fn delay(&self) -> Duration {
+        duration(self.delay_ns)
+    }
+
+    /// For how long a failure of an updated task counts as a failure of the update.
+    pub fn monitor(&self) -> Duration {
+        duration(self.monitor_ns)
+    }
+}
+
+impl RestartPolicy {
+    /// The period in which restarts count. Zero: all of them count.
+    pub fn window(&self) -> Duration {
+        duration(self.window_ns())
+    }
 }
 
 macro_rules! named {

@@ -1,7 +1,181 @@
 //! Ids of objects: 25 characters of base 36, as in Docker Swarm. The proposer of a change generates them.
+//!
+//! Messages carry ids as strings. Their getters return a typed [`Id`] without an allocation, so that the id of a task can't be
+//! used in place of the id of a node.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::fmt::{self, Debug, Display, Formatter};
+use std::hash::{Hash, Hasher};
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::sync::Arc;
 
 use rand::Rng;
+use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
+
+use crate::v1::{Config, Network, Node, ObjectKind, ObjectRef, Secret, Service, Task};
+
+/// The id of an object of type `T`. Like `str`, it is used by reference; [`OwnedId`] is the owned form.
+///
+/// The type does not guarantee that the object exists, or that the text has the form of an id.
+///
+/// ```compile_fail
+/// use skep_proto::id::NodeId;
+///
+/// let task = skep_proto::v1::Task::default();
+/// let node: &NodeId = task.id();
+/// ```
+#[derive(RefCastCustom)]
+#[repr(transparent)]
+pub struct Id<T>(PhantomData<fn() -> T>, str);
+
+/// An owned [`Id`]. Clones share their memory. The default value is empty, and sorts before all ids.
+pub struct OwnedId<T>(PhantomData<fn() -> T>, Arc<str>);
+
+/// A type of object that has a table in the replicated state.
+pub trait Stored {
+    /// The type, as messages name it.
+    const KIND: ObjectKind;
+}
+
+macro_rules! aliases {
+    ($($object:ident: $borrowed:ident, $owned:ident;)*) => {$(
+        #[doc = concat!("The id of a [`", stringify!($object), "`].")]
+        pub type $borrowed = Id<$object>;
+        #[doc = concat!("An owned [`", stringify!($borrowed), "`].")]
+        pub type $owned = OwnedId<$object>;
+
+        impl Stored for $object {
+            const KIND: ObjectKind = ObjectKind::$object;
+        }
+    )*};
+}
+
+aliases! {
+    Node: NodeId, OwnedNodeId;
+    Service: ServiceId, OwnedServiceId;
+    Task: TaskId, OwnedTaskId;
+    Network: NetworkId, OwnedNetworkId;
+    Secret: SecretId, OwnedSecretId;
+    Config: ConfigId, OwnedConfigId;
+}
+
+impl<T> Id<T> {
+    /// Treats a text as the id of a `T`.
+    #[ref_cast_custom]
+    pub const fn new(text: &str) -> &Self;
+
+    /// The id as a text.
+    pub const fn as_str(&self) -> &str {
+        &self.1
+    }
+}
+
+impl<T: Stored> Id<T> {
+    /// A reference to a version of the object. 0: any version.
+    pub fn at_version(&self, version: u64) -> ObjectRef {
+        ObjectRef { kind: T::KIND.into(), id: self.to_string(), version }
+    }
+}
+
+/// Implements the traits that depend only on the text. A derived implementation would require the trait of `T`, too.
+macro_rules! by_text {
+    ($($id:ident)*) => {$(
+        impl<T> PartialEq for $id<T> {
+            fn eq(&self, other: &Self) -> bool {
+                self.1 == other.1
+            }
+        }
+
+        impl<T> Eq for $id<T> {}
+
+        impl<T> PartialOrd for $id<T> {
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
+
+        impl<T> Ord for $id<T> {
+            fn cmp(&self, other: &Self) -> Ordering {
+                self.1.cmp(&other.1)
+            }
+        }
+
+        impl<T> Hash for $id<T> {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                self.1.hash(state);
+            }
+        }
+
+        impl<T> Display for $id<T> {
+            fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+                Display::fmt(&self.1, f)
+            }
+        }
+
+        impl<T> Debug for $id<T> {
+            fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+                Debug::fmt(&self.1, f)
+            }
+        }
+    )*};
+}
+
+by_text! { Id OwnedId }
+
+impl<T> ToOwned for Id<T> {
+    type Owned = OwnedId<T>;
+
+    fn to_owned(&self) -> OwnedId<T> {
+        self.as_str().into()
+    }
+}
+
+impl<T> Deref for OwnedId<T> {
+    type Target = Id<T>;
+
+    fn deref(&self) -> &Id<T> {
+        Id::new(&self.1)
+    }
+}
+
+impl<T> Borrow<Id<T>> for OwnedId<T> {
+    fn borrow(&self) -> &Id<T> {
+        self
+    }
+}
+
+impl<T> Clone for OwnedId<T> {
+    fn clone(&self) -> Self {
+        Self(PhantomData, Arc::clone(&self.1))
+    }
+}
+
+impl<T> Default for OwnedId<T> {
+    fn default() -> Self {
+        Self(PhantomData, Arc::default())
+    }
+}
+
+impl<T> PartialEq<&Id<T>> for OwnedId<T> {
+    fn eq(&self, other: &&Id<T>) -> bool {
+        **self == **other
+    }
+}
+
+impl<T> From<&str> for OwnedId<T> {
+    fn from(text: &str) -> Self {
+        Self(PhantomData, text.into())
+    }
+}
+
+impl<T> From<String> for OwnedId<T> {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
+}
 
 /// Length of an id in characters: 36^25 is just above 2^128.
 pub const LENGTH: usize = 25;
@@ -28,7 +202,7 @@ pub fn is_id(text: &str) -> bool {
 /// Id of a task's container: 64 hexadecimal digits, the same on every attempt. Managers compute it too, so a node can't
 /// choose it.
 pub fn task_container_id(task_id: &str) -> String {
-    format!("{:x}", Sha256::digest(format!("skep container {task_id}")))
+    hex::encode(Sha256::digest(format!("skep container {task_id}")))
 }
 
 /// Whether a text has the form of the id of a container, or of a process in a container.
@@ -39,6 +213,13 @@ pub fn is_container_id(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_map_with_owned_ids_is_searched_with_borrowed_ones() {
+        let owned = ["b", "a"].map(OwnedNodeId::from);
+        assert!(std::collections::HashSet::from(owned.clone()).contains(NodeId::new("a")));
+        assert!(std::collections::BTreeSet::from(owned).contains(NodeId::new("a")));
+    }
 
     #[test]
     fn new_ids_have_the_form_and_differ() {

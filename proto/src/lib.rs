@@ -17,9 +17,9 @@ pub mod task_state;
 pub mod time;
 pub mod volume;
 
-pub use certificate::DEFAULT_CERTIFICATE_LIFE_NS;
+pub use certificate::DEFAULT_CERTIFICATE_LIFETIME;
 pub use placeholder::placeholder;
-pub use port::{set_host_ips, set_sources};
+pub use port::{PublishedPort, set_host_ips, set_sources};
 
 /// gRPC metadata key of a temporary error: the object is in use by objects that are being removed.
 pub const DRAINING: &str = "skep-draining";

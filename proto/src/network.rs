@@ -51,14 +51,19 @@ pub const MTU: &str = "com.docker.network.driver.mtu";
 /// The valid MTUs: IPv6 needs 1280 bytes, and IPv4 works with less.
 const MTUS: std::ops::RangeInclusive<u32> = 576..=65_535;
 
+/// The value of the option [`MTU`] is not valid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid MTU {0:?}: use {min} to {max}", min = MTUS.start(), max = MTUS.end())]
+pub struct InvalidMtu(String);
+
 /// The largest packet of a network in bytes, as its options limit it.
 ///
 /// # Errors
 /// The value is not a valid MTU.
-pub fn mtu(options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
+pub fn mtu(options: &BTreeMap<String, String>) -> Result<Option<u32>, InvalidMtu> {
     let Some(text) = options.get(MTU) else { return Ok(None) };
     let mtu = text.parse().ok().filter(|mtu| MTUS.contains(mtu));
-    mtu.map(Some).ok_or_else(|| format!("invalid MTU {text:?}: use {} to {}", MTUS.start(), MTUS.end()))
+    mtu.map(Some).ok_or_else(|| InvalidMtu(text.clone()))
 }
 
 /// Whether a network is encrypted: the option is present and not false.

@@ -17,7 +17,21 @@ impl Protocol {
     }
 }
 
+/// A port of a node. Two services, or two tasks on one node, can't publish the same one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PublishedPort {
+    /// The number of the port.
+    pub number: u32,
+    /// Its protocol.
+    pub protocol: Protocol,
+}
+
 impl PortConfig {
+    /// The published port. `None`: it is not allocated yet.
+    pub fn published(&self) -> Option<PublishedPort> {
+        (self.published_port != 0).then(|| PublishedPort { number: self.published_port, protocol: self.protocol() })
+    }
+
     /// Whether the port is published on some addresses of the nodes only.
     pub fn is_bound(&self) -> bool {
         !self.host_ips.is_empty()

@@ -35,6 +35,11 @@ impl Task {
         self.status().state()
     }
 
+    /// Whether the task counts as running in the progress and in the list of services: its process runs, and is ready.
+    pub fn counts_as_running(&self) -> bool {
+        self.observed() == TaskState::Running && !self.status().unready
+    }
+
     /// Whether the task is assigned to a node and may still run there.
     pub fn occupies_node(&self) -> bool {
         !self.node_id.is_empty() && self.observed() >= TaskState::Assigned && !self.observed().is_terminal()
@@ -54,6 +59,6 @@ impl Task {
 
     /// Whether the task may receive new connections.
     pub fn is_ready(&self) -> bool {
-        self.in_service() && self.observed() == TaskState::Running && !self.status().unready
+        self.in_service() && self.counts_as_running()
     }
 }

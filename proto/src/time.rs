@@ -1,6 +1,69 @@
 //! Unix times in nanoseconds, as the messages carry them. This module does not read the clock.
 
+use std::ops::{Add, Sub};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// A moment, with the range of the fields of messages. Arithmetic saturates, because those fields may have any value.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use skep_proto::time::UnixTime;
+///
+/// let later = UnixTime::EPOCH + Duration::from_secs(1);
+/// assert_eq!(later.since(UnixTime::EPOCH), Duration::from_secs(1));
+/// assert_eq!(UnixTime::EPOCH.since(later), Duration::ZERO);
+/// assert_eq!((later + Duration::MAX).as_ns(), i64::MAX);
+/// ```
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct UnixTime(i64);
+
+impl UnixTime {
+    /// The start of 1970: the value of a field that is not set.
+    pub const EPOCH: Self = Self(0);
+
+    /// The moment in a field of a message.
+    pub const fn from_ns(ns: i64) -> Self {
+        Self(ns)
+    }
+
+    /// The value for a field of a message.
+    pub const fn as_ns(self) -> i64 {
+        self.0
+    }
+
+    /// The time since another moment. `None`: that one is later.
+    pub fn checked_since(self, earlier: Self) -> Option<Duration> {
+        (self >= earlier).then(|| self.since(earlier))
+    }
+
+    /// The time since another moment; zero if that one is later.
+    pub fn since(self, earlier: Self) -> Duration {
+        duration(self.0.saturating_sub(earlier.0))
+    }
+}
+
+impl From<SystemTime> for UnixTime {
+    fn from(at: SystemTime) -> Self {
+        Self(unix_ns(at))
+    }
+}
+
+impl Add<Duration> for UnixTime {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0.saturating_add(duration_ns(duration)))
+    }
+}
+
+impl Sub<Duration> for UnixTime {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(duration_ns(duration)))
+    }
+}
 
 /// The given moment as Unix nanoseconds; moments before 1970 or after 2262 are clamped.
 pub fn unix_ns(at: SystemTime) -> i64 {

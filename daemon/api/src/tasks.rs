@@ -35,7 +35,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     let request = v1::ListTasksRequest { service_id: single(&services), node_id: single(&nodes), attachments: false };
     let views = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
     let networks = networks::by_id(&swarm).await?;
-    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id.as_str());
+    let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
     let current = |services: &BTreeMap<String, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
         services.get(&task.service_id).is_some_and(|service| update::is_current(service, task, spec, ingress))
     };

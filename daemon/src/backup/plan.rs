@@ -11,6 +11,7 @@ use skep_api::facilities::NodeChoices;
 use skep_common::Hinted;
 use skep_manager::backup::Backup;
 use skep_plan::validate;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role};
 use skep_state::{FindError, State};
 
@@ -104,7 +105,7 @@ pub(crate) fn plan(
         backup.move_volumes(&node.id, &own.node_id).map_err(invalid)?;
     }
     for node in state.nodes().filter(|node| !is_kept(node)) {
-        backup.remove_node(&node.id).map_err(invalid)?;
+        backup.remove_node(node.id()).map_err(invalid)?;
     }
     debug_assert_eq!(backup.state.node_count(), kept.len() + 1, "the kept nodes and the new manager remain");
     Ok(RestorePlan { backup, warnings: warnings(&state, own, &predecessors, &kept, survey) })
@@ -148,7 +149,7 @@ fn require_choices(state: &State, kept: &[&Arc<Node>], chosen: &Chosen, survey: 
     let (removed, witnesses): (Vec<String>, BTreeSet<String>) = undecided
         .filter_map(|node| {
             let (witness, _) = survey.iter().find(|(_, removed)| removed.contains(&node.id))?;
-            Some((name(state, node), name(state, state.node(witness)?.as_ref())))
+            Some((name(state, node), name(state, state.node(NodeId::new(witness))?.as_ref())))
         })
         .unzip();
     if removed.is_empty() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_api::ApiError;
 use skep_api::facilities::{EngineNode, NodeConnection, TaskContainer};
 use skep_common::{Hinted, text};
-use skep_proto::id::task_container_id;
+use skep_proto::id::{ServiceId, task_container_id};
 use skep_proto::v1::{self, Task, TaskState};
 use skep_state::FindError;
 use skep_worker::images::PORT;
@@ -80,7 +80,7 @@ pub(crate) fn running_tasks(node: &Node, service: &str) -> Option<Vec<String>> {
     let id = &state.services().find(|known| known.name() == service)?.id;
     let is_running =
         |task: &Task| task.desired_state() <= TaskState::Running && task.status().state() == TaskState::Running;
-    let running = state.tasks_of_service(id).filter(|task| is_running(task));
+    let running = state.tasks_of_service(ServiceId::new(id)).filter(|task| is_running(task));
     // During an update that starts the new task first, a slot has two tasks and still one name.
     let slots: BTreeSet<(u64, &str)> = running.filter_map(|task| Some((task.slot, slot_name(task)?))).collect();
     Some(slots.into_iter().map(|(_, name)| name.to_owned()).collect())

@@ -24,7 +24,9 @@ impl TaskLogs for LogsFacility {
         Box::pin(async move {
             let manager = self.0.manager().ok_or_else(|| ApiError::unavailable("this node is not a swarm manager"))?;
             let failure = |status: tonic::Status| ApiError::unavailable(status.message().to_owned());
-            let batches = manager.task_logs(LogTasks { task_ids, service_id }, options).map_err(failure)?;
+            let task_ids = task_ids.into_iter().map(Into::into).collect();
+            let tasks = LogTasks { task_ids, service_id: service_id.map(Into::into) };
+            let batches = manager.task_logs(tasks, options).map_err(failure)?;
             Ok(Box::pin(batches.map(move |batch| batch.map_err(failure))) as _)
         })
     }

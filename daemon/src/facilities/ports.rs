@@ -2,6 +2,7 @@
 
 use skep_api::facilities::PortSurvey;
 use skep_plan::untrusted;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{ImageHolder, NodeState, PortConfig};
 
 use crate::node::Node;
@@ -15,7 +16,9 @@ pub(crate) async fn survey(node: &Node, ports: Vec<PortConfig>) -> Option<PortSu
     let others = others
         .map(|other| ImageHolder { node_id: other.id.clone(), address: other.description().data_path_address.clone() });
     let answers = worker.port_owners_on(others.collect(), &ports, untrusted::port_facts).await;
-    let name = |id: &str| state.node(id).map_or_else(|| id.to_owned(), |node| node.description().hostname.clone());
+    let name = |id: &str| {
+        state.node(NodeId::new(id)).map_or_else(|| id.to_owned(), |node| node.description().hostname.clone())
+    };
     let places = answers.iter().map(|(id, facts)| (format!("node {}", name(id)), facts));
     let owner = std::iter::once(("this node".to_owned(), &here)).chain(places).find_map(|(place, facts)| {
         facts.owner.as_ref().map(|found| (found.port, format!("{} on {place}", found.owner)))

@@ -9,6 +9,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use skep_common::error_chain;
 use skep_manager::clocks::NodeClock;
+use skep_proto::id::NodeId;
 use skep_proto::v1::GetRootCaRequest;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
 use tokio::net::TcpStream;
@@ -165,13 +166,13 @@ impl skep_manager::raft::Dialer for Dialer {
         self.holder.current().authorities().to_vec()
     }
 
-    fn node_channel(&self, address: &str, node_id: &str) -> io::Result<Channel> {
-        Dialer::node_channel(self, address, node_id, Duration::from_secs(1))
+    fn node_channel(&self, address: &str, node_id: &NodeId) -> io::Result<Channel> {
+        Dialer::node_channel(self, address, node_id.as_str(), Duration::from_secs(1))
     }
 
-    fn read_clock(&self, address: &str, node_id: &str) -> BoxFuture<'static, Option<NodeClock>> {
+    fn read_clock(&self, address: &str, node_id: &NodeId) -> BoxFuture<'static, Option<NodeClock>> {
         let (dialer, address, node_id) = (self.clone(), address.to_owned(), node_id.to_owned());
-        Box::pin(async move { Dialer::read_clock(&dialer, &address, Some(&node_id)).await })
+        Box::pin(async move { Dialer::read_clock(&dialer, &address, Some(node_id.as_str())).await })
     }
 }
 

@@ -46,7 +46,7 @@ impl Identity {
     pub(crate) fn stored_node_id(dir: &Path) -> Option<String> {
         let chain = read(&dir.join(NODE_CERTIFICATE), &Seal::default()).ok()?;
         let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
-        Some(skep_manager::ca::certificate::read(&leaf).ok()?.subject.node_id)
+        Some(skep_manager::ca::certificate::read(&leaf).ok()?.subject.node_id.to_string())
     }
 
     /// Writes the identity to `dir` and replaces the previous one.

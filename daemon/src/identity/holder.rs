@@ -76,7 +76,11 @@ impl Holder {
         let (new, old) = (&identity.subject, &current.subject);
         if new.node_id != old.node_id || new.cluster_id != old.cluster_id {
             let (new_node_id, new_cluster_id) = (new.node_id.clone(), new.cluster_id.clone());
-            return Err(Error::OtherNode { node_id: old.node_id.clone(), new_node_id, new_cluster_id });
+            return Err(Error::OtherNode {
+                node_id: old.node_id.to_string(),
+                new_node_id: new_node_id.to_string(),
+                new_cluster_id,
+            });
         }
         identity.save_sealed(&self.0.dir, &self.0.seal)?;
         self.0.current.send_replace(Arc::new(identity));

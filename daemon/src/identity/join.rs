@@ -210,7 +210,10 @@ fn check_answer(
     let invalid = |reason: String| JoinError::Answer { address: address.to_owned(), reason };
     let identity = Identity::new(root_pem, &answer.chain_pem, key_pem, clock).map_err(|e| invalid(e.to_string()))?;
     let subject = &identity.subject;
-    if subject.node_id != answer.node_id || subject.cluster_id != answer.cluster_id || subject.role != answer.role() {
+    if subject.node_id.as_str() != answer.node_id
+        || subject.cluster_id != answer.cluster_id
+        || subject.role != answer.role()
+    {
         return Err(invalid("the subject of the certificate does not match the answer".into()));
     }
     identity.check(clock.now()).map_err(|e| invalid(e.to_string()))?;

@@ -164,7 +164,11 @@ impl Identity {
     pub fn check(&self, now: SystemTime) -> Result<(), Error> {
         if now < self.not_before {
             let node_id = self.subject.node_id.clone();
-            return Err(Error::NotYetValid { node_id, from: clock::text(self.not_before), now: clock::text(now) });
+            return Err(Error::NotYetValid {
+                node_id: node_id.to_string(),
+                from: clock::text(self.not_before),
+                now: clock::text(now),
+            });
         }
         self.check_expiry(now)
     }
@@ -176,7 +180,11 @@ impl Identity {
     pub fn check_expiry(&self, now: SystemTime) -> Result<(), Error> {
         if now > self.not_after {
             let node_id = self.subject.node_id.clone();
-            return Err(Error::Expired { node_id, until: clock::text(self.not_after), now: clock::text(now) });
+            return Err(Error::Expired {
+                node_id: node_id.to_string(),
+                until: clock::text(self.not_after),
+                now: clock::text(now),
+            });
         }
         Ok(())
     }

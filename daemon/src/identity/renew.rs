@@ -94,7 +94,7 @@ async fn run(
             Ok(identity) => {
                 let role = certificate::role_name(identity.subject.role);
                 let until = super::clock::text(identity.not_after);
-                tracing::info!(node.id = identity.subject.node_id, role, until, "certificate renewed");
+                tracing::info!(node.id = %identity.subject.node_id, role, until, "certificate renewed");
                 (failures, urgent) = (0, false);
                 min_pause = pause_after_renewal(identity.not_after, holder.clock().now().max(identity.not_before));
                 fraction = rand::rng().random_range(0.5..0.8);

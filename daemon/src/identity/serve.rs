@@ -138,7 +138,7 @@ fn connection(
         .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
     let revoked = match &certificate {
         Some(certificate) if certificate.subject.role == Role::Manager => rights_lost(holder, certificate, chain),
-        Some(certificate) => match workers.count(&certificate.subject.node_id) {
+        Some(certificate) => match workers.count(certificate.subject.node_id.as_str()) {
             Some(counted) => rights_lost(holder, certificate, chain).inspect(move |_| drop(counted)).boxed(),
             None => std::future::ready("the other node has too many connections").boxed(),
         },

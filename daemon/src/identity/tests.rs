@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt as _};
 use skep_manager::ca::{self, NewNode, NodeRegistry};
 use skep_manager::peer::{Address, Peer, require_manager, require_node};
 use skep_net_testkit::until as wait_until;
+use skep_proto::id::NodeId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::dispatcher_server::{Dispatcher, DispatcherServer};
 use skep_proto::v1::{
@@ -87,7 +88,7 @@ impl State {
     /// A new identity of this cluster, issued at the time of `clock`.
     fn identity(&self, role: Role, lifetime: Duration, clock: &Clock) -> Identity {
         let cluster_id = self.cluster.lock().unwrap().id.clone();
-        let subject = Peer { node_id: skep_proto::id::new(), role, cluster_id };
+        let subject = Peer { node_id: skep_proto::id::new().into(), role, cluster_id };
         Identity::issue(&self.issuer(), &subject, lifetime, clock).unwrap()
     }
 }
@@ -105,8 +106,8 @@ impl NodeRegistry for State {
         self.requests.fetch_add(1, Ordering::SeqCst);
         Some(Arc::new(self.cluster.lock().unwrap().clone()))
     }
-    async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status> {
-        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id == id).cloned().map(Arc::new))
+    async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status> {
+        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id() == id).cloned().map(Arc::new))
     }
     async fn register(&self, node: NewNode) -> Result<(), Status> {
         if !*self.quorum.lock().unwrap() {
@@ -114,12 +115,13 @@ impl NodeRegistry for State {
         }
         assert!(node.address.is_some_and(|a| a.ip().is_loopback()));
         let spec = NodeSpec { role: node.role.into(), availability: node.availability.into(), ..NodeSpec::default() };
-        let node = Node { id: node.id, spec: Some(spec), certificate_role: node.role.into(), ..Node::default() };
+        let node =
+            Node { id: node.id.to_string(), spec: Some(spec), certificate_role: node.role.into(), ..Node::default() };
         self.nodes.lock().unwrap().push(node);
         Ok(())
     }
-    async fn set_certificate_role(&self, node_id: &str, role: Role) -> Result<(), Status> {
-        self.nodes.lock().unwrap().iter_mut().find(|n| n.id == node_id).unwrap().certificate_role = role.into();
+    async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
+        self.nodes.lock().unwrap().iter_mut().find(|n| n.id() == node_id).unwrap().certificate_role = role.into();
         Ok(())
     }
 }
@@ -146,7 +148,7 @@ impl Dispatcher for TestDispatcher {
         }
         let peer = require_node(&request)?;
         assert!(request.extensions().get::<Address>().is_some());
-        assert_eq!(peer.node_id, request.get_ref().session_id);
+        assert_eq!(peer.node_id.as_str(), request.get_ref().session_id);
         Ok(Response::new(ReportResponse {}))
     }
     async fn locate_image(&self, _: Request<LocateImageRequest>) -> Result<Response<LocateImageResponse>, Status> {
@@ -188,7 +190,7 @@ fn report(session_id: &str) -> ReportRequest {
 }
 
 fn report_of(node: &Holder) -> ReportRequest {
-    report(&node.current().subject.node_id)
+    report(node.current().subject.node_id.as_str())
 }
 
 struct Manager {
@@ -226,7 +228,7 @@ impl Manager {
     }
 
     fn node(&self, identity: Identity, clock: Clock) -> Holder {
-        Holder::new(self.dir.path().join(&identity.subject.node_id), identity, clock)
+        Holder::new(self.dir.path().join(identity.subject.node_id.as_str()), identity, clock)
     }
 
     fn client(&self, holder: &Holder) -> DispatcherClient<tonic::transport::Channel> {

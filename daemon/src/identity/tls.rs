@@ -280,8 +280,8 @@ impl ServerCertVerifier for NodeVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.verifier.verify_client_cert(leaf, chain, now)?;
         let read = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?;
-        let expected = self.node_id.as_ref().unwrap_or(&read.subject.node_id);
-        if read.subject.node_id == *expected && read.subject.cluster_id == self.cluster_id {
+        let expected = self.node_id.as_deref().unwrap_or(read.subject.node_id.as_str());
+        if read.subject.node_id.as_str() == expected && read.subject.cluster_id == self.cluster_id {
             return Ok(ServerCertVerified::assertion());
         }
         Err(rustls::Error::General(format!("node {} answers instead of node {expected}", read.subject.node_id)))

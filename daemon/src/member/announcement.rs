@@ -8,6 +8,7 @@ use skep_api::ApiError;
 use skep_common::Hinted;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
+use skep_proto::id::NodeId;
 use skep_proto::v1::manager_address_server::ManagerAddress;
 use skep_proto::v1::{AnnounceLeaderRequest, AnnounceLeaderResponse, CurrentManagerRequest, CurrentManagerResponse};
 use skep_worker::Worker;
@@ -52,7 +53,7 @@ impl ManagerAddress for AnnouncementServer {
         if !ca::has_state(self.holder.current().authorities(), &peer.node_id, leader.raft_id, &leader.proof) {
             return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
         }
-        self.announced.caller.send_replace(peer.node_id);
+        self.announced.caller.send_replace(peer.node_id.to_string());
         self.announced.leader.send_replace(leader);
         let manager_address = self.worker.connected().borrow().clone().unwrap_or_default();
         let manages_other_swarm = self.announced.manages_other_swarm.load(Ordering::Relaxed);
@@ -94,7 +95,7 @@ impl Member {
             let leader = announced.borrow_and_update().clone();
             if let Some(manager) = self.manager() {
                 let caller = self.announced.caller.borrow().clone();
-                manager.answer_predecessor(&caller, &leader).await;
+                manager.answer_predecessor(NodeId::new(&caller), &leader).await;
             }
             let mut connected = self.worker.connected();
             let replaced = self.manager().filter(|manager| manager.yield_to(&leader));

@@ -54,5 +54,5 @@ pub(super) fn own_authority(manager: &Manager, holder: &Holder) -> Option<identi
     let is_current = identity.root_pem() == root.certificate_pem || identity.root_pem() == root.former_pem;
     let is_expired = identity.check_expiry(holder.clock().now()).is_err();
     let issuer = ca::Issuer::of(&cluster).ok().filter(|_| is_sole || is_expired && is_current)?;
-    Some((issuer, ca::certificate_lifetime(&cluster)))
+    Some((issuer, cluster.certificate_lifetime()))
 }

@@ -20,6 +20,7 @@ use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_manager::backup::Backup;
 use skep_net_plan::Underlay;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{Action, Role};
 use skep_registry::Registries;
 use skep_worker::Worker;
@@ -82,7 +83,7 @@ impl Dependencies {
     ) -> Result<skep_worker::Config> {
         let (config, address, identity) = (&self.config, membership.addresses.data_path, identity.current());
         Ok(skep_worker::Config {
-            node_id: identity.subject.node_id.clone(),
+            node_id: identity.subject.node_id.to_string(),
             run_dir: config.run_dir.clone(),
             underlay: Underlay { address, port: VXLAN_PORT, mtu: 0 },
             gateway: config.gateway_subnet.parse().context("gateway-subnet")?,
@@ -430,7 +431,7 @@ impl Member {
     }
 
     pub(crate) fn node_id(&self) -> String {
-        self.identity.current().subject.node_id.clone()
+        self.identity.current().subject.node_id.to_string()
     }
 
     pub(crate) fn membership(&self) -> SwarmRecord {
@@ -457,7 +458,7 @@ impl Member {
         // The worker learns of an accepted demotion later than the caller. Without a quorum, no demotion is accepted.
         let _ = manager.raft().read_barrier(DEMOTION_TIMEOUT).await;
         let accepted = || {
-            let node = manager.store().view().state.node(&self.node_id());
+            let node = manager.store().view().state.node(NodeId::new(&self.node_id()));
             node.is_some_and(|node| node.spec.as_ref().is_some_and(|spec| spec.role() == Role::Worker))
         };
         let wanted = || self.worker.wanted_role() == Some(Role::Worker) || accepted();

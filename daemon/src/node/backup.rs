@@ -11,7 +11,7 @@ use skep_api::ApiError;
 use skep_api::facilities::{Restore, Restored};
 use skep_common::Hinted;
 use skep_manager::backup::{Backup, FORMAT, Header};
-use skep_manager::ca::{self, Issuer};
+use skep_manager::ca::Issuer;
 use skep_manager::peer::Peer;
 use skep_plan::untrusted::{self, WorkerFacts};
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
@@ -132,8 +132,10 @@ async fn ask_nodes(dialer: &Dialer, state: &State, chosen: &Chosen) -> Result<Su
         let answers: Vec<_> = asked.buffer_unordered(MAX_ASKED).filter_map(std::future::ready).collect().await;
         let connected = answers.iter().find_map(|answer| Some((Arc::clone(&answer.node), answer.facts.manager?)));
         let Some((node, manager)) = connected else {
-            let survey: Survey =
-                answers.into_iter().map(|answer| (answer.node.id.clone(), answer.facts.removed)).collect();
+            let survey: Survey = answers
+                .into_iter()
+                .map(|answer| (answer.node.id.clone(), answer.facts.removed.iter().map(ToString::to_string).collect()))
+                .collect();
             let is_open = |node: &Arc<v1::Node>| !survey.contains_key(&node.id) && !chosen.admitted.contains(&node.id);
             require_no_daemon(nodes.into_iter().filter(is_open).collect()).await?;
             return Ok(survey);
@@ -197,6 +199,6 @@ async fn is_manager(dialer: &Dialer, address: &str) -> bool {
 fn issue(state: &State, node_id: &str) -> Result<Identity, ApiError> {
     let cluster = state.cluster().ok_or_else(|| plan::invalid("it contains no swarm"))?;
     let issuer = Issuer::of(&cluster).map_err(plan::invalid)?;
-    let subject = Peer { node_id: node_id.to_owned(), role: Role::Manager, cluster_id: cluster.id.clone() };
-    Identity::issue(&issuer, &subject, ca::certificate_lifetime(&cluster), &Clock::default()).map_err(internal)
+    let subject = Peer { node_id: node_id.into(), role: Role::Manager, cluster_id: cluster.id.clone() };
+    Identity::issue(&issuer, &subject, cluster.certificate_lifetime(), &Clock::default()).map_err(internal)
 }

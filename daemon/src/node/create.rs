@@ -92,8 +92,11 @@ impl Node {
         addresses: Addresses,
         listener: TcpListener,
     ) -> Result<(), ApiError> {
-        let subject =
-            Peer { node_id: cluster.node_id.clone(), role: Role::Manager, cluster_id: cluster.cluster_id.clone() };
+        let subject = Peer {
+            node_id: cluster.node_id.as_str().into(),
+            role: Role::Manager,
+            cluster_id: cluster.cluster_id.clone(),
+        };
         let lifetime = match cluster.spec.certificate_expiry_ns {
             0 => ca::DEFAULT_LIFETIME,
             ns => skep_proto::time::duration(ns),

@@ -28,7 +28,7 @@ pub(super) fn pending_swarm(data_dir: &Path) -> SwarmFacts {
         node_id: Identity::load(&data_dir.join("identity"), &Clock::default())
             .ok()
             .flatten()
-            .map(|identity| identity.subject.node_id)
+            .map(|identity| identity.subject.node_id.to_string())
             .unwrap_or_default(),
         node_address: membership.addresses.advertise.ip().to_string(),
         managers: membership.managers.into_iter().map(|address| (String::new(), address)).collect(),

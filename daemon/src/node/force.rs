@@ -58,7 +58,7 @@ impl Node {
             );
             *self.swarm_error.write() = Some(message);
         }
-        started.map(|()| node_id).map_err(internal)
+        started.map(|()| node_id.to_string()).map_err(internal)
     }
 
     /// This node's swarm record and identity. Fails unless the node is a manager that the swarm has not removed.
@@ -78,7 +78,7 @@ impl Node {
             }
         };
         if let Some(removal) =
-            self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id)
+            self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id.as_str())
         {
             return Err(ApiError::unavailable(removal.to_string()));
         }

@@ -11,6 +11,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use skep_api::facilities::NodeConnection;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
+use skep_proto::id::NodeId;
 use skep_proto::v1::ApiData;
 use skep_proto::v1::node_api_client::NodeApiClient;
 use skep_proto::v1::node_api_server::NodeApi;
@@ -78,7 +79,7 @@ impl EngineService {
         request.metadata().get_all_bin(PROOF_KEY).iter().take(MAX_PROOFS).any(|value| {
             let value = value.to_bytes().unwrap_or_default();
             value.split_first_chunk().is_some_and(|(raft_id, proof)| {
-                ca::has_state(identity.authorities(), node_id, u64::from_be_bytes(*raft_id), proof)
+                ca::has_state(identity.authorities(), NodeId::new(node_id), u64::from_be_bytes(*raft_id), proof)
             })
         })
     }
@@ -93,10 +94,10 @@ impl NodeApi for EngineService {
         request: Request<Streaming<ApiData>>,
     ) -> Result<Response<Self::OpenConnectionStream>, Status> {
         let caller = require_manager(&request)?.node_id;
-        let demoted = self.managers.demoted(caller.clone());
-        if !self.is_proven(&caller, &request) {
+        let demoted = self.managers.demoted(caller.to_string());
+        if !self.is_proven(caller.as_str(), &request) {
             // Managers of earlier versions send no proof.
-            self.worker.confirm_manager(&caller).await?;
+            self.worker.confirm_manager(caller.as_str()).await?;
         }
         self.engine.open(request.into_inner(), demoted)
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use skep_image::{Digest, Store};
 use skep_manager::peer::require_node;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::images_server::{Images, ImagesServer};
 use skep_proto::v1::introductions_server::IntroductionsServer;
 use skep_proto::v1::manager_address_server::ManagerAddressServer;
@@ -75,7 +76,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let ports = PortsServer::new(PortServer(worker.clone(), managers.clone()));
     let introductions = IntroductionsServer::new(IntroductionServer(worker.clone()));
     let check_worker = worker.clone();
-    let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(&peer.node_id) {
+    let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(peer.node_id.as_str()) {
         true => Err(skep_manager::peer::removed(peer)),
         false => Ok(()),
     });
@@ -100,7 +101,7 @@ struct ImageServer {
     worker: Worker,
     managers: ManagerCheck,
     /// When a manager confirmed that a node may get an image. The key is the node id and the image digest.
-    authorized: Mutex<HashMap<(String, String), Instant>>,
+    authorized: Mutex<HashMap<(OwnedNodeId, String), Instant>>,
     /// By node id. Each transfer to the node has a clone.
     transfers: parking_lot::Mutex<HashMap<String, Arc<()>>>,
 }
@@ -125,7 +126,7 @@ impl ImageServer {
         if known(&self.authorized.lock()) {
             return Ok(());
         }
-        self.worker.authorize_image(&key.0, digest).await?;
+        self.worker.authorize_image(key.0.as_str(), digest).await?;
         let mut authorized = self.authorized.lock();
         authorized.retain(|_, since| since.elapsed() < AUTHORIZATION_TTL);
         if authorized.len() < MAX_AUTHORIZATIONS {
@@ -172,7 +173,7 @@ impl Images for ImageServer {
         let GetBlobRequest { image_digest, digest, offset } = request.get_ref().clone();
         self.authorize(&request, &image_digest).await?;
         let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
-        let transfer = self.begin_transfer(require_node(&request)?.node_id)?;
+        let transfer = self.begin_transfer(require_node(&request)?.node_id.to_string())?;
         let reader = self
             .blocking(move |store| {
                 let layers = store.documents(&image)?.layers(&skep_image::Limits::default())?;

@@ -43,14 +43,14 @@ impl ManagerCheck {
                 confirmed.list.mark_unchanged();
                 confirmed.ids.clear();
             }
-            if confirmed.ids.contains(&caller) {
+            if confirmed.ids.contains(caller.as_str()) {
                 return Ok(());
             }
             confirmed.list.clone()
         };
-        match self.worker.confirm_manager(&caller).await {
+        match self.worker.confirm_manager(caller.as_str()).await {
             Err(status) if status.code() == Code::PermissionDenied => return Err(status),
-            Ok(()) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller)),
+            Ok(()) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller.to_string())),
             _ => {}
         }
         Ok(())

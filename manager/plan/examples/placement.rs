@@ -1,9 +1,10 @@
 //! How long one round of planning takes for a big cluster: `cargo run --profile dist -p skep-plan --example placement`.
 #![expect(clippy::print_stdout, reason = "an example shows its figures")]
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use skep_plan::{Inputs, plan};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     Action, Annotations, Command, ContainerSpec, Node, NodeDescription, NodeState, NodeStatus, Object, Replicated,
     Resources, Service, ServiceSpec, TaskSpec, action, object, service_spec,
@@ -55,17 +56,17 @@ fn main() {
         let mut next = 0_u64;
         let mut ids = || {
             next += 1;
-            format!("task{next:09}")
+            format!("task{next:09}").into()
         };
         let start = Instant::now();
-        let first = plan(&state, 1_000_000_000, &Inputs::default(), &mut ids);
+        let first = plan(&state, UnixTime::EPOCH + Duration::from_secs(1), &Inputs::default(), &mut ids);
         let planned = start.elapsed();
         let tasks = first.actions.len();
         let start = Instant::now();
         state.apply(2, &Command { at_ns: 2, actions: first.actions, best_effort: true, ..Command::default() });
         let applied = start.elapsed();
         let start = Instant::now();
-        let second = plan(&state, 2_000_000_000, &Inputs::default(), &mut ids);
+        let second = plan(&state, UnixTime::EPOCH + Duration::from_secs(2), &Inputs::default(), &mut ids);
         println!(
             "{nodes} nodes, {services} services of {replicas}: {tasks} actions planned in {planned:.1?}, applied in {applied:.1?}; \
              nothing to do ({} actions) found out in {:.1?}",

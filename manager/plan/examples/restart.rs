@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
-use skep_plan::{Heartbeat, Inputs, Planner};
+use skep_plan::{Heartbeat, Inputs, LeaderTime, Planner};
 use skep_proto::id;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use skep_state::State;
 
@@ -116,14 +117,15 @@ impl Cluster {
 
     /// One round of the leader. Each node has sent a heartbeat and applied the latest state.
     fn plan(&mut self) -> bool {
-        let heartbeat = Heartbeat { at_ns: self.now, acknowledged: self.index, left: false };
-        let heartbeats = self.state.nodes().map(|node| (node.id.clone(), heartbeat)).collect();
-        self.inputs = Inputs { heartbeats, clock_ns: self.now, ..Inputs::default() };
+        let now = LeaderTime(skep_proto::time::duration(self.now));
+        let heartbeat = Heartbeat { at: now, acknowledged: self.index, left: false };
+        let heartbeats = self.state.nodes().map(|node| (node.id().to_owned(), heartbeat)).collect();
+        self.inputs = Inputs { heartbeats, now, ..Inputs::default() };
         let begun = Instant::now();
-        let plan = self.planner.plan(&self.state, self.now, &self.inputs, &mut id::new);
+        let plan = self.planner.plan(&self.state, UnixTime::from_ns(self.now), &self.inputs, &mut || id::new().into());
         let took = begun.elapsed();
         let begun = Instant::now();
-        let fresh = skep_plan::plan(&self.state, self.now, &self.inputs, &mut id::new);
+        let fresh = skep_plan::plan(&self.state, UnixTime::from_ns(self.now), &self.inputs, &mut || id::new().into());
         self.planned.push((took, begun.elapsed()));
         assert_eq!(fresh.actions.len(), plan.actions.len());
         let decided = !plan.actions.is_empty();
@@ -188,7 +190,7 @@ fn measure(nodes: usize, endpoints: u64, published: bool, restarts: usize) {
     let mut cluster = Cluster::new(nodes, endpoints, published);
     let mut last = cluster.state.clone();
     let session = |node: &std::sync::Arc<Node>| {
-        let mut part = NodeAssignments::new(&node.id);
+        let mut part = NodeAssignments::new(node.id());
         part.complete(&last, |_| Vec::new());
         (node.id.clone(), Session { part, bytes: 0 })
     };

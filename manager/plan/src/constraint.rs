@@ -162,8 +162,14 @@ impl NodeProperty {
 pub(crate) struct Class {
     /// `None`: a constraint is not valid, so no node matches. Validation refuses such constraints.
     constraints: Option<Vec<Constraint>>,
-    /// (architecture, operating system) in lower case. An empty string matches all.
-    platforms: Vec<(String, String)>,
+    platforms: Vec<NormalPlatform>,
+}
+
+/// A platform with one spelling for each name. An empty name matches all.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct NormalPlatform {
+    architecture: String,
+    os: String,
 }
 
 /// Why a node does not belong to a class.
@@ -194,15 +200,16 @@ impl Class {
             return Err(Mismatch::Constraint);
         }
         let own = normalised(node.description().platform());
-        let fits = |wanted: &(String, String)| {
-            (wanted.0.is_empty() || wanted.0 == own.0) && (wanted.1.is_empty() || wanted.1 == own.1)
+        let fits = |wanted: &NormalPlatform| {
+            (wanted.architecture.is_empty() || wanted.architecture == own.architecture)
+                && (wanted.os.is_empty() || wanted.os == own.os)
         };
         if self.platforms.is_empty() || self.platforms.iter().any(fits) { Ok(()) } else { Err(Mismatch::Platform) }
     }
 }
 
-fn normalised(platform: &Platform) -> (String, String) {
-    (architecture(&platform.architecture), platform.os.to_ascii_lowercase())
+fn normalised(platform: &Platform) -> NormalPlatform {
+    NormalPlatform { architecture: architecture(&platform.architecture), os: platform.os.to_ascii_lowercase() }
 }
 
 /// The same name for each spelling of an architecture: images and kernels use different ones.

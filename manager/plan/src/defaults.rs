@@ -1,21 +1,22 @@
 //! Default values of specifications and cluster settings.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use skep_proto::time::{duration, duration_ns};
 use skep_proto::v1::{Cluster, FailureAction, RestartPolicy, Service, UpdateConfig, UpdateOrder};
 use skep_state::State;
 
-pub(crate) const SECOND: i64 = 1_000_000_000;
 /// Number of ended tasks that are kept for each slot.
 const HISTORY: u32 = 5;
 /// Period of a node's heartbeat.
-const HEARTBEAT: i64 = SECOND;
+const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Delay before an ended task is replaced.
-const RESTART_DELAY: i64 = 5 * SECOND;
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Monitoring period of updated tasks.
-const MONITOR: i64 = 5 * SECOND;
+const MONITOR: Duration = Duration::from_secs(5);
 /// Time between the stop signal and `SIGKILL`.
-const STOP_GRACE: i64 = 10 * SECOND;
+const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of tasks on a node: each has a port on the gateway bridge, and a bridge has at most 1,023 ports.
 pub(crate) const TASKS_PER_NODE: u32 = 1000;
 /// VXLAN port.
@@ -29,13 +30,13 @@ pub(crate) fn task_history(state: &State) -> usize {
     cluster(state).spec().task_history_limit.unwrap_or(HISTORY) as usize
 }
 
-pub(crate) fn heartbeat_ns(state: &State) -> i64 {
-    let period = cluster(state).spec().heartbeat_ns;
-    if period <= 0 { HEARTBEAT } else { period }
+pub(crate) fn heartbeat(state: &State) -> Duration {
+    let period = duration(cluster(state).spec().heartbeat_ns);
+    if period.is_zero() { HEARTBEAT } else { period }
 }
 
-pub(crate) fn disconnected_ns(state: &State) -> i64 {
-    skep_proto::time::duration_ns(cluster(state).spec().disconnected_timeout())
+pub(crate) fn disconnected(state: &State) -> Duration {
+    cluster(state).spec().disconnected_timeout()
 }
 
 pub(crate) fn data_path_port(state: &State) -> u32 {
@@ -43,12 +44,12 @@ pub(crate) fn data_path_port(state: &State) -> u32 {
     if port == 0 { DATA_PATH_PORT } else { port }
 }
 
-pub(crate) fn restart_delay_ns(policy: &RestartPolicy) -> i64 {
-    policy.delay_ns.unwrap_or(RESTART_DELAY).max(0)
+pub(crate) fn restart_delay(policy: &RestartPolicy) -> Duration {
+    policy.delay_ns.map_or(RESTART_DELAY, duration)
 }
 
-pub(crate) fn stop_grace_ns(service: &Service) -> i64 {
-    service.spec().task().container().stop_grace_period_ns.unwrap_or(STOP_GRACE).max(0)
+pub(crate) fn stop_grace(service: &Service) -> Duration {
+    service.spec().task().container().stop_grace_period_ns.map_or(STOP_GRACE, duration)
 }
 
 /// The configuration of updates. Default: one task at a time, and a pause after a failure.
@@ -57,12 +58,12 @@ pub(crate) fn update(config: Option<&UpdateConfig>) -> UpdateConfig {
         parallelism: 1,
         delay_ns: 0,
         failure_action: FailureAction::Pause.into(),
-        monitor_ns: MONITOR,
+        monitor_ns: duration_ns(MONITOR),
         max_failure_ratio: 0.0,
         order: UpdateOrder::StopFirst.into(),
     });
     if config.monitor_ns <= 0 {
-        config.monitor_ns = MONITOR;
+        config.monitor_ns = duration_ns(MONITOR);
     }
     config
 }

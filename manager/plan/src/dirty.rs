@@ -7,25 +7,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_proto::id::{OwnedId, OwnedServiceId};
 use skep_proto::v1::{Node, Task};
 use skep_state::{Difference, State};
 
+use crate::slot_key::{OwnedSlotKey, SlotKey};
+
 /// Tracks objects of one kind.
 #[derive(Debug, Default)]
-pub(crate) struct DirtyObjects {
+pub(crate) struct DirtyObjects<T> {
     last: Option<State>,
-    /// Ids of objects to look at again in the next round.
-    pending: BTreeSet<String>,
+    /// Objects to look at again in the next round.
+    pending: BTreeSet<OwnedId<T>>,
 }
 
-impl DirtyObjects {
+impl<T> DirtyObjects<T> {
     /// Ids of the dirty objects. `changed` selects them from a difference; `all` is used if there is none.
     pub(crate) fn take(
         &mut self,
         view: &State,
-        changed: impl FnOnce(&Difference) -> BTreeSet<String>,
-        all: impl FnOnce() -> BTreeSet<String>,
-    ) -> BTreeSet<String> {
+        changed: impl FnOnce(&Difference) -> BTreeSet<OwnedId<T>>,
+        all: impl FnOnce() -> BTreeSet<OwnedId<T>>,
+    ) -> BTreeSet<OwnedId<T>> {
         let mut dirty = std::mem::take(&mut self.pending);
         match since(&mut self.last, view) {
             Some((_, difference)) => dirty.extend(changed(&difference)),
@@ -35,13 +38,10 @@ impl DirtyObjects {
     }
 
     /// Keeps an object dirty for the next round.
-    pub(crate) fn keep(&mut self, id: String) {
+    pub(crate) fn keep(&mut self, id: OwnedId<T>) {
         self.pending.insert(id);
     }
 }
-
-/// Identifies a slot within its service: its number; or 0 and the node id, in a global service.
-pub(crate) type SlotId = (u64, String);
 
 /// The part of a service that a step has to look at.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(crate) enum Dirty {
     /// The whole service.
     Service,
     /// Some of its slots.
-    Slots(BTreeSet<SlotId>),
+    Slots(BTreeSet<OwnedSlotKey>),
 }
 
 /// Tracks services with their tasks.
@@ -57,9 +57,9 @@ pub(crate) enum Dirty {
 pub(crate) struct DirtyServices {
     last: Option<State>,
     /// Services to look at again in the next round.
-    pending: BTreeMap<String, Dirty>,
+    pending: BTreeMap<OwnedServiceId, Dirty>,
     /// Services in which a change of one slot affects other slots.
-    coupled: BTreeSet<String>,
+    coupled: BTreeSet<OwnedServiceId>,
 }
 
 /// The result of a step for one service.
@@ -73,16 +73,16 @@ pub(crate) struct Outcome {
 
 impl DirtyServices {
     /// The dirty services by id. Some may no longer exist.
-    pub(crate) fn take(&mut self, view: &State) -> BTreeMap<String, Dirty> {
+    pub(crate) fn take(&mut self, view: &State) -> BTreeMap<OwnedServiceId, Dirty> {
         let mut dirty = std::mem::take(&mut self.pending);
         let Some((last, difference)) = since(&mut self.last, view) else {
             self.coupled.clear();
-            let removed = view.tasks().map(|t| &t.service_id).filter(|id| view.service(id).is_none());
-            let all = view.services().map(|s| &s.id).chain(removed);
-            return all.map(|id| (id.clone(), Dirty::Service)).collect();
+            let removed = view.tasks().map(|t| t.service_id()).filter(|id| view.service(id).is_none());
+            let all = view.services().map(|s| s.id()).chain(removed);
+            return all.map(|id| (id.to_owned(), Dirty::Service)).collect();
         };
         for (old, new) in &difference.services {
-            dirty.extend(old.iter().chain(new).map(|service| (service.id.clone(), Dirty::Service)));
+            dirty.extend(old.iter().chain(new).map(|service| (service.id().to_owned(), Dirty::Service)));
         }
         for (old, new) in &difference.tasks {
             old.iter().chain(new).for_each(|task| add(&mut dirty, task));
@@ -91,9 +91,9 @@ impl DirtyServices {
             difference.nodes.iter().filter(|(old, new)| affects_tasks(old.as_ref(), new.as_ref())).peekable();
         if changed.peek().is_some() {
             let global = view.services().filter(|s| s.is_global());
-            dirty.extend(global.map(|service| (service.id.clone(), Dirty::Service)));
+            dirty.extend(global.map(|service| (service.id().to_owned(), Dirty::Service)));
         }
-        for id in changed.filter_map(|(old, new)| Some(&new.as_ref().or(old.as_ref())?.id)) {
+        for id in changed.filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())) {
             last.tasks_of_node(id).chain(view.tasks_of_node(id)).for_each(|task| add(&mut dirty, task));
         }
         dirty.iter_mut().filter(|(id, _)| self.coupled.contains(*id)).for_each(|(_, part)| *part = Dirty::Service);
@@ -101,7 +101,7 @@ impl DirtyServices {
     }
 
     /// Marks the part of a service that a step has looked at as clean, unless the step has to look again.
-    pub(crate) fn mark_clean(&mut self, id: String, part: Dirty, outcome: Outcome) {
+    pub(crate) fn mark_clean(&mut self, id: OwnedServiceId, part: Dirty, outcome: Outcome) {
         if outcome.coupled {
             self.coupled.insert(id.clone());
         } else {
@@ -120,10 +120,10 @@ fn since(last: &mut Option<State>, view: &State) -> Option<(State, Difference)> 
     (!difference.cluster).then_some((last, difference))
 }
 
-fn add(dirty: &mut BTreeMap<String, Dirty>, task: &Arc<Task>) {
-    let part = dirty.entry(task.service_id.clone()).or_insert_with(|| Dirty::Slots(BTreeSet::new()));
+fn add(dirty: &mut BTreeMap<OwnedServiceId, Dirty>, task: &Arc<Task>) {
+    let part = dirty.entry(task.service_id().to_owned()).or_insert_with(|| Dirty::Slots(BTreeSet::new()));
     if let Dirty::Slots(slots) = part {
-        slots.insert((task.slot, if task.slot == 0 { task.node_id.clone() } else { String::new() }));
+        slots.insert(SlotKey::of(task).into());
     }
 }
 

@@ -5,52 +5,64 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_proto::id::{
+    ConfigId, Id, NetworkId, NodeId, OwnedConfigId, OwnedId, OwnedNetworkId, OwnedNodeId, OwnedSecretId,
+    OwnedServiceId, OwnedTaskId, SecretId, ServiceId, Stored, TaskId,
+};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, Cluster, Network, NodeChange, Object, ObjectKind, ObjectRef, Service, Task, TaskChange, action, object,
+    Action, Cluster, Network, NodeChange, Object, Service, Task, TaskChange, TaskState, action, object,
 };
 use skep_state::State;
 
-use crate::Plan;
-
 /// Placeholder for the log index of this round's command, which is not known yet. Greater than all known indexes.
 pub(crate) const PROVISIONAL: u64 = u64::MAX;
+
+/// The result of one round.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Plan {
+    /// Actions to propose in this order, best effort. The next round replaces actions that the state refused.
+    pub actions: Vec<Action>,
+    /// When to plan again if nothing changes before.
+    pub next_wake: Option<UnixTime>,
+}
 
 /// The state with the decisions of one round.
 pub(crate) struct Draft<'a> {
     base: &'a State,
     /// The state after the decisions so far.
     pub(crate) state: State,
-    pub(crate) now_ns: i64,
+    pub(crate) now: UnixTime,
     changes_cluster: bool,
-    networks: BTreeSet<String>,
-    services: BTreeSet<String>,
-    nodes: BTreeMap<String, NodeChange>,
+    networks: BTreeSet<OwnedNetworkId>,
+    services: BTreeSet<OwnedServiceId>,
+    nodes: BTreeMap<OwnedNodeId, NodeChange>,
     /// Renamed secrets and configs, in the order in which their names become free.
     renamed: Vec<object::Kind>,
-    created: Vec<String>,
-    tasks: BTreeMap<String, TaskChange>,
+    created: Vec<OwnedTaskId>,
+    tasks: BTreeMap<OwnedTaskId, TaskChange>,
     removed: Removed,
-    wake: Option<i64>,
+    wake: Option<UnixTime>,
     activity: u64,
 }
 
 /// Ids of removed objects.
 #[derive(Default)]
 struct Removed {
-    tasks: BTreeSet<String>,
-    services: BTreeSet<String>,
-    networks: BTreeSet<String>,
-    secrets: BTreeSet<String>,
-    configs: BTreeSet<String>,
-    nodes: BTreeSet<String>,
+    tasks: BTreeSet<OwnedTaskId>,
+    services: BTreeSet<OwnedServiceId>,
+    networks: BTreeSet<OwnedNetworkId>,
+    secrets: BTreeSet<OwnedSecretId>,
+    configs: BTreeSet<OwnedConfigId>,
+    nodes: BTreeSet<OwnedNodeId>,
 }
 
 impl<'a> Draft<'a> {
-    pub(crate) fn new(base: &'a State, now_ns: i64) -> Self {
+    pub(crate) fn new(base: &'a State, now: UnixTime) -> Self {
         Self {
             base,
             state: base.clone(),
-            now_ns,
+            now,
             changes_cluster: false,
             networks: BTreeSet::new(),
             services: BTreeSet::new(),
@@ -71,10 +83,10 @@ impl<'a> Draft<'a> {
     }
 
     /// Requests another round at this time.
-    pub(crate) fn wake_at(&mut self, at_ns: i64) {
-        if at_ns > self.now_ns {
+    pub(crate) fn wake_at(&mut self, at: UnixTime) {
+        if at > self.now {
             self.activity += 1;
-            self.wake = Some(self.wake.map_or(at_ns, |earlier| earlier.min(at_ns)));
+            self.wake = Some(self.wake.map_or(at, |earlier| earlier.min(at)));
         }
     }
 
@@ -85,7 +97,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces a network that was read from this draft.
     pub(crate) fn put_network(&mut self, network: Network) {
-        let id = network.id.clone();
+        let id = network.id().to_owned();
         if self.put(object::Kind::Network(network)) {
             self.networks.insert(id);
         }
@@ -93,7 +105,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces a service that was read from this draft.
     pub(crate) fn put_service(&mut self, service: Service) -> bool {
-        let id = service.id.clone();
+        let id = service.id().to_owned();
         let accepted = self.put(object::Kind::Service(service));
         if accepted {
             self.services.insert(id);
@@ -110,7 +122,7 @@ impl<'a> Draft<'a> {
 
     /// Creates a task.
     pub(crate) fn create_task(&mut self, task: Task) {
-        let id = task.id.clone();
+        let id = task.id().to_owned();
         if self.put(object::Kind::Task(task)) {
             self.created.push(id);
         }
@@ -125,8 +137,13 @@ impl<'a> Draft<'a> {
         if !self.apply(action::Kind::Task(change.clone())) {
             return;
         }
-        let Some(earlier) = self.tasks.get_mut(&change.id) else {
-            self.tasks.insert(change.id.clone(), change);
+        debug_assert!(
+            self.state.task(change.id()).is_some_and(|task| is_drained_before_stop(&task, &change)),
+            "task {} is told to stop, but was not taken out of the balancers",
+            change.id
+        );
+        let Some(earlier) = self.tasks.get_mut(change.id()) else {
+            self.tasks.insert(change.id().to_owned(), change);
             return;
         };
         earlier.node_id = change.node_id.or(earlier.node_id.take());
@@ -143,8 +160,8 @@ impl<'a> Draft<'a> {
         if !self.apply(action::Kind::Node(change.clone())) {
             return;
         }
-        let Some(earlier) = self.nodes.get_mut(&change.id) else {
-            self.nodes.insert(change.id.clone(), change);
+        let Some(earlier) = self.nodes.get_mut(change.id()) else {
+            self.nodes.insert(change.id().to_owned(), change);
             return;
         };
         earlier.status = change.status.or(earlier.status.take());
@@ -152,52 +169,52 @@ impl<'a> Draft<'a> {
         earlier.detach_network_ids.extend(change.detach_network_ids);
     }
 
-    pub(crate) fn remove_task(&mut self, id: &str) {
+    pub(crate) fn remove_task(&mut self, id: &TaskId) {
         let has_ended = self.state.task(id).is_none_or(|task| task.observed().is_terminal());
         debug_assert!(has_ended, "task {id} is removed, but may still run: its addresses would get a second owner");
-        if self.remove(ObjectKind::Task, id) {
+        if self.remove(id) {
             self.removed.tasks.insert(id.to_owned());
         }
     }
 
-    pub(crate) fn remove_service(&mut self, id: &str) {
-        if self.remove(ObjectKind::Service, id) {
+    pub(crate) fn remove_service(&mut self, id: &ServiceId) {
+        if self.remove(id) {
             self.removed.services.insert(id.to_owned());
         }
     }
 
-    pub(crate) fn remove_network(&mut self, id: &str) {
-        if self.remove(ObjectKind::Network, id) {
+    pub(crate) fn remove_network(&mut self, id: &NetworkId) {
+        if self.remove(id) {
             self.removed.networks.insert(id.to_owned());
         }
     }
 
-    pub(crate) fn remove_secret(&mut self, id: &str) {
-        if self.remove(ObjectKind::Secret, id) {
+    pub(crate) fn remove_secret(&mut self, id: &SecretId) {
+        if self.remove(id) {
             self.removed.secrets.insert(id.to_owned());
         }
     }
 
-    pub(crate) fn remove_config(&mut self, id: &str) {
-        if self.remove(ObjectKind::Config, id) {
+    pub(crate) fn remove_config(&mut self, id: &ConfigId) {
+        if self.remove(id) {
             self.removed.configs.insert(id.to_owned());
         }
     }
 
     /// Removes a node that this draft has not changed.
-    pub(crate) fn remove_node(&mut self, id: &str) {
-        if self.remove(ObjectKind::Node, id) {
+    pub(crate) fn remove_node(&mut self, id: &NodeId) {
+        if self.remove(id) {
             self.removed.nodes.insert(id.to_owned());
         }
     }
 
-    fn remove(&mut self, kind: ObjectKind, id: &str) -> bool {
-        self.apply(action::Kind::Remove(ObjectRef { kind: kind.into(), id: id.to_owned(), version: 0 }))
+    fn remove<T: Stored>(&mut self, id: &Id<T>) -> bool {
+        self.apply(action::Kind::Remove(id.at_version(0)))
     }
 
     /// Applies an action to the state. Returns whether it was accepted and changed the state.
     fn apply(&mut self, kind: action::Kind) -> bool {
-        let outcome = self.state.apply_action(PROVISIONAL, self.now_ns, &Action { kind: Some(kind) });
+        let outcome = self.state.apply_action(PROVISIONAL, self.now, &Action { kind: Some(kind) });
         self.activity += u64::from(!matches!(outcome, Ok(None)));
         matches!(outcome, Ok(Some(_)))
     }
@@ -243,23 +260,31 @@ impl<'a> Draft<'a> {
                 actions.push(put(object::Kind::Task(task)));
             }
         }
-        let created: BTreeSet<String> = created.into_iter().collect();
+        let created: BTreeSet<OwnedTaskId> = created.into_iter().collect();
         let changed = tasks.into_iter().filter(|(id, _)| !created.contains(id) && !removed.tasks.contains(id));
         actions.extend(changed.map(|(_, change)| action::Kind::Task(change)));
-        let remove = |kind: ObjectKind, id| action::Kind::Remove(ObjectRef { kind: kind.into(), id, version: 0 });
-        actions.extend(
-            removed.tasks.into_iter().filter(|id| !created.contains(id)).map(|id| remove(ObjectKind::Task, id)),
-        );
-        actions.extend(removed.services.into_iter().map(|id| remove(ObjectKind::Service, id)));
-        actions.extend(removed.networks.into_iter().map(|id| remove(ObjectKind::Network, id)));
-        actions.extend(removed.secrets.into_iter().map(|id| remove(ObjectKind::Secret, id)));
-        actions.extend(removed.configs.into_iter().map(|id| remove(ObjectKind::Config, id)));
+
+        actions.extend(removed.tasks.into_iter().filter(|id| !created.contains(id)).map(removal));
+        actions.extend(removed.services.into_iter().map(removal));
+        actions.extend(removed.networks.into_iter().map(removal));
+        actions.extend(removed.secrets.into_iter().map(removal));
+        actions.extend(removed.configs.into_iter().map(removal));
         // The removal checks the version, because the node may connect at the same time: then it must not be removed.
         actions.extend(removed.nodes.into_iter().map(|id| {
             let version = base.node(&id).map_or(0, |node| node.meta().version);
-            action::Kind::Remove(ObjectRef { kind: ObjectKind::Node.into(), id, version })
+            action::Kind::Remove(id.at_version(version))
         }));
         let actions = actions.into_iter().map(|kind| Action { kind: Some(kind) }).collect();
-        Plan { actions, next_wake_ns: wake }
+        Plan { actions, next_wake: wake }
     }
+}
+
+/// Whether a change that tells a task to stop comes after its removal from the balancers, or after its end.
+fn is_drained_before_stop(task: &Task, change: &TaskChange) -> bool {
+    change.desired_state() <= TaskState::Running || task.drain_version != 0 || task.observed().is_terminal()
+}
+
+/// Removes any version of an object.
+fn removal<T: Stored>(id: OwnedId<T>) -> action::Kind {
+    action::Kind::Remove(id.at_version(0))
 }

@@ -2,16 +2,17 @@
 //! timeout. All other modules stop tasks with [`stop`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use skep_proto::id::NetworkId;
 use skep_proto::v1::{NodeState, Task, TaskChange, TaskState, TaskStatus};
 
-use crate::Inputs;
-use crate::defaults::SECOND;
 use crate::draft::Draft;
+use crate::inputs::Inputs;
 use crate::nodes::{is_lost, node_state};
 
 /// How long to wait for acknowledgements of the balancers.
-const ACKNOWLEDGE_TIMEOUT: i64 = 5 * SECOND;
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one now.
 pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task) {
@@ -27,7 +28,7 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task) {
         // The task has no node that could report its end.
         change.desired_state = Some(TaskState::Shutdown.into());
         change.status = Some(TaskStatus {
-            at_ns: draft.now_ns,
+            at_ns: draft.now.as_ns(),
             state: TaskState::Shutdown.into(),
             message: "stopped before it was assigned to a node".to_owned(),
             ..TaskStatus::default()
@@ -39,17 +40,17 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task) {
 /// Tells draining tasks to stop once no balancer sends them new connections.
 pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
     let view = draft.state.clone();
-    let mut acknowledged: BTreeMap<String, u64> = BTreeMap::new();
+    let mut acknowledged: BTreeMap<&NetworkId, u64> = BTreeMap::new();
     for task in view.waiting_tasks() {
         if task.drain_version == 0 || task.desired_state() > TaskState::Running {
             continue;
         }
-        let deadline = task.drain_ns.saturating_add(ACKNOWLEDGE_TIMEOUT);
+        let deadline = task.drained_at() + ACKNOWLEDGE_TIMEOUT;
         let idle = task.observed() != TaskState::Running || is_lost(&view, task);
-        let drained = idle || draft.now_ns >= deadline || {
+        let drained = idle || draft.now >= deadline || {
             let generations = task.networks.iter().map(|network| {
-                let id = &network.network_id;
-                *acknowledged.entry(id.clone()).or_insert_with(|| acknowledged_by_all(&view, id, inputs))
+                let id = network.network_id();
+                *acknowledged.entry(id).or_insert_with(|| acknowledged_by_all(&view, id, inputs))
             });
             generations.min().unwrap_or(u64::MAX) >= task.drain_version
         };
@@ -67,11 +68,11 @@ pub(crate) fn advance(draft: &mut Draft<'_>, inputs: &Inputs) {
 }
 
 /// The generation that the balancers of all ready nodes on a network have acknowledged.
-fn acknowledged_by_all(state: &skep_state::State, network_id: &str, inputs: &Inputs) -> u64 {
+fn acknowledged_by_all(state: &skep_state::State, network_id: &NetworkId, inputs: &Inputs) -> u64 {
     state
         .nodes()
-        .filter(|n| node_state(n) == NodeState::Ready && n.attachments.iter().any(|a| a.network_id == network_id))
-        .map(|n| inputs.heartbeats.get(&n.id).map_or(0, |heartbeat| heartbeat.acknowledged))
+        .filter(|n| node_state(n) == NodeState::Ready && n.attachments.iter().any(|a| a.network_id() == network_id))
+        .map(|n| inputs.heartbeats.get(n.id()).map_or(0, |heartbeat| heartbeat.acknowledged))
         .min()
         .unwrap_or(u64::MAX)
 }

@@ -8,31 +8,35 @@
 //! A node that received a certificate but never connected is removed, because its join was interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
 
-use crate::Inputs;
 use crate::defaults;
 use crate::draft::Draft;
+use crate::inputs::{Inputs, LeaderTime};
 
 /// Number of heartbeats that a node may miss.
-const MISSED_HEARTBEATS: i64 = 3;
+const MISSED_HEARTBEATS: u32 = 3;
 /// Number of missed heartbeats after which a node whose daemon accepts connections is slow.
-const SLOW_AFTER_HEARTBEATS: i64 = 10;
-/// Nanoseconds that managers have to find out whether the host of a node answers. A probe takes about a second, but a
+const SLOW_AFTER_HEARTBEATS: u32 = 10;
+/// Time that managers have to find out whether the host of a node answers. A probe takes about a second, but a
 /// leader that is starved or waits for its disk starts it late.
-const PROBE_TIMEOUT: i64 = 30_000_000_000;
-/// Nanoseconds from a node's certificate to its first session, before the node is shown as down. In this time it starts its
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time from a node's certificate to its first session, before the node is shown as down. In this time it starts its
 /// manager and its networks.
-const FIRST_SESSION_TIMEOUT: i64 = 15_000_000_000;
-/// Nanoseconds after which a node that never connected is removed. This leaves time to repair its connection.
-const JOIN_TIMEOUT: i64 = 3_600_000_000_000;
-/// Nanoseconds that the network attachments of a node's containers are kept while the node is down: 24 hours.
-const ATTACHMENT_TIMEOUT: i64 = 86_400_000_000_000;
-/// Nanoseconds between checks whether the host of a node that never connected has joined as another node.
-const REJOIN_CHECK_INTERVAL: i64 = 60_000_000_000;
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which a node that never connected is removed. This leaves time to repair its connection.
+const JOIN_TIMEOUT: Duration = Duration::from_hours(1);
+/// How long the network attachments of a node's containers are kept while the node is down.
+const ATTACHMENT_TIMEOUT: Duration = Duration::from_hours(24);
+/// The resolution of the leader's clock. A timeout has passed when it is exceeded by this much.
+const TICK: Duration = Duration::from_nanos(1);
+/// Time between checks whether the host of a node that never connected has joined as another node.
+const REJOIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Why a node with the answer [`PortAnswer::OtherSwarm`] is down.
 const OTHER_SWARM: &str =
     "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it";
@@ -44,18 +48,18 @@ pub(crate) struct DirtyNodes {
     inputs: Inputs,
     /// When to check each node again, by the leader's clock. Later heartbeats do not change a deadline: the check computes the
     /// new one.
-    deadlines: BTreeMap<String, i64>,
+    deadlines: BTreeMap<OwnedNodeId, LeaderTime>,
     /// The deadlines in ascending order.
-    by_time: BTreeSet<(i64, String)>,
+    by_time: BTreeSet<(LeaderTime, OwnedNodeId)>,
 }
 
 impl DirtyNodes {
-    fn take(&mut self, view: &State, inputs: &Inputs) -> BTreeSet<String> {
+    fn take(&mut self, view: &State, inputs: &Inputs) -> BTreeSet<OwnedNodeId> {
         let last = std::mem::replace(&mut self.inputs, inputs.clone());
         let difference = self.last.replace(view.clone()).map(|last| view.since(&last));
-        let Some(difference) = difference.filter(|d| !d.cluster && last.since_ns == inputs.since_ns) else {
+        let Some(difference) = difference.filter(|d| !d.cluster && last.elected_at == inputs.elected_at) else {
             (self.deadlines, self.by_time) = Default::default();
-            return view.nodes().map(|node| node.id.clone()).collect();
+            return view.nodes().map(|node| node.id().to_owned()).collect();
         };
         let heartbeats = last.heartbeats.diff(&inputs.heartbeats).filter_map(|item| match item {
             DiffItem::Update { old: (id, old), new: (_, new) } => {
@@ -69,12 +73,13 @@ impl DirtyNodes {
         let locked_out = last.locked_out.diff(&inputs.locked_out).map(|item| match item {
             DiffItem::Update { old: (id, _), .. } | DiffItem::Add(id, _) | DiffItem::Remove(id, _) => id,
         });
-        let changed = difference.nodes.iter().filter_map(|(old, new)| Some(&new.as_ref().or(old.as_ref())?.id));
-        let expired = self.by_time.range(..(inputs.clock_ns.saturating_add(1), String::new())).map(|(_, id)| id);
-        heartbeats.chain(answers).chain(locked_out).chain(changed).chain(expired).cloned().collect()
+        let changed =
+            difference.nodes.iter().filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id().to_owned()));
+        let expired = self.by_time.range(..(inputs.now + TICK, OwnedNodeId::default())).map(|(_, id)| id);
+        heartbeats.chain(answers).chain(locked_out).chain(expired).cloned().chain(changed).collect()
     }
 
-    fn set_deadline(&mut self, id: String, deadline: Option<i64>) {
+    fn set_deadline(&mut self, id: OwnedNodeId, deadline: Option<LeaderTime>) {
         if let Some(old) = self.deadlines.remove(&id) {
             self.by_time.remove(&(old, id.clone()));
         }
@@ -85,15 +90,15 @@ impl DirtyNodes {
     }
 }
 
-/// Nanoseconds since the last heartbeat after which the state of a node changes.
+/// Time since the last heartbeat after which the state of a node changes.
 #[derive(Debug, Clone, Copy)]
 struct Timeouts {
     /// The node is no longer ready.
-    heartbeat: i64,
+    heartbeat: Duration,
     /// The node is slow, if its daemon accepts connections.
-    slow: i64,
+    slow: Duration,
     /// The node is down, if only its daemon has stopped.
-    disconnected: i64,
+    disconnected: Duration,
 }
 
 /// The condition of a node that has connected before.
@@ -107,9 +112,9 @@ enum NodeCondition {
     Unknown,
 }
 
-/// The condition of a node, `silence` nanoseconds after its last heartbeat. Also returns the silence after which the condition
+/// The condition of a node, `silence` after its last heartbeat. Also returns the silence after which the condition
 /// changes, if the managers receive no heartbeat and no other answer from its host.
-fn condition(silence: i64, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondition, Option<i64>) {
+fn condition(silence: Duration, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondition, Option<Duration>) {
     let probed = timeouts.heartbeat.saturating_add(PROBE_TIMEOUT);
     match answer {
         _ if silence <= timeouts.heartbeat => (NodeCondition::Ready, Some(timeouts.heartbeat)),
@@ -127,23 +132,23 @@ fn condition(silence: i64, answer: PortAnswer, timeouts: Timeouts) -> (NodeCondi
 
 /// Updates the state of all nodes that have to be checked.
 pub(crate) fn run(draft: &mut Draft<'_>, nodes: &mut DirtyNodes, inputs: &Inputs) {
-    let heartbeat = defaults::heartbeat_ns(&draft.state);
+    let heartbeat = defaults::heartbeat(&draft.state);
     let timeouts = Timeouts {
         heartbeat: heartbeat.saturating_mul(MISSED_HEARTBEATS),
         slow: heartbeat.saturating_mul(SLOW_AFTER_HEARTBEATS),
-        disconnected: defaults::disconnected_ns(&draft.state),
+        disconnected: defaults::disconnected(&draft.state),
     };
     let view = draft.state.clone();
     for id in nodes.take(&view, inputs) {
         let deadline = view.node(&id).and_then(|node| check(draft, &node, timeouts, inputs));
         nodes.set_deadline(id, deadline);
     }
-    let later = (inputs.clock_ns.saturating_add(1), String::new());
+    let later = (inputs.now + TICK, OwnedNodeId::default());
     while let Some((at, id)) = nodes.by_time.range(later.clone()..).next().cloned() {
         let deadline = view.node(&id).and_then(|node| check(draft, &node, timeouts, inputs));
         nodes.set_deadline(id, deadline);
         if deadline == Some(at) {
-            draft.wake_at(draft.now_ns.saturating_add(at - inputs.clock_ns));
+            draft.wake_at(draft.now + at.since(inputs.now));
             break;
         }
     }
@@ -151,27 +156,28 @@ pub(crate) fn run(draft: &mut Draft<'_>, nodes: &mut DirtyNodes, inputs: &Inputs
 
 /// Checks one node. Returns when to check it again if nothing changes: in the next round if an action was decided, because the
 /// managers' log may refuse it.
-fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs) -> Option<i64> {
-    let (now, timeout) = (inputs.clock_ns, timeouts.heartbeat);
-    let heartbeat = inputs.heartbeats.get(&node.id);
-    let since_heartbeat = now.saturating_sub(heartbeat.map_or(inputs.since_ns, |heartbeat| heartbeat.at_ns));
-    // A node that has just registered may not have sent a heartbeat to this leader. A negative time means that the manager
+fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs) -> Option<LeaderTime> {
+    let (now, timeout) = (inputs.now, timeouts.heartbeat);
+    let heartbeat = inputs.heartbeats.get(node.id());
+    let since_heartbeat = now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
+    // A node that has just registered may not have sent a heartbeat to this leader. A change in the future means that the manager
     // that wrote the object has a clock that is ahead.
-    let since_registered = draft.now_ns.saturating_sub(node.meta().updated_ns);
-    let registered = since_registered >= 0 && !machine_answers(node);
-    let silence = if registered { since_heartbeat.min(since_registered) } else { since_heartbeat };
+    let since_registered = draft.now.checked_since(node.meta().updated_at()).filter(|_| !machine_answers(node));
+    let silence = since_registered.map_or(since_heartbeat, |since| since.min(since_heartbeat));
+
     let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
-    let answer = inputs.answers.get(&node.id).copied().unwrap_or_default();
+    let answer = inputs.answers.get(node.id()).copied().unwrap_or_default();
     // A new leader continues the timeout of a disconnected node, once it has confirmed that the daemon does not run.
-    let silence = match inputs.disconnected.get(&node.id) {
-        Some(since_ns) if heartbeat.is_none() && answer == PortAnswer::Refused => silence.max(now - since_ns),
+    let silence = match inputs.disconnected.get(node.id()) {
+        Some(since) if heartbeat.is_none() && answer == PortAnswer::Refused => silence.max(now.since(*since)),
         _ => silence,
     };
+    let when_silent_for = |timeout: Duration| now + timeout.saturating_sub(silence) + TICK;
     let is_silent = match node_state(node) {
         NodeState::Down => heartbeat.is_none() || since_heartbeat > timeout,
         _ => silence > timeout,
     };
-    let locked_out = inputs.locked_out.get(&node.id).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
+    let locked_out = inputs.locked_out.get(node.id()).filter(|_| is_silent && !left && answer == PortAnswer::Accepted);
     if let Some(message) = locked_out.filter(|message| **message != node.status().message).cloned() {
         let state = NodeState::Down.into();
         set_status(draft, node, NodeStatus { state, message, machine_answers: true, ..NodeStatus::default() });
@@ -189,12 +195,12 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
             if set_condition(draft, node, condition, timeouts) {
                 return Some(now);
             }
-            return until.map(|until| now.saturating_add(until - silence + 1));
+            return until.map(when_silent_for);
         }
         NodeState::Unknown if silence > timeout.max(FIRST_SESSION_TIMEOUT) => {
             (NodeState::Down, "has a certificate and never connected")
         }
-        NodeState::Unknown => return Some(now.saturating_add(timeout.max(FIRST_SESSION_TIMEOUT) - silence + 1)),
+        NodeState::Unknown => return Some(when_silent_for(timeout.max(FIRST_SESSION_TIMEOUT))),
         // A new leader has no heartbeats yet. A short time without one does not show that the node is alive.
         NodeState::Down if heartbeat.is_some() && since_heartbeat <= timeout => (NodeState::Ready, ""),
         NodeState::Down if answer == PortAnswer::OtherSwarm && node.status().message != OTHER_SWARM => {
@@ -207,13 +213,13 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
             (NodeState::Down, "heartbeat failure")
         }
         NodeState::Down if has_connected(node) || node.manager.is_some() || node.expected => {
-            return end_attachments(draft, node).map(|left| now.saturating_add(left));
+            return end_attachments(draft, node).map(|left| now + left);
         }
         NodeState::Down if silence > JOIN_TIMEOUT || joined_again(&draft.state, node) => {
-            draft.remove_node(&node.id);
+            draft.remove_node(node.id());
             return Some(now);
         }
-        NodeState::Down => return Some(now.saturating_add(REJOIN_CHECK_INTERVAL.min(JOIN_TIMEOUT - silence + 1))),
+        NodeState::Down => return Some(when_silent_for(JOIN_TIMEOUT).min(now + REJOIN_CHECK_INTERVAL)),
     };
     set_status(draft, node, NodeStatus { state: state.into(), message: message.to_owned(), ..NodeStatus::default() });
     Some(now)
@@ -221,17 +227,16 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
 
 /// Stores the condition of a node. Returns whether its state changed.
 fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, timeouts: Timeouts) -> bool {
-    let seconds = |ns: i64| ns / defaults::SECOND;
     let (state, message, machine_answers) = match condition {
         NodeCondition::Unknown => return false,
         NodeCondition::Ready => (NodeState::Ready, String::new(), false),
         NodeCondition::Slow => {
             let message =
-                format!("slow: no heartbeat for more than {} s, but its daemon is there", seconds(timeouts.slow));
+                format!("slow: no heartbeat for more than {} s, but its daemon is there", timeouts.slow.as_secs());
             (NodeState::Ready, message, true)
         }
         NodeCondition::Disconnected => {
-            let after = seconds(timeouts.disconnected);
+            let after = timeouts.disconnected.as_secs();
             let message = format!("its daemon does not run; its tasks run on, and are replaced after {after} s");
             (NodeState::Disconnected, message, true)
         }
@@ -246,28 +251,28 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
 }
 
 /// Removes the network attachments of a node's containers when the node has been down for [`ATTACHMENT_TIMEOUT`]. Returns the
-/// remaining nanoseconds, if the node has attachments. Tasks of services keep their addresses until the node is removed.
-fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<i64> {
+/// remaining time, if the node has attachments. Tasks of services keep their addresses until the node is removed.
+fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     let view = draft.state.clone();
-    let mut attachments = view.attachments_of_node(&node.id).peekable();
+    let mut attachments = view.attachments_of_node(node.id()).peekable();
     attachments.peek()?;
-    let left = ATTACHMENT_TIMEOUT - draft.now_ns.saturating_sub(node.meta().updated_ns);
-    if left > 0 {
+    let left = (node.meta().updated_at() + ATTACHMENT_TIMEOUT).since(draft.now);
+    if !left.is_zero() {
         return Some(left);
     }
     for service in attachments {
-        for task in view.tasks_of_service(&service.id) {
+        for task in view.tasks_of_service(service.id()) {
             // The state removes only ended tasks, because their addresses become free.
             let status = TaskStatus {
-                at_ns: draft.now_ns,
+                at_ns: draft.now.as_ns(),
                 state: TaskState::Orphaned.into(),
                 message: "its node has been down for too long".to_owned(),
                 ..TaskStatus::default()
             };
             draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
-            draft.remove_task(&task.id);
+            draft.remove_task(task.id());
         }
-        draft.remove_service(&service.id);
+        draft.remove_service(service.id());
     }
     None
 }
@@ -292,7 +297,7 @@ fn joined_again(state: &State, node: &Node) -> bool {
 /// Replaces the status of a node. The address stays.
 fn set_status(draft: &mut Draft<'_>, node: &Node, status: NodeStatus) {
     let old = node.status();
-    let since_ns = if old.state == status.state { old.since_ns } else { draft.now_ns };
+    let since_ns = if old.state == status.state { old.since_ns } else { draft.now.as_ns() };
     let status = NodeStatus { address: old.address.clone(), since_ns, ..status };
     draft.change_node(NodeChange { id: node.id.clone(), status: Some(status), ..NodeChange::default() });
 }
@@ -315,13 +320,13 @@ pub(crate) fn is_unreachable(node: &Node) -> bool {
 /// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down: its
 /// successor could not start either.
 pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
-    let spec = state.task_spec(&task.service_id, task.spec_version);
+    let spec = state.spec_of(task);
     task.slot == 0 || spec.is_some_and(|spec| spec.container().stays_on_node())
 }
 
 /// A message for users about a task whose node sends no heartbeats.
 pub fn node_problem(state: &State, task: &Task) -> Option<String> {
-    let node = state.node(&task.node_id).filter(|_| task.in_service() && task.occupies_node())?;
+    let node = state.node_of(task).filter(|_| task.in_service() && task.occupies_node())?;
     let name = Some(&node.description().hostname).filter(|name| !name.is_empty()).unwrap_or(&node.id);
     let message = &node.status().message;
     match node_state(&node) {
@@ -337,13 +342,14 @@ pub fn node_problem(state: &State, task: &Task) -> Option<String> {
 
 /// Whether the state of a task can't be determined, because its node is down or was removed.
 pub fn is_lost(state: &State, task: &Task) -> bool {
-    !task.node_id.is_empty() && state.node(&task.node_id).is_none_or(|n| node_state(&n) == NodeState::Down)
+    !task.node_id.is_empty() && state.node_of(task).is_none_or(|n| node_state(&n) == NodeState::Down)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::defaults::SECOND;
+
+    const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
     fn the_condition_depends_on_the_answer_of_the_host() {
@@ -365,7 +371,7 @@ mod tests {
             (86_400, Accepted, NodeCondition::Slow, None),
         ] {
             let found = condition(seconds * SECOND, answer, timeouts);
-            assert_eq!(found, (expected, again.map(|seconds: i64| seconds * SECOND)), "{seconds} s, {answer:?}");
+            assert_eq!(found, (expected, again.map(|seconds: u32| seconds * SECOND)), "{seconds} s, {answer:?}");
         }
     }
 }

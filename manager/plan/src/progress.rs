@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_proto::id::NodeId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     JobRun, JobRunState, NodeState, Service, ServiceProgress, Task, TaskProgress, TaskState, UpdateState, service_spec,
 };
 use skep_state::State;
 
 use crate::nodes::node_state;
-use crate::orchestrate::{restart, runs, update};
+use crate::orchestrate::{restart, runs, update, update_config};
+use crate::slot_key::SlotKey;
 
 /// Maximum number of tasks in a summary: as many as fit on a terminal.
 const MAX_TASKS: usize = 20;
@@ -20,11 +23,6 @@ pub fn shown_state(task: &Task) -> TaskState {
         TaskState::Running if task.status().unready && !task.status().unhealthy => TaskState::Starting,
         state => state,
     }
-}
-
-/// Whether a task counts as running in the progress and in the list of services: its process runs, and is ready.
-pub fn counts_as_running(task: &Task) -> bool {
-    task.observed() == TaskState::Running && !task.status().unready
 }
 
 /// The progress of a service. Tasks that an update has to replace do not count.
@@ -69,20 +67,20 @@ fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
 }
 
 fn current(state: &State, service: &Service) -> ServiceProgress {
-    let ingress = state.ingress().map(|network| network.id.as_str());
+    let ingress = state.ingress().map(|network| network.id());
     let is_current = |task: &&Arc<Task>| {
         if service.is_job() {
             return service.is_in_run(task);
         }
-        let task_spec = state.task_spec(&task.service_id, task.spec_version);
+        let task_spec = state.spec_of(task);
         update::is_current(service, task, task_spec.as_deref(), ingress)
     };
-    let tasks: Vec<&Task> = state.tasks_of_service(&service.id).filter(is_current).map(AsRef::as_ref).collect();
-    let is_up = |id: &str| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
+    let tasks: Vec<&Task> = state.tasks_of_service(service.id()).filter(is_current).map(AsRef::as_ref).collect();
+    let is_up = |id: &NodeId| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
     summary(service, &tasks, is_up, state.nodes().next().is_some())
 }
 
-fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&str) -> bool, has_nodes: bool) -> ServiceProgress {
+fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, has_nodes: bool) -> ServiceProgress {
     let (state, message) = (service.update_status().state(), &service.update_status().message);
     let (finished, live) = (finished(service, tasks), live(tasks, is_up));
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
@@ -95,7 +93,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&str) -> bool, has
         _ => String::new(),
     };
     let present = (live.len() + finished.len()) as u64;
-    let running = live.iter().filter(|task| counts_as_running(task)).count() + finished.len();
+    let running = live.iter().filter(|task| task.counts_as_running()).count() + finished.len();
     let running = running as u64;
     let (wanted, created) = match service.spec().mode {
         Some(service_spec::Mode::Replicated(replicated)) => (replicated.replicas, true),
@@ -113,7 +111,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&str) -> bool, has
         converged,
         stopped,
         update: service.update_status.clone(),
-        monitor_ns: update::config_of(service, false).monitor_ns,
+        monitor_ns: update_config::config_of(service, false).monitor_ns,
         tasks: if converged { Vec::new() } else { summarize(&live, tasks, wanted) },
         ..ServiceProgress::default()
     }
@@ -124,21 +122,16 @@ fn error_of(task: &Task) -> &str {
 }
 
 /// The tasks that should run, except those on nodes that are down.
-fn live<'a>(tasks: &[&'a Task], is_up: impl Fn(&str) -> bool) -> Vec<&'a Task> {
+fn live<'a>(tasks: &[&'a Task], is_up: impl Fn(&NodeId) -> bool) -> Vec<&'a Task> {
     let wanted = tasks.iter().filter(|task| task.desired_state() == TaskState::Running);
-    wanted.filter(|task| task.node_id.is_empty() || is_up(&task.node_id)).copied().collect()
-}
-
-/// Identifies the slot of a task: its number; or 0 and the node id, in a global service.
-fn slot_of(task: &Task) -> (u64, &str) {
-    (task.slot, if task.slot == 0 { task.node_id.as_str() } else { "" })
+    wanted.filter(|task| task.node_id().is_none_or(&is_up)).copied().collect()
 }
 
 /// The last task of each slot in which the restart policy allows no other task.
 fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
     let policy = service.spec().task().restart();
-    let mut slots: BTreeMap<(u64, &str), Vec<&Task>> = BTreeMap::new();
-    tasks.iter().for_each(|task| slots.entry(slot_of(task)).or_default().push(task));
+    let mut slots: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
+    tasks.iter().for_each(|task| slots.entry(SlotKey::of(task)).or_default().push(task));
     let ended = |task: &Task| matches!(task.observed(), TaskState::Complete | TaskState::Failed | TaskState::Rejected);
     let last = slots.values().filter_map(|tasks| {
         let last = *tasks.iter().max_by_key(|task| task.meta().created_ns)?;
@@ -151,15 +144,15 @@ fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
 /// The first tasks of a small service, or one task for each error of a large service.
 fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
     // A task that waits for its restart shows the last error in its slot.
-    let mut errors: BTreeMap<(u64, &str), (i64, &str)> = BTreeMap::new();
+    let mut errors: BTreeMap<SlotKey<'_>, (UnixTime, &str)> = BTreeMap::new();
     for task in all.iter().filter(|task| !error_of(task).is_empty()) {
-        let error = (task.status().at_ns, error_of(task));
-        let latest = errors.entry(slot_of(task)).or_insert(error);
+        let error = (task.status().at(), error_of(task));
+        let latest = errors.entry(SlotKey::of(task)).or_insert(error);
         *latest = error.max(*latest);
     }
     let progress = |(at, task): (usize, &&Task)| {
-        let latest = errors.get(&slot_of(task)).map_or("", |(_, error)| *error);
-        let inherited = if counts_as_running(task) { "" } else { latest };
+        let latest = errors.get(&SlotKey::of(task)).map_or("", |(_, error)| *error);
+        let inherited = if task.counts_as_running() { "" } else { latest };
         TaskProgress {
             slot: if task.slot == 0 { at as u64 + 1 } else { task.slot },
             state: shown_state(task).into(),
@@ -216,7 +209,7 @@ mod tests {
     }
 
     fn judged(service: &Service, tasks: &[Task]) -> ServiceProgress {
-        summary(service, &tasks.iter().collect::<Vec<_>>(), |node| node == "n", true)
+        summary(service, &tasks.iter().collect::<Vec<_>>(), |node| node.as_str() == "n", true)
     }
 
     #[test]

@@ -8,10 +8,11 @@ use skep_proto::v1::{Service, Task, TaskState, service_spec};
 use skep_state::State;
 
 use crate::defaults;
-use crate::dirty::{Dirty, DirtyServices, Outcome, SlotId};
+use crate::dirty::{Dirty, DirtyServices, Outcome};
 use crate::draft::Draft;
 use crate::nodes::is_lost;
 use crate::orchestrate::tasks_in;
+use crate::slot_key::{OwnedSlotKey, SlotKey};
 
 /// Removes ended tasks of all dirty services, and completes removals.
 pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
@@ -23,7 +24,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
         match view.service(&id) {
             None => {
                 let ended = view.tasks_of_service(&id).filter(|t| t.observed().is_terminal());
-                ended.for_each(|task| draft.remove_task(&task.id));
+                ended.for_each(|task| draft.remove_task(task.id()));
             }
             Some(service) if service.removing => complete_removal(draft, &view, &service),
             Some(service) => {
@@ -37,7 +38,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
     }
     // The state refuses to remove a network on which a task or a service has an address.
     for network in view.networks().filter(|n| n.removing) {
-        draft.remove_network(&network.id);
+        draft.remove_network(network.id());
     }
 }
 
@@ -45,24 +46,23 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
 /// the node reports its end or is removed.
 fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service) {
     let mut stopped = true;
-    for task in view.tasks_of_service(&service.id) {
+    for task in view.tasks_of_service(service.id()) {
         if task.observed().is_terminal() {
-            draft.remove_task(&task.id);
+            draft.remove_task(task.id());
         } else {
             stopped &= task.desired_state() > TaskState::Running && is_lost(view, task);
         }
     }
     if stopped {
-        draft.remove_service(&service.id);
+        draft.remove_service(service.id());
     }
 }
 
 /// Tasks by slot, the newest first.
-fn by_slot<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> BTreeMap<(u64, &'a str), Vec<&'a Arc<Task>>> {
-    let mut slots: BTreeMap<(u64, &str), Vec<&Arc<Task>>> = BTreeMap::new();
+fn by_slot<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> BTreeMap<SlotKey<'a>, Vec<&'a Arc<Task>>> {
+    let mut slots: BTreeMap<SlotKey<'_>, Vec<&Arc<Task>>> = BTreeMap::new();
     for task in tasks {
-        let node = if task.slot == 0 { task.node_id.as_str() } else { "" };
-        slots.entry((task.slot, node)).or_default().push(task);
+        slots.entry(SlotKey::of(task)).or_default().push(task);
     }
     for tasks in slots.values_mut() {
         tasks.sort_by(|a, b| (b.meta().created_ns, &b.id).cmp(&(a.meta().created_ns, &a.id)));
@@ -77,12 +77,12 @@ fn reap_service(draft: &mut Draft<'_>, view: &State, service: &Service, history:
         reap_runs(draft, view, service, history);
         return false;
     }
-    let slots = by_slot(view.tasks_of_service(&service.id));
+    let slots = by_slot(view.tasks_of_service(service.id()));
     let filled = slots.values().filter(|tasks| is_filled(tasks)).count();
     let replicas = replicas(service);
     let complete = replicas.is_some_and(|replicas| filled as u64 >= replicas);
-    for ((_, node), tasks) in &slots {
-        let removed = (complete && !is_filled(tasks)) || is_removed(view, node);
+    for (slot, tasks) in &slots {
+        let removed = (complete && !is_filled(tasks)) || is_removed(view, *slot);
         reap(draft, tasks, history, removed);
     }
     replicas.is_none() || filled == slots.len()
@@ -93,11 +93,11 @@ fn reap_service(draft: &mut Draft<'_>, view: &State, service: &Service, history:
 fn reap_runs(draft: &mut Draft<'_>, view: &State, service: &Service, history: usize) {
     let running: BTreeSet<u64> = service.runs().running().map(|run| run.number).collect();
     for number in &running {
-        let slots = by_slot(view.tasks_of_service(&service.id).filter(|task| task.run == *number));
+        let slots = by_slot(view.tasks_of_service(service.id()).filter(|task| task.run == *number));
         slots.values().for_each(|tasks| reap(draft, tasks, history, false));
     }
-    let ended = by_slot(view.tasks_of_service(&service.id).filter(|task| !running.contains(&task.run)));
-    ended.iter().for_each(|((_, node), tasks)| reap(draft, tasks, history, is_removed(view, node)));
+    let ended = by_slot(view.tasks_of_service(service.id()).filter(|task| !running.contains(&task.run)));
+    ended.iter().for_each(|(slot, tasks)| reap(draft, tasks, history, is_removed(view, *slot)));
 }
 
 /// The number of slots of a replicated service.
@@ -113,21 +113,21 @@ fn reap_slots(
     draft: &mut Draft<'_>,
     view: &State,
     service: &Service,
-    dirty: &BTreeSet<SlotId>,
+    dirty: &BTreeSet<OwnedSlotKey>,
     history: usize,
 ) -> bool {
     let slots = by_slot(dirty.iter().flat_map(|slot| tasks_in(view, service, slot)));
     if replicas(service).is_some() && !slots.values().all(|tasks| is_filled(tasks)) {
         return false;
     }
-    for ((_, node), tasks) in &slots {
-        reap(draft, tasks, history, is_removed(view, node));
+    for (slot, tasks) in &slots {
+        reap(draft, tasks, history, is_removed(view, *slot));
     }
     true
 }
 
-fn is_removed(view: &State, node: &str) -> bool {
-    !node.is_empty() && view.node(node).is_none()
+fn is_removed(view: &State, slot: SlotKey<'_>) -> bool {
+    matches!(slot, SlotKey::Node(node) if view.node(node).is_none())
 }
 
 /// Removes the ended tasks of a slot that exceed the limit, or all of them if the slot itself was removed.
@@ -137,7 +137,7 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
     let newest = usize::from(!slot_removed);
     let ended = tasks.iter().enumerate().filter(|(_, t)| t.observed().is_terminal());
     for (_, task) in ended.skip(limit).filter(|(at, _)| *at >= newest) {
-        draft.remove_task(&task.id);
+        draft.remove_task(task.id());
     }
 }
 

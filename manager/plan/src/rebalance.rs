@@ -4,12 +4,15 @@
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have moved.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_common::labels::Rebalance;
+use skep_proto::id::TaskId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{NodeState, Service, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
 use skep_state::State;
 
-use crate::defaults::{self, SECOND};
+use crate::defaults;
 use crate::dirty::DirtyObjects;
 use crate::draft::{Draft, PROVISIONAL};
 use crate::nodes::node_state;
@@ -18,60 +21,86 @@ use crate::schedule;
 
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
 /// comes and goes then gets no tasks.
-const NODE_STABLE_TIME: i64 = 60 * SECOND;
+const NODE_STABLE_TIME: Duration = Duration::from_secs(60);
+
+/// Why no task of a service can move now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// The service is global, or a job.
+    #[error("only replicated services can be spread again")]
+    NotReplicated,
+    /// A successor on another node would have empty volumes.
+    #[error("its tasks have volumes on their nodes")]
+    Volumes,
+    /// A successor on another node would have other data.
+    #[error("its tasks write to directories of their nodes")]
+    Directories,
+    /// An update or a rollback replaces the tasks.
+    #[error("an update is in progress")]
+    Updating,
+    /// An update or a rollback has stopped after failures.
+    #[error("its update is paused")]
+    UpdatePaused,
+    /// Clients reach the tasks at the addresses of their nodes.
+    #[error("its tasks publish ports of their nodes")]
+    HostPorts,
+    /// A task is missing, not ready or outdated.
+    #[error("not all of its tasks run")]
+    NotConverged,
+}
 
 /// The tasks that should move, and where to.
 ///
 /// # Errors
-/// Why no task of the service can move now.
-pub fn moves(state: &State, service: &Service, now_ns: i64) -> Result<Vec<TaskMove>, &'static str> {
+/// No task of the service can move now.
+pub fn moves(state: &State, service: &Service, now: UnixTime) -> Result<Vec<TaskMove>, Obstacle> {
     let replicas = match service.spec().mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
-        _ => return Err("only replicated services can be spread again"),
+        _ => return Err(Obstacle::NotReplicated),
     };
     let task = service.spec().task();
     if task.container().stays_on_node() {
-        return Err("its tasks have volumes on their nodes");
+        return Err(Obstacle::Volumes);
     }
     if task.container().exclusive_mounts().next().is_some() {
-        return Err("its tasks write to directories of their nodes");
+        return Err(Obstacle::Directories);
     }
     match service.update_status().state() {
-        UpdateState::Updating | UpdateState::RollbackStarted => return Err("an update is in progress"),
-        UpdateState::Paused | UpdateState::RollbackPaused => return Err("its update is paused"),
+        UpdateState::Updating | UpdateState::RollbackStarted => return Err(Obstacle::Updating),
+        UpdateState::Paused | UpdateState::RollbackPaused => return Err(Obstacle::UpdatePaused),
         _ => {}
     }
     let in_service = |task: &&Arc<Task>| task.in_service() && !task.observed().is_terminal();
-    let tasks: Vec<&Arc<Task>> = state.tasks_of_service(&service.id).filter(in_service).collect();
+    let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_service).collect();
     if tasks.iter().any(|task| !task.host_ports.is_empty()) {
-        return Err("its tasks publish ports of their nodes");
+        return Err(Obstacle::HostPorts);
     }
     // A pending update takes precedence.
-    let ingress = state.ingress().map(|network| network.id.clone());
+    let ingress = state.ingress().map(|network| network.id());
     let is_steady = |task: &&Arc<Task>| {
-        let spec = state.task_spec(&task.service_id, task.spec_version);
-        task.is_ready() && update::is_current(service, task, spec.as_deref(), ingress.as_deref())
+        let spec = state.spec_of(task);
+        task.is_ready() && update::is_current(service, task, spec.as_deref(), ingress)
     };
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
-        return Err("not all of its tasks run");
+        return Err(Obstacle::NotConverged);
     }
-    Ok(schedule::moves(state, service, &tasks, now_ns))
+    Ok(schedule::moves(state, service, &tasks, now))
 }
 
 /// Continues the moves of all services that may need some.
-pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyObjects) {
+pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyObjects<Service>) {
     let view = draft.state.clone();
     let is_automatic = |service: &Service| view.settings(service).rebalance == Rebalance::Auto;
     let concerned = |service: &Service| {
         !service.removing && (service.rebalancing || !service.moving.is_empty() || is_automatic(service))
     };
-    let all = || view.services().filter(|service| concerned(service)).map(|service| service.id.clone()).collect();
+    let all = || view.services().filter(|service| concerned(service)).map(|service| service.id().to_owned()).collect();
     let changed = |difference: &skep_state::Difference| {
         if !difference.nodes.is_empty() {
             return all();
         }
-        let services = difference.services.iter().filter_map(|(_, new)| Some(new.as_ref()?.id.clone()));
-        let tasks = difference.tasks.iter().filter_map(|(_, new)| Some(new.as_ref()?.service_id.clone()));
+        let services = difference.services.iter().filter_map(|(_, new)| Some(new.as_ref()?.id().to_owned()));
+        let tasks = difference.tasks.iter().filter_map(|(_, new)| Some(new.as_ref()?.service_id().to_owned()));
         services.chain(tasks).collect()
     };
     for id in dirty.take(&view, changed, all) {
@@ -88,13 +117,15 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) {
     if service.spec_version == PROVISIONAL {
         return;
     }
-    let remains = |id: &String| view.task(id).is_some_and(|task| task.in_service() && !task.observed().is_terminal());
+    let remains = |id: &String| {
+        view.task(TaskId::new(id)).is_some_and(|task| task.in_service() && !task.observed().is_terminal())
+    };
     let mut next = service.clone();
     next.moving.retain(remains);
     if next.moving.is_empty() {
-        match moves(view, service, draft.now_ns) {
+        match moves(view, service, draft.now) {
             Ok(moves) if moves.is_empty() => next.rebalancing = false,
-            Ok(moves) => match wait_until(view, service).filter(|until| *until > draft.now_ns) {
+            Ok(moves) => match wait_until(view, service).filter(|until| *until > draft.now) {
                 Some(until) if !service.rebalancing => draft.wake_at(until),
                 _ => {
                     let parallelism = match defaults::update(service.spec().update.as_ref()).parallelism {
@@ -114,10 +145,10 @@ fn advance(draft: &mut Draft<'_>, view: &State, service: &Service) {
 }
 
 /// When tasks may move without a request.
-fn wait_until(view: &State, service: &Service) -> Option<i64> {
-    let tasks = view.tasks_of_service(&service.id).filter(|task| task.observed() >= TaskState::Assigned);
-    let tasks = tasks.map(|task| task.meta().created_ns);
+fn wait_until(view: &State, service: &Service) -> Option<UnixTime> {
+    let tasks = view.tasks_of_service(service.id()).filter(|task| task.observed() >= TaskState::Assigned);
+    let tasks = tasks.map(|task| task.meta().created_at());
     let nodes = view.nodes().filter(|node| node_state(node) != NodeState::Unknown);
-    let nodes = nodes.map(|node| node.status().since_ns.max(node.meta().created_ns));
-    Some(tasks.chain(nodes).max()?.saturating_add(NODE_STABLE_TIME))
+    let nodes = nodes.map(|node| node.status().since().max(node.meta().created_at()));
+    Some(tasks.chain(nodes).max()? + NODE_STABLE_TIME)
 }

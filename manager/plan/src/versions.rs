@@ -2,6 +2,7 @@
 //! to it by their update policy. The former version stays as long as a task or a rollback may need it. It gets the name
 //! back if all services return to it.
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Config, ConfigSpec, Object, Secret, SecretSpec, Service, ServiceSpec, action, object};
 use skep_state::State;
 
@@ -34,7 +35,7 @@ macro_rules! versions {
             let mut next = state.clone();
             for action in &actions {
                 // The log refuses the same action, with the same error for the client.
-                let _ = next.apply_action(0, 0, action);
+                let _ = next.apply_action(0, UnixTime::EPOCH, action);
             }
             for service in state.services().filter(|service| !service.removing && !except.iter().any(|name| name == service.name())) {
                 let (mut spec, mut is_used) = (service.spec().clone(), false);
@@ -84,17 +85,17 @@ versions! {
 pub(crate) fn reap(draft: &mut Draft<'_>) {
     let view = draft.state.clone();
     for secret in view.secrets().filter(|secret| secret.spec().annotations().is_former_version()) {
-        if validate::is_secret_used(&view, &secret.id) {
+        if validate::is_secret_used(&view, secret.id()) {
             restore_secret(draft, secret);
         } else {
-            draft.remove_secret(&secret.id);
+            draft.remove_secret(secret.id());
         }
     }
     for config in view.configs().filter(|config| config.spec().annotations().is_former_version()) {
-        if validate::is_config_used(&view, &config.id) {
+        if validate::is_config_used(&view, config.id()) {
             restore_config(draft, config);
         } else {
-            draft.remove_config(&config.id);
+            draft.remove_config(config.id());
         }
     }
 }

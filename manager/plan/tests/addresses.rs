@@ -4,13 +4,14 @@
 mod world;
 
 use skep_plan::{assignment, validate};
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use world::{World, annotations, put, spec};
 
 fn set_versions(w: &mut World, cluster: u32, node: u32) {
     let cluster = Cluster { wire_version: cluster, ..w.state.cluster().unwrap().as_ref().clone() };
-    let mut changed = w.state.node("node0").unwrap().as_ref().clone();
+    let mut changed = w.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
     let description = changed.description.get_or_insert_default();
     (description.wire_version, description.engine_version) = (node, "1".to_owned());
     w.must(vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(changed))]);
@@ -42,9 +43,9 @@ fn a_port_on_one_address_is_never_open_on_an_older_node() {
     w.create("db", on_loopback()).unwrap();
     w.rest(10);
     // A node that joins later reads only the fields that its version knows.
-    let own = assignment::for_node(&w.state, "node0").into_values().map(|item| item.as_ref().clone());
+    let own = assignment::for_node(&w.state, NodeId::new("node0")).into_values().map(|item| item.as_ref().clone());
     let mut bound = Vec::new();
-    for item in own.chain(assignment::network_items(&w.state, "ingress-id")) {
+    for item in own.chain(assignment::network_items(&w.state, NetworkId::new("ingress-id"))) {
         let (known, new) = match item.kind {
             Some(Kind::Task(assigned)) => (assigned.task.unwrap().host_ports, assigned.bound_ports),
             Some(Kind::Service(service)) => (service.ports, service.bound_ports),
@@ -99,7 +100,7 @@ fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
     let configs = vec![IpamConfig { subnet: "10.9.0.0/28".into(), ..IpamConfig::default() }, ipv6];
     let ipam = Some(Ipam { configs, ..Ipam::default() });
     let network = NetworkSpec { annotations: annotations("net"), ipv6: true, ipam, ..NetworkSpec::default() };
-    let network = validate::network(&w.state, network, "net-id").unwrap();
+    let network = validate::network(&w.state, network, NetworkId::new("net-id")).unwrap();
     w.must(vec![put(object::Kind::Network(network))]);
     for (name, replicas, ipv6_address) in [("chosen", 1, "fd00::9"), ("others", 14, "")] {
         let mut spec = spec(name, replicas);

@@ -3,6 +3,7 @@
 
 mod world;
 
+use skep_proto::id::ServiceId;
 use skep_proto::v1::*;
 use world::{SECOND, World, spec};
 
@@ -38,7 +39,7 @@ fn a_start_first_update_keeps_a_service_spread() {
             });
             w.turn(500, 5);
             let is_updating = |w: &World| {
-                let service = w.state.service("web").unwrap();
+                let service = w.state.service(ServiceId::new("web")).unwrap();
                 service.update_status.as_ref().is_some_and(|s| s.state() == UpdateState::Updating)
             };
             assert!(is_updating(&w));

@@ -3,6 +3,7 @@
 
 mod world;
 
+use skep_proto::id::{ServiceId, TaskId};
 use skep_proto::v1::*;
 use world::{World, report, spec, unready};
 
@@ -27,10 +28,10 @@ fn an_update_goes_on_once_the_new_task_accepts_connections() {
         w.must(vec![report(task, node, TaskState::Running, w.now)]);
         // The same task's earlier report, by way of another manager.
         w.must(vec![unready(task, node, w.now)]);
-        assert!(w.state.task(task).unwrap().is_ready());
+        assert!(w.state.task(TaskId::new(task)).unwrap().is_ready());
         w.late_images.clear();
         w.rest(40);
-        let version = w.state.service("web").unwrap().spec_version;
+        let version = w.state.service(ServiceId::new("web")).unwrap().spec_version;
         let ready = w.ready("web");
         assert!(ready.len() == 3 && ready.iter().all(|t| t.spec_version == version), "{order:?}: {ready:?}");
     }

@@ -6,6 +6,8 @@ mod world;
 use std::collections::BTreeMap;
 
 use skep_plan::rebalance;
+use skep_proto::id::ServiceId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use world::{World, put, spec, volume};
 
@@ -78,10 +80,11 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
     ];
     for (what, change, expected) in table {
         let w = uneven(change);
-        let found = rebalance::moves(&w.state, &w.state.service("web").unwrap(), w.now);
+        let found =
+            rebalance::moves(&w.state, &w.state.service(ServiceId::new("web")).unwrap(), UnixTime::from_ns(w.now));
         match (&found, expected) {
             (Ok(moves), Ok(count)) => assert_eq!(moves.len(), count, "{what}: {moves:?}"),
-            (Err(why), Err(part)) => assert!(why.contains(part), "{what}: {why}"),
+            (Err(why), Err(part)) => assert!(why.to_string().contains(part), "{what}: {why}"),
             _ => panic!("{what}: {found:?}"),
         }
     }
@@ -98,7 +101,8 @@ fn preferences_count_before_nodes() {
         label(&mut w, node, zone);
     }
     w.rest(2);
-    let moves = rebalance::moves(&w.state, &w.state.service("web").unwrap(), w.now).unwrap();
+    let moves =
+        rebalance::moves(&w.state, &w.state.service(ServiceId::new("web")).unwrap(), UnixTime::from_ns(w.now)).unwrap();
     let to: Vec<&str> = moves.iter().map(|task| task.to_node_id.as_str()).collect();
     assert_eq!(to, ["node2", "node3", "node2", "node3"]);
 }
@@ -106,19 +110,19 @@ fn preferences_count_before_nodes() {
 #[test]
 fn tasks_move_one_after_another_and_all_stay_in_service() {
     let mut w = uneven(|_| {});
-    let service = w.state.service("web").unwrap();
+    let service = w.state.service(ServiceId::new("web")).unwrap();
     w.must(vec![put(object::Kind::Service(Service { rebalancing: true, ..service.as_ref().clone() }))]);
     for _ in 0..60 {
         w.turn(500, 1);
         w.change_leader();
-        let service = w.state.service("web").unwrap();
+        let service = w.state.service(ServiceId::new("web")).unwrap();
         assert!(service.moving.len() <= 1, "the parallelism of updates is one");
         assert!(w.ready("web").len() >= 6);
     }
     let mut counts: Vec<usize> = on_nodes(&w).into_values().collect();
     counts.sort_unstable();
     assert_eq!(counts, [1, 1, 2, 2]);
-    assert!(!w.state.service("web").unwrap().rebalancing);
+    assert!(!w.state.service(ServiceId::new("web")).unwrap().rebalancing);
     assert!(w.plan().actions.is_empty());
 }
 

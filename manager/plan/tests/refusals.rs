@@ -6,6 +6,7 @@ mod world;
 use std::collections::BTreeMap;
 
 use skep_plan::validate;
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::*;
 use world::{World, annotations, put, spec};
 
@@ -78,6 +79,7 @@ fn logging(spec: &mut ServiceSpec, name: &str, option: (&str, &str)) {
 const WRONG: &[(&str, Change)] = &[
     ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[(" ", "x")])),
     ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[("a", "\0")])),
+    ("TaskTemplate.ContainerSpec.Labels", |s| container(s).labels = map(&[("", "x")])),
     ("Labels", |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.readiness.timeout", "soon")])),
     ("TaskTemplate.ContainerSpec.Mounts.Source", |s| {
         container(s).mounts.push(mount(MountType::Volume, "../data", "/data"));
@@ -183,7 +185,7 @@ const WRONG: &[(&str, Change)] = &[
 fn wrong_specs_are_refused_at_creation_and_at_update() {
     let mut w = world();
     w.create("web-id", spec("web", 1)).unwrap();
-    let old = w.state.service("web-id").unwrap();
+    let old = w.state.service(ServiceId::new("web-id")).unwrap();
     let empty = world();
     for (number, (field, change)) in WRONG.iter().enumerate() {
         // The mode of a service is immutable, so the error is about the change.
@@ -249,7 +251,7 @@ fn unsupported_network_specs_are_refused() {
     let network = |change: Change| {
         let mut spec = NetworkSpec { annotations: annotations("n"), ..NetworkSpec::default() };
         change(&mut spec);
-        validate::network(&w.state, spec, "n-id").map(|_| ()).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|_| ()).map_err(|e| e.to_string())
     };
     assert_eq!(network(|s| (s.attachable, s.internal) = (true, true)), Ok(()));
     let table: &[(&str, Change)] = &[
@@ -277,7 +279,7 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         let configs = vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
         let ipam = (!subnet.is_empty()).then(|| Ipam { configs, ..Ipam::default() });
         let spec = NetworkSpec { annotations: annotations("lan"), ipam, ..NetworkSpec::default() };
-        validate::network(&w.state, spec, "n-id").map(|n| n.subnet).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|n| n.subnet).map_err(|e| e.to_string())
     };
     for (subnet, address) in [
         ("10.0.1.0/24", "10.0.1.7"),
@@ -299,7 +301,7 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
         let configs = subnets.iter().map(|subnet| IpamConfig { subnet: (*subnet).into(), ..IpamConfig::default() });
         let ipam = Some(Ipam { configs: configs.collect(), ..Ipam::default() });
         let spec = NetworkSpec { annotations: annotations("lan"), ipam, ipv6, ..NetworkSpec::default() };
-        validate::network(&w.state, spec, "n-id").map(|n| n.more_subnets).map_err(|e| e.to_string())
+        validate::network(&w.state, spec, NetworkId::new("n-id")).map(|n| n.more_subnets).map_err(|e| e.to_string())
     };
     assert_eq!(several(&["172.22.0.0/24", "172.23.0.0/24"], false), Ok(vec!["172.23.0.1/24".to_owned()]));
     for (subnets, ipv6, word) in [
@@ -325,7 +327,7 @@ fn names_of_nodes_secrets_and_configs() {
         let config = ConfigSpec { annotations: annotations(name), data: vec![1].into(), ..ConfigSpec::default() };
         assert!(validate::config(&w.state, config).is_err(), "{name}");
     }
-    let node = w.state.node("node0").unwrap();
+    let node = w.state.node(NodeId::new("node0")).unwrap();
     let spec = |name: &str| NodeSpec { annotations: annotations(name), ..NodeSpec::default() };
     assert!(validate::node(&w.state, &node, spec("a b")).is_err());
     assert!(validate::node(&w.state, &node, spec("a.b")).is_ok());
@@ -350,7 +352,7 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
 fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
     let mut w = world();
     w.create("web-id", spec("web", 1)).unwrap();
-    let service = w.state.service("web-id").unwrap().as_ref().clone();
+    let service = w.state.service(ServiceId::new("web-id")).unwrap().as_ref().clone();
     let of_service: Change = |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.rebalanc", "auto")]);
     let of_container: Change = |s| container(s).labels = map(&[("skep.privilege", "true")]);
     for (change, nearest) in [(&of_service, "skep.rebalance;"), (&of_container, "skep.privileged;")] {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use skep_plan::assignment::{Delta, NodeAssignments};
 use skep_plan::{assignment, validate};
+use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
@@ -127,7 +128,7 @@ fn service_specs() {
     });
     let accepted = validate::service(&w.state, named, None).unwrap();
     assert_eq!(accepted.task().networks[0].target, "net-id", "names become ids");
-    let old = w.state.service("web").unwrap();
+    let old = w.state.service(ServiceId::new("web")).unwrap();
     for (spec, words) in [
         (spec("other", 1), "renaming"),
         (
@@ -154,11 +155,12 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
     let mut w = World::new(1);
     let ingress = w.state.ingress().unwrap();
     assert_eq!((ingress.subnet.as_str(), ingress.gateway.as_str(), ingress.vni), ("10.0.0.0/24", "10.0.0.1", 4096));
-    let large = validate::network(&w.state, net("big", ipam("10.0.1.0/24", "", "10.0.1.254")), "big").unwrap();
+    let large =
+        validate::network(&w.state, net("big", ipam("10.0.1.0/24", "", "10.0.1.254")), NetworkId::new("big")).unwrap();
     assert_eq!((large.gateway.as_str(), large.vni), ("10.0.1.254", 4097));
     w.must(vec![put(object::Kind::Network(large))]);
     w.create_network("b", "b", "10.0.2.0/23");
-    let next = validate::network(&w.state, net("c", None), "c").unwrap();
+    let next = validate::network(&w.state, net("c", None), NetworkId::new("c")).unwrap();
     assert_eq!((next.subnet.as_str(), next.vni), ("10.0.4.0/24", 4099));
     for (spec, words) in [
         (net("b", None), "network with name b already exists"),
@@ -182,7 +184,7 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
             "--config-from",
         ),
     ] {
-        let error = validate::network(&w.state, spec, "x").unwrap_err().to_string();
+        let error = validate::network(&w.state, spec, NetworkId::new("x")).unwrap_err().to_string();
         assert!(error.contains(words), "{error:?} does not say {words:?}");
     }
     let mut user = spec("web", 1);
@@ -192,7 +194,8 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
         .networks
         .push(NetworkAttachmentConfig { target: "b".into(), ..NetworkAttachmentConfig::default() });
     w.create("web", user).unwrap();
-    let removal = |w: &World, id: &str| validate::network_removal(&w.state, &w.state.network(id).unwrap());
+    let removal =
+        |w: &World, id: &str| validate::network_removal(&w.state, &w.state.network(NetworkId::new(id)).unwrap());
     assert!(removal(&w, "b").unwrap_err().to_string().contains("in use by service web"));
     assert_eq!(removal(&w, "big"), Ok(()));
     assert_eq!(removal(&w, "ingress-id"), Ok(()));
@@ -210,7 +213,12 @@ fn address_pools_can_be_exhausted() {
     w.create_network("b", "b", "");
     let subnets: Vec<_> = w.state.networks().map(|n| n.subnet.clone()).collect();
     assert_eq!(subnets, ["10.0.1.0/24", "10.50.0.0/24", "10.0.0.0/24"]);
-    assert!(validate::network(&w.state, net("c", None), "c").unwrap_err().to_string().contains("no subnet is left"));
+    assert!(
+        validate::network(&w.state, net("c", None), NetworkId::new("c"))
+            .unwrap_err()
+            .to_string()
+            .contains("no subnet is left")
+    );
     cluster.subnet_size = 8;
     assert!(validate::pools(&cluster).is_err());
     cluster = Cluster { default_address_pools: vec!["10.0.0.0/8".into(), "10.1.0.0/16".into()], ..Cluster::default() };
@@ -232,7 +240,7 @@ fn secrets_and_configs() {
     };
     w.must(vec![put(object::Kind::Secret(secret))]);
     assert_eq!(validate::secret(&w.state, data(1)).unwrap_err().reason(), RefusalReason::NameInUse);
-    let stored = w.state.secret("secret-id").unwrap();
+    let stored = w.state.secret(SecretId::new("secret-id")).unwrap();
     let mut labelled = stored.spec.clone().unwrap();
     labelled.data = Vec::new().into();
     labelled.annotations.as_mut().unwrap().labels.insert("a".into(), "b".into());
@@ -244,7 +252,7 @@ fn secrets_and_configs() {
     let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
     user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
     w.create("web", user).unwrap();
-    let service = w.state.service("web").unwrap();
+    let service = w.state.service(ServiceId::new("web")).unwrap();
     let reference = &service.spec.as_ref().unwrap().task.as_ref().unwrap().container.as_ref().unwrap().secrets[0];
     assert_eq!((reference.secret_id.as_str(), reference.file.as_ref().unwrap().name.as_str()), ("secret-id", "key"));
     let error = validate::secret_removal(&w.state, &stored).unwrap_err();
@@ -262,11 +270,11 @@ fn a_service_remembers_its_last_specifications() {
     w.create("web", spec("web", 1)).unwrap();
     for replicas in (2..=15).flat_map(|replicas| [replicas, replicas]) {
         w.now += 1;
-        let service = w.state.service("web").unwrap();
+        let service = w.state.service(ServiceId::new("web")).unwrap();
         let next = validate::service(&w.state, spec("web", replicas), Some(&service)).unwrap().update(&service, "");
         w.must(vec![put(object::Kind::Service(next))]);
     }
-    let service = w.state.service("web").unwrap();
+    let service = w.state.service(ServiceId::new("web")).unwrap();
     let revisions: Vec<u64> = service.history.iter().map(|earlier| earlier.revision).collect();
     assert_eq!((service.revision, revisions), (14, (5..14).rev().collect()), "the same specification is no revision");
     assert!(service.history.windows(2).all(|pair| pair[0].at_ns > pair[1].at_ns), "each revision has its own time");
@@ -283,27 +291,30 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     w.create("web", user).unwrap();
     w.rest(2);
     let used = |w: &World| {
-        let service = w.state.service("web").unwrap();
+        let service = w.state.service(ServiceId::new("web")).unwrap();
         service.spec().task().container().secrets[0].secret_id.clone()
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
-        let old = w.state.secret(former).unwrap();
+        let old = w.state.secret(SecretId::new(former)).unwrap();
         w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "", &[]).unwrap());
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         w.rest(2);
-        assert!(w.state.secret(former).is_some(), "a rollback would need it");
+        assert!(w.state.secret(SecretId::new(former)).is_some(), "a rollback would need it");
     }
-    assert!(w.state.secret("first").is_none(), "nobody can use it any more");
+    assert!(w.state.secret(SecretId::new("first")).is_none(), "nobody can use it any more");
 
     // Both clients change the secret and then the service. One rollback undoes both.
     let deploy = |w: &mut World, spec| {
-        let service = w.state.service("web").unwrap();
+        let service = w.state.service(ServiceId::new("web")).unwrap();
         let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
         w.must(vec![put(object::Kind::Service(next))]);
     };
     for (next, except, meanwhile) in [("docker", vec![], "docker"), ("skep", vec!["web".to_owned()], "third")] {
         w.rest(30);
-        let (old, before) = (w.state.secret("third").unwrap(), w.state.service("web").unwrap().spec().clone());
+        let (old, before) = (
+            w.state.secret(SecretId::new("third")).unwrap(),
+            w.state.service(ServiceId::new("web")).unwrap().spec().clone(),
+        );
         w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "", &except).unwrap());
         w.settle();
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (meanwhile, next));
@@ -313,10 +324,10 @@ fn a_secret_with_other_data_replaces_the_former_one() {
         container.env.push("A=1".to_owned());
         deploy(&mut w, changed);
         w.rest(30);
-        let previous = w.state.service("web").unwrap().previous_spec.clone().unwrap();
+        let previous = w.state.service(ServiceId::new("web")).unwrap().previous_spec.clone().unwrap();
         deploy(&mut w, previous);
         w.settle();
-        assert_eq!(w.state.service("web").unwrap().spec(), &before, "{next}");
+        assert_eq!(w.state.service(ServiceId::new("web")).unwrap().spec(), &before, "{next}");
         assert_eq!(w.state.find_secret("key").unwrap().id, "third", "the version in use has the name");
     }
 }
@@ -334,7 +345,7 @@ fn a_secret_does_not_wait_for_tasks_that_are_stopping() {
     assert_eq!(w.ready("web").len(), 2);
     w.remove("web");
     w.settle();
-    validate::secret_removal(&w.state, &w.state.secret("secret-id").unwrap()).unwrap();
+    validate::secret_removal(&w.state, &w.state.secret(SecretId::new("secret-id")).unwrap()).unwrap();
     let reference = ObjectRef { kind: ObjectKind::Secret.into(), id: "secret-id".into(), version: 0 };
     w.must(vec![Action { kind: Some(action::Kind::Remove(reference)) }]);
 }
@@ -378,8 +389,8 @@ fn a_network_waits_for_tasks_of_removed_services_on_nodes_that_are_down() {
     w.rest(20);
     w.remove("web");
     w.rest(20);
-    assert!(w.state.service("web").is_none() && !w.tasks("web").is_empty());
-    let error = validate::network_removal(&w.state, &w.state.network("net").unwrap()).unwrap_err();
+    assert!(w.state.service(ServiceId::new("web")).is_none() && !w.tasks("web").is_empty());
+    let error = validate::network_removal(&w.state, &w.state.network(NetworkId::new("net")).unwrap()).unwrap_err();
     assert!(matches!(error, validate::Error::Draining(_)), "{error}");
     assert!(error.to_string().contains("service web, which was removed while node node1 was down"), "{error}");
 }
@@ -394,12 +405,12 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         user.task.as_mut().unwrap().networks.push(attached);
         w.create("web", user.clone()).unwrap();
         w.rest(2);
-        let network = w.state.network("old").unwrap();
+        let network = w.state.network(NetworkId::new("old")).unwrap();
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::InUse(_))));
         w.remove("web");
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::Draining(_))));
         // The API does the same.
-        let network = w.state.network("old").unwrap();
+        let network = w.state.network(NetworkId::new("old")).unwrap();
         w.must(vec![put(object::Kind::Network(Network { removing: true, ..network.as_ref().clone() }))]);
         assert!(w.state.find_network("net").is_err() && w.state.find_network("old").is_err());
         // The subnet is still in use, and another one is not.
@@ -409,15 +420,16 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         };
         let again =
             NetworkSpec { annotations: annotations("net"), ipam: ipam("10.7.0.0/24"), ..NetworkSpec::default() };
-        let error = validate::network(&w.state, again.clone(), "x").unwrap_err();
+        let error = validate::network(&w.state, again.clone(), NetworkId::new("x")).unwrap_err();
         assert!(matches!(error, validate::Error::Draining(_)), "{error}");
         w.create_network("new", "net", "");
         w.create("web-2", user).unwrap();
         w.settle();
-        assert!(replicas == 0 || w.state.network("old").is_some(), "its tasks have not ended");
+        assert!(replicas == 0 || w.state.network(NetworkId::new("old")).is_some(), "its tasks have not ended");
         w.rest(12);
-        assert!(w.state.network("old").is_none(), "{replicas} replicas: it never ends");
-        validate::network(&w.state, NetworkSpec { annotations: annotations("other"), ..again }, "x").unwrap();
+        assert!(w.state.network(NetworkId::new("old")).is_none(), "{replicas} replicas: it never ends");
+        validate::network(&w.state, NetworkSpec { annotations: annotations("other"), ..again }, NetworkId::new("x"))
+            .unwrap();
         let ready = w.ready("web-2");
         assert_eq!(ready.len() as u64, replicas);
         assert!(ready.iter().all(|t| t.networks[0].network_id == "new"));
@@ -428,7 +440,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
 fn nodes_and_the_cluster() {
     let mut w = World::new(2);
     w.node("node0", |s| s.role = Role::Manager.into());
-    let node = w.state.node("node0").unwrap();
+    let node = w.state.node(NodeId::new("node0")).unwrap();
     let demoted = NodeSpec { role: Role::Worker.into(), ..NodeSpec::default() };
     assert!(validate::node(&w.state, &node, demoted.clone()).unwrap_err().to_string().contains("last manager"));
     w.node("node1", |s| s.role = Role::Manager.into());
@@ -456,7 +468,16 @@ fn ports_are_chosen_from_the_range_and_kept() {
     w.create("b", with_ports("b", auto())).unwrap();
     w.rest(2);
     let published = |w: &World, id: &str| -> Vec<u32> {
-        w.state.service(id).unwrap().endpoint.as_ref().unwrap().ports.iter().map(|p| p.published_port).collect()
+        w.state
+            .service(ServiceId::new(id))
+            .unwrap()
+            .endpoint
+            .as_ref()
+            .unwrap()
+            .ports
+            .iter()
+            .map(|p| p.published_port)
+            .collect()
     };
     let (a, b) = (published(&w, "a"), published(&w, "b"));
     let all: BTreeSet<_> = a.iter().chain(&b).collect();
@@ -471,7 +492,7 @@ fn ports_are_chosen_from_the_range_and_kept() {
 fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     let mut w = World::new(3);
     for (id, address) in [("node0", "192.0.2.1:2399"), ("node1", "[fd00::2]:30000")] {
-        let mut node = w.state.node(id).unwrap().as_ref().clone();
+        let mut node = w.state.node(NodeId::new(id)).unwrap().as_ref().clone();
         node.manager = Some(ManagerInfo { raft_id: 1, address: address.into(), ..ManagerInfo::default() });
         w.must(vec![put(object::Kind::Node(node))]);
     }
@@ -507,7 +528,7 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     let auto = auto.into_iter().zip(80..).map(|(port, target_port)| PortConfig { target_port, ..port }).collect();
     w.create("auto", with_ports("auto", auto)).unwrap();
     w.rest(2);
-    let service = w.state.service("auto").unwrap();
+    let service = w.state.service(ServiceId::new("auto")).unwrap();
     let chosen: Vec<_> = service.endpoint.as_ref().unwrap().ports.iter().map(|p| p.published_port).collect();
     assert_eq!(chosen, [30_001, 30_000, 30_002, 30_002]);
 }
@@ -557,8 +578,8 @@ fn released_addresses_are_not_reused_at_once() {
     let used =
         |w: &World| -> BTreeSet<String> { w.ready("web").iter().map(|t| t.networks[0].address.clone()).collect() };
     let first = used(&w);
-    let service = w.state.service("web").unwrap();
-    let node = w.state.node("node0").unwrap();
+    let service = w.state.service(ServiceId::new("web")).unwrap();
+    let node = w.state.node(NodeId::new("node0")).unwrap();
     let virtual_ip = &service.endpoint.as_ref().unwrap().virtual_ips[0].address;
     let balancer = &node.attachments.iter().find(|a| a.network_id == "net-id").unwrap().address;
     // The first address is the gateway's.
@@ -602,19 +623,23 @@ fn a_node_is_told_what_it_needs_and_no_more() {
     w.create("far", service("far", "other", "node2")).unwrap();
     w.rest(2);
     let keys = |node: &str| -> Vec<String> {
-        let set = assignment::for_node(&w.state, node);
+        let set = assignment::for_node(&w.state, NodeId::new(node));
         let own = set.keys().filter(|(kind, _)| *kind != AssignmentKind::Task);
         own.map(|(kind, id)| format!("{kind:?} {id}")).collect()
     };
     assert_eq!(keys("node0"), ["Node node0", "Secret mine-secret"]);
     assert_eq!(keys("node1"), ["Node node1"]);
-    assert!(assignment::for_node(&w.state, "nobody").is_empty());
+    assert!(assignment::for_node(&w.state, NodeId::new("nobody")).is_empty());
     for (node, network) in [("node0", "net-id"), ("node1", "net-id"), ("node2", "other-id"), ("nobody", "")] {
         let wanted: Vec<_> = ["ingress-id", network].into_iter().filter(|_| node != "nobody").collect();
-        assert_eq!(assignment::networks_of(&w.state, node).into_iter().collect::<Vec<_>>(), wanted, "{node}");
+        assert_eq!(
+            assignment::networks_of(&w.state, NodeId::new(node)).iter().map(|id| id.as_str()).collect::<Vec<_>>(),
+            wanted,
+            "{node}"
+        );
     }
     let on = |network: &str| -> Vec<String> {
-        let items = assignment::network_items(&w.state, network).into_iter();
+        let items = assignment::network_items(&w.state, NetworkId::new(network)).into_iter();
         let word = |kind| match kind {
             Kind::Network(network) => format!("network {}", network.name),
             Kind::Peer(peer) => format!("peer {}", peer.node_id),
@@ -629,7 +654,7 @@ fn a_node_is_told_what_it_needs_and_no_more() {
     let mesh = ["endpoint of web on node0", "network ingress", "peer node0", "peer node1", "peer node2", "service web"];
     assert_eq!(on("ingress-id"), mesh);
     assert_eq!(on("other-id"), ["endpoint of far on node2", "network other", "peer node2", "service far"]);
-    let net = assignment::network_items(&w.state, "net-id");
+    let net = assignment::network_items(&w.state, NetworkId::new("net-id"));
     let web = net.iter().find_map(|item| match &item.kind {
         Some(Kind::Service(service)) if service.id == "web" => Some(service),
         _ => None,
@@ -655,12 +680,12 @@ fn a_change_is_sent_as_the_difference() {
     w.settle();
     let held = w.state.clone();
     let owner = w.tasks("web")[0].node_id.clone();
-    let mut part = NodeAssignments::new(&owner);
-    let encoded = |state: &State, id: &str| assignment::encoded_network(state, id);
-    part.complete(&held, |id| encoded(&held, id));
+    let mut part = NodeAssignments::new(NodeId::new(&owner));
+    let encoded = |state: &State, id: &str| assignment::encoded_network(state, NetworkId::new(id));
+    part.complete(&held, |id| encoded(&held, id.as_str()));
     w.work(&owner, 5);
     let follow = |part: &mut NodeAssignments, old: &State, new: &State| -> AssignmentChange {
-        part.update(new, &Delta::between(old, new), |id| encoded(new, id)).unwrap()
+        part.update(new, &Delta::between(old, new), |id| encoded(new, id.as_str())).unwrap()
     };
     let change = follow(&mut part, &held, &w.state);
     assert!(change.put.is_empty() && change.remove.is_empty(), "the worker's own words are not told to it again");

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_proto::formats;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{Action, Cluster, Command, Node, Role, object};
 use skep_state::State;
 
@@ -142,10 +143,10 @@ impl Backup {
     /// # Errors
     /// The state refuses the change.
     pub fn with_sole_manager(mut self, node: Node, raft_id: u64, address: &str) -> Result<Self, ChangeError> {
-        let node_id = node.id.clone();
+        let node_id = node.id().to_owned();
         debug_assert!(node.spec().role() == Role::Manager && node.manager.is_none(), "a manager without a Raft id yet");
         self.apply(vec![put(object::Kind::Node(node))])?;
-        let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now_ns());
+        let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now());
         self.apply(actions)?;
         self.apply(vec![put(object::Kind::Cluster(Cluster { restored: true, ..self.cluster()? }))])?;
         Ok(self)
@@ -183,7 +184,7 @@ impl Backup {
     ///
     /// # Errors
     /// The state refuses the change.
-    pub fn remove_node(&mut self, id: &str) -> Result<(), ChangeError> {
+    pub fn remove_node(&mut self, id: &NodeId) -> Result<(), ChangeError> {
         let Some(node) = self.state.node(id) else { return Ok(()) };
         debug_assert!(node.manager.is_none(), "the former managers are workers now");
         self.apply(control::node_removal(&self.state, &node))
@@ -195,7 +196,7 @@ impl Backup {
 
     fn apply(&mut self, actions: Vec<Action>) -> Result<(), ChangeError> {
         self.index += 1;
-        let command = Command { at_ns: control::now_ns(), actions, ..Command::default() };
+        let command = Command { at_ns: control::now().as_ns(), actions, ..Command::default() };
         match self.state.apply(self.index, &command).0.refusal {
             Some(refusal) => Err(ChangeError::Refused(refusal.message)),
             None => Ok(()),

@@ -1,6 +1,8 @@
 //! Tests of the content of a backup, and of a swarm that starts with it.
 
 #![allow(clippy::unwrap_used)]
+use skep_proto::id::SecretId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Annotations, Cluster, ManagerInfo, NodeSpec, Secret, SecretSpec};
 
 use super::*;
@@ -60,7 +62,7 @@ async fn a_restored_manager_continues_alone_with_the_state() {
     let start = |restored| raft::Runtime::scope(1, Manager::restore(config(&dir), Arc::new(NoPeers), restored));
     let manager = start(restored.clone()).await.unwrap();
     let add = vec![put(object::Kind::Node(node("later", Role::Worker, 0)))];
-    let index = crate::store::propose(manager.raft(), 1, add, READ_DEADLINE).await.unwrap();
+    let index = crate::store::propose(manager.raft(), UnixTime::from_ns(1), add, READ_DEADLINE).await.unwrap();
     assert!(index > before, "the log continues at {index}");
     manager.shutdown().await;
     assert!(start(restored).await.is_err(), "a manager with a state can't be restored again");
@@ -71,7 +73,7 @@ async fn a_restored_manager_continues_alone_with_the_state() {
     let state = manager.store().view().state;
     let managers: Vec<String> = state.managers().map(|node| node.id.clone()).collect();
     assert_eq!((managers, state.node_count()), (vec!["m".to_owned()], 4));
-    assert_eq!(state.secret("s").unwrap().spec.clone().unwrap().data, vec![7; 100]);
+    assert_eq!(state.secret(SecretId::new("s")).unwrap().spec.clone().unwrap().data, vec![7; 100]);
     assert!(state.cluster().unwrap().generation_base > 0, "nodes accept the generations of the new manager");
     manager.shutdown().await;
 }

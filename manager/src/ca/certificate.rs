@@ -69,7 +69,7 @@ pub fn read(der: &[u8]) -> Result<Certificate, Error> {
     let node_id = node_id(subject).ok_or(Error::NotANode("its common name is not a node's id"))?;
     let cluster_id = only(subject.iter_organization()).ok_or(Error::NotANode("it has no cluster id"))?.to_owned();
     Ok(Certificate {
-        subject: Peer { node_id, role, cluster_id },
+        subject: Peer { node_id: node_id.into(), role, cluster_id },
         not_before: time(parsed.validity().not_before.timestamp()),
         not_after: time(parsed.validity().not_after.timestamp()),
         public_key: parsed.public_key().subject_public_key.data.to_vec(),

@@ -10,6 +10,7 @@ mod base36;
 pub mod certificate;
 mod issuer;
 pub(crate) mod proof;
+mod reason;
 pub mod root;
 pub(crate) mod rotation;
 mod service;
@@ -20,13 +21,15 @@ pub mod token;
 use std::sync::Arc;
 
 use rustls_pki_types::CertificateDer;
+use skep_proto::id::NodeId;
 use skep_proto::v1::certificate_authority_server::CertificateAuthorityServer;
 use skep_proto::v1::{self, Role};
 
 pub use issuer::Issuer;
 pub(crate) use issuer::certificates;
+pub use reason::Reason;
 pub use root::{BACKDATE, DEFAULT_LIFETIME, RootCa};
-pub use service::{CaService, NewNode, NodeRegistry, Reason, certificate_lifetime};
+pub use service::{CaService, NewNode, NodeRegistry};
 pub use token::JoinToken;
 
 /// Size limit of messages to the CA. Requests have less than 1 KiB.
@@ -38,7 +41,7 @@ pub fn service(registry: Arc<dyn NodeRegistry>) -> CertificateAuthorityServer<Ca
 }
 
 /// Whether `proof` shows that the manager with these ids has the state of the cluster with one of these root certificates.
-pub fn has_state(authorities: &[CertificateDer<'_>], node_id: &str, raft_id: u64, proof: &[u8]) -> bool {
+pub fn has_state(authorities: &[CertificateDer<'_>], node_id: &NodeId, raft_id: u64, proof: &[u8]) -> bool {
     let mut keys = authorities.iter().filter_map(|certificate| proof::RootKey::of(certificate).ok());
     keys.any(|root| root.accepts(node_id, raft_id, proof))
 }

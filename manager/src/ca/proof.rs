@@ -6,14 +6,15 @@ use ring::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, ED25519, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
     VerificationAlgorithm,
 };
+use skep_proto::id::NodeId;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::public_key::PublicKey;
 
 use super::root::{Error, RootCa};
 
 /// The signed text: its purpose, so that the signature is invalid for other purposes, and the manager's ids.
-fn statement(node_id: &str, raft_id: u64) -> Vec<u8> {
-    [b"skep raft member\0".as_slice(), &raft_id.to_be_bytes(), node_id.as_bytes()].concat()
+fn statement(node_id: &NodeId, raft_id: u64) -> Vec<u8> {
+    [b"skep raft member\0".as_slice(), &raft_id.to_be_bytes(), node_id.as_str().as_bytes()].concat()
 }
 
 impl RootCa {
@@ -21,7 +22,7 @@ impl RootCa {
     ///
     /// # Errors
     /// [`Error::Key`].
-    pub(crate) fn prove_member(&self, node_id: &str, raft_id: u64) -> Result<Vec<u8>, Error> {
+    pub(crate) fn prove_member(&self, node_id: &NodeId, raft_id: u64) -> Result<Vec<u8>, Error> {
         self.key()?.sign(&statement(node_id, raft_id)).map_err(|e| Error::Sign(e.to_string()))
     }
 }
@@ -47,7 +48,7 @@ impl RootKey {
     }
 
     /// Whether `proof` is a result of [`RootCa::prove_member`] for these ids.
-    pub(crate) fn accepts(&self, node_id: &str, raft_id: u64, proof: &[u8]) -> bool {
+    pub(crate) fn accepts(&self, node_id: &NodeId, raft_id: u64, proof: &[u8]) -> bool {
         UnparsedPublicKey::new(self.1, &self.0).verify(&statement(node_id, raft_id), proof).is_ok()
     }
 }
@@ -64,10 +65,10 @@ mod tests {
     fn a_proof_is_valid_for_one_manager_of_one_cluster() {
         let [root, other] = [(); 2].map(|()| RootCa::create(SystemTime::now()).unwrap());
         let key = |root: &RootCa| RootKey::of(&certificates(root.certificate_pem()).unwrap()[0]).unwrap();
-        let proof = root.prove_member("a", 7).unwrap();
-        assert!(key(&root).accepts("a", 7, &proof));
-        assert!(!key(&root).accepts("a", 8, &proof) && !key(&root).accepts("b", 7, &proof));
-        assert!(!key(&root).accepts("a", 7, b"") && !key(&other).accepts("a", 7, &proof));
+        let proof = root.prove_member(NodeId::new("a"), 7).unwrap();
+        assert!(key(&root).accepts(NodeId::new("a"), 7, &proof));
+        assert!(!key(&root).accepts(NodeId::new("a"), 8, &proof) && !key(&root).accepts(NodeId::new("b"), 7, &proof));
+        assert!(!key(&root).accepts(NodeId::new("a"), 7, b"") && !key(&other).accepts(NodeId::new("a"), 7, &proof));
         assert!(RootKey::of(b"").is_err());
     }
 }

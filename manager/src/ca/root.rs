@@ -21,7 +21,7 @@ use crate::peer::Peer;
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// Default lifetime of a node certificate: 90 days.
-pub const DEFAULT_LIFETIME: Duration = Duration::from_nanos(skep_proto::DEFAULT_CERTIFICATE_LIFE_NS.unsigned_abs());
+pub const DEFAULT_LIFETIME: Duration = skep_proto::DEFAULT_CERTIFICATE_LIFETIME;
 
 /// Common name of the root certificate, and an alternative name of all managers.
 pub const CA_NAME: &str = "swarm-ca";

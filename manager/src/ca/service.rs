@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use skep_common::Hinted;
 use skep_plan::untrusted::{self, Checked};
+use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::time::unix_ns;
 use skep_proto::v1::certificate_authority_server::CertificateAuthority;
 use skep_proto::v1::{
     Availability, Cluster, GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
@@ -18,13 +20,11 @@ use skep_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::issuer::Issuer;
+use super::reason::Reason;
 use super::root::{self, BACKDATE, RootCa};
 use super::token::{JoinToken, Validity};
 use crate::clocks;
 use crate::peer::{self, Address, Peer};
-
-/// Metadata key of [`Reason`].
-const REASON_KEY: &str = "skep-reason";
 
 /// The CA's access to the replicated state. Reads must be linearizable, so that a manager with an old state does not accept a
 /// rotated token.
@@ -35,26 +35,26 @@ pub trait NodeRegistry: Send + Sync + 'static {
     /// The cluster object in this manager's state, which may be old. `None` if the state is empty.
     fn known_cluster(&self) -> Option<Arc<Cluster>>;
     /// A node. `None` if it does not exist or was removed.
-    async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status>;
+    async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status>;
     /// The current time. If the clocks of the managers differ and none has a majority: all their times, this manager's first.
     fn times(&self) -> Vec<SystemTime> {
         vec![SystemTime::now()]
     }
     /// The id of the node with this host name that is known from another swarm and has not joined yet.
-    fn expected_id(&self, _hostname: &str) -> Option<String> {
+    fn expected_id(&self, _hostname: &str) -> Option<OwnedNodeId> {
         None
     }
     /// Adds a node. Returns when this is committed.
     async fn register(&self, node: NewNode) -> Result<(), Status>;
     /// Sets the role of a node's certificate. Returns when this is committed.
-    async fn set_certificate_role(&self, node_id: &str, role: Role) -> Result<(), Status>;
+    async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status>;
 }
 
 /// A node that gets its first certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewNode {
     /// The id of the node: a new one, or that of [`NodeRegistry::expected_id`].
-    pub id: String,
+    pub id: OwnedNodeId,
     /// The role of the join token. The node and its certificate get this role.
     pub role: Role,
     /// The availability of the node for tasks.
@@ -65,70 +65,6 @@ pub struct NewNode {
     pub hostname: String,
     /// The subnets of the machine.
     pub networks: Vec<String>,
-}
-
-/// The machine-readable reason of an error of the CA.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    /// The text is not a token.
-    TokenMalformed,
-    /// The token is for a cluster with another root certificate.
-    TokenOtherCluster,
-    /// The token's secret was never valid.
-    TokenWrong,
-    /// The token was valid, and was replaced.
-    TokenRotated,
-    /// The new certificate would not be valid at the time of the caller's clock.
-    Clock,
-    /// The caller was removed from the cluster.
-    NodeRemoved,
-    /// The caller's networks overlap with networks of the cluster.
-    Network,
-    /// The certificate request is invalid.
-    Request,
-}
-
-impl Reason {
-    const ALL: [Self; 8] = [
-        Self::TokenMalformed,
-        Self::TokenOtherCluster,
-        Self::TokenWrong,
-        Self::TokenRotated,
-        Self::Clock,
-        Self::NodeRemoved,
-        Self::Network,
-        Self::Request,
-    ];
-
-    /// The reason in an error of the CA.
-    pub fn of(status: &Status) -> Option<Self> {
-        let text = status.metadata().get(REASON_KEY)?.to_str().ok()?;
-        Self::ALL.into_iter().find(|reason| reason.text() == text)
-    }
-
-    fn text(self) -> &'static str {
-        match self {
-            Self::TokenMalformed => "token-malformed",
-            Self::TokenOtherCluster => "token-other-cluster",
-            Self::TokenWrong => "token-wrong",
-            Self::TokenRotated => "token-rotated",
-            Self::Clock => "clock",
-            Self::NodeRemoved => "node-removed",
-            Self::Network => "network",
-            Self::Request => "request",
-        }
-    }
-
-    pub(crate) fn status(self, message: impl Into<String>) -> Status {
-        let mut status = match self {
-            Self::TokenMalformed | Self::Request => Status::invalid_argument(message),
-            Self::TokenOtherCluster | Self::TokenWrong | Self::TokenRotated => Status::unauthenticated(message),
-            Self::Clock | Self::Network => Status::failed_precondition(message),
-            Self::NodeRemoved => Status::permission_denied(message),
-        };
-        status.metadata_mut().insert(REASON_KEY, tonic::metadata::MetadataValue::from_static(self.text()));
-        status
-    }
 }
 
 /// The implementation of the `CertificateAuthority` service.
@@ -171,12 +107,9 @@ impl CaService {
         if node_time + BACKDATE < now {
             return Err(wrong_clock(node_time, now));
         }
-        let mut node_id = skep_proto::id::new();
-        if let Some(expected) = self.registry.expected_id(&request.hostname) {
-            node_id = expected;
-        }
+        let node_id = self.registry.expected_id(&request.hostname).unwrap_or_else(|| skep_proto::id::new().into());
         let subject = Peer { node_id, role, cluster_id: cluster.id.clone() };
-        let chain_pem = sign(&issuer, request, &subject, certificate_lifetime(&cluster), now)?;
+        let chain_pem = sign(&issuer, request, &subject, cluster.certificate_lifetime(), now)?;
         let node = NewNode {
             id: subject.node_id.clone(),
             role,
@@ -186,7 +119,7 @@ impl CaService {
             networks: request.networks.clone(),
         };
         self.registry.register(node).await?;
-        tracing::info!(node.id = subject.node_id, role = super::certificate::role_name(role), "a new node has joined");
+        tracing::info!(node.id = %subject.node_id, role = super::certificate::role_name(role), "a new node has joined");
         Ok(response(&issuer, subject, chain_pem))
     }
 
@@ -208,11 +141,11 @@ impl CaService {
         let issuer = issuer(&cluster)?;
         let subject = Peer { role, ..peer.clone() };
         let now = self.registry.times().first().copied().unwrap_or_else(SystemTime::now);
-        let chain_pem = sign(&issuer, request, &subject, certificate_lifetime(&cluster), now)?;
+        let chain_pem = sign(&issuer, request, &subject, cluster.certificate_lifetime(), now)?;
         if node.certificate_role() != role {
             self.registry.set_certificate_role(&peer.node_id, role).await?;
         }
-        tracing::debug!(node.id = peer.node_id, role = super::certificate::role_name(role), "certificate renewed");
+        tracing::debug!(node.id = %peer.node_id, role = super::certificate::role_name(role), "certificate renewed");
         Ok(response(&issuer, subject, chain_pem))
     }
 }
@@ -277,11 +210,6 @@ fn check_token(token: &str, root: &RootCa, cluster: &Cluster) -> Result<Role, St
     }
 }
 
-/// The lifetime of node certificates in the cluster's settings.
-pub fn certificate_lifetime(cluster: &Cluster) -> Duration {
-    skep_proto::time::duration(cluster.certificate_life_ns())
-}
-
 fn sign(
     issuer: &Issuer,
     request: &IssueCertificateRequest,
@@ -311,14 +239,10 @@ fn wrong_clock(node_time: SystemTime, now: SystemTime) -> Status {
 
 fn response(issuer: &Issuer, subject: Peer, chain_pem: String) -> IssueCertificateResponse {
     IssueCertificateResponse {
-        node_id: subject.node_id,
+        node_id: subject.node_id.to_string(),
         role: subject.role.into(),
         cluster_id: subject.cluster_id,
         chain_pem,
         root_pem: issuer.trusted_pem().to_owned(),
     }
-}
-
-fn unix_ns(at: SystemTime) -> i64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX))
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use skep_proto::id::NodeId;
 use skep_proto::v1::certificate_authority_server::CertificateAuthority;
 use skep_proto::v1::{
     Cluster, ClusterSpec, GetRootCaRequest, IssueCertificateRequest, IssueCertificateResponse, JoinTokens, Node,
@@ -13,7 +14,8 @@ use skep_proto::v1::{
 };
 use tonic::{Request, Status};
 
-use super::service::{CaService, NewNode, NodeRegistry, Reason};
+use super::reason::Reason;
+use super::service::{CaService, NewNode, NodeRegistry};
 use super::{BACKDATE, RootCa, certificate, new_tokens};
 use crate::peer::Peer;
 
@@ -129,13 +131,13 @@ impl NodeRegistry for FakeRegistry {
     fn known_cluster(&self) -> Option<Arc<Cluster>> {
         Some(Arc::new(self.cluster.clone()))
     }
-    async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status> {
-        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id == id).cloned().map(Arc::new))
+    async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status> {
+        Ok(self.nodes.lock().unwrap().iter().find(|n| n.id() == id).cloned().map(Arc::new))
     }
     async fn register(&self, node: NewNode) -> Result<(), Status> {
         let spec = NodeSpec { role: node.role.into(), availability: node.availability.into(), ..NodeSpec::default() };
         let node = Node {
-            id: node.id,
+            id: node.id.to_string(),
             spec: Some(spec),
             description: Some(NodeDescription { hostname: node.hostname, ..NodeDescription::default() }),
             certificate_role: node.role.into(),
@@ -144,9 +146,9 @@ impl NodeRegistry for FakeRegistry {
         self.nodes.lock().unwrap().push(node);
         Ok(())
     }
-    async fn set_certificate_role(&self, node_id: &str, role: Role) -> Result<(), Status> {
+    async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let mut nodes = self.nodes.lock().unwrap();
-        nodes.iter_mut().find(|n| n.id == node_id).unwrap().certificate_role = role.into();
+        nodes.iter_mut().find(|n| n.id() == node_id).unwrap().certificate_role = role.into();
         Ok(())
     }
 }
@@ -199,7 +201,7 @@ async fn a_node_gets_the_role_of_its_token() {
         assert_eq!(answer.root_pem, root.root_pem);
         let read = certificate::read(&der(&answer.chain_pem)).unwrap();
         assert_eq!(read.subject, peer(&answer.node_id, role));
-        let node = registry.node(&answer.node_id).await.unwrap().unwrap();
+        let node = registry.node(NodeId::new(&answer.node_id)).await.unwrap().unwrap();
         assert_eq!(node.certificate_role(), role);
         assert_eq!(
             node.description.as_ref().unwrap().hostname,
@@ -275,6 +277,6 @@ fn the_default_lifetime_of_certificates_is_90_days() {
     for (cluster, lifetime) in
         [(Cluster::default(), HOUR * 24 * 90), (set(0), HOUR * 24 * 90), (set(3_600_000_000_000), HOUR)]
     {
-        assert_eq!(super::certificate_lifetime(&cluster), lifetime, "{cluster:?}");
+        assert_eq!(cluster.certificate_lifetime(), lifetime, "{cluster:?}");
     }
 }

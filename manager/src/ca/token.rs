@@ -7,6 +7,7 @@
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_common::Hinted;
 use skep_proto::v1::{JoinTokens, Role};
 
 use super::base36;
@@ -18,14 +19,15 @@ const SECRET_DIGITS: usize = 25;
 /// The number of random bytes in the secret.
 const NONCE: usize = 8;
 
+/// What to do about a text that is not a join token.
+const MALFORMED_HINT: &str = "run `skep swarm join-token worker` (or manager) on a manager to get it; a token has the form \
+                              SWMTKN-1-<50 characters>-<25 characters>";
+
 /// Why a text is not a join token, or why no token could be created.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Error {
     /// The text is not a join token.
-    #[error(
-        "this is not a join token: {reason}\nHint: run `skep swarm join-token worker` (or manager) on a manager to get it; a \
-         token has the form SWMTKN-1-<50 characters>-<25 characters>"
-    )]
+    #[error("{}", Hinted::new(format!("this is not a join token: {reason}"), MALFORMED_HINT))]
     Malformed {
         /// The invalid part. Does not contain the token.
         reason: &'static str,

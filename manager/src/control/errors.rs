@@ -14,8 +14,7 @@ use crate::{raft, store};
 const NO_LEADER: &str = "The swarm does not have a leader";
 
 /// The reason if enough managers are reachable.
-pub(super) const ELECTING: &str =
-    "the managers are electing one, which may take some seconds on busy machines\nHint: try again";
+pub(super) const ELECTING: &str = "the managers are electing one, which may take some seconds on busy machines";
 
 /// Metadata key that marks this error for other managers.
 const LEADERLESS_KEY: &str = "skep-leaderless";

@@ -19,13 +19,14 @@ mod tasks;
 pub(crate) use errors::{invalid, is_leaderless, kind_name, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
-pub(crate) use route::is_connection_lost;
+pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use prost::Message;
-use skep_proto::time::unix_ns;
+use skep_common::Hinted;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, ApiCall, Command, Role, control_server};
 use skep_state::State;
 use tokio_util::sync::CancellationToken;
@@ -160,8 +161,8 @@ impl Control {
         if let Err(error) = self.raft.quorum() {
             return errors::raft(error);
         }
-        let reason = errors::ELECTING;
-        errors::leaderless(&last.map_or(reason.into(), |last| format!("{reason}; last answer: {last}")))
+        let reason = Hinted::new(errors::ELECTING, "try again");
+        errors::leaderless(&last.map_or(reason.to_string(), |last| format!("{reason}; last answer: {last}")))
     }
 
     /// Starts an attempt of a call that changes the state. `id` is the same for all attempts.
@@ -195,9 +196,11 @@ impl Control {
     /// Proposes actions that succeed or fail together. The state stores the answer for later attempts of the call.
     async fn change<T: Message>(&self, call: &Call, actions: Vec<Action>, answer: T) -> Result<T, Status> {
         let api_call = ApiCall { id: call.id.clone(), answer: answer.encode_to_vec().into() };
-        let command = Command { at_ns: now_ns(), actions, call: Some(api_call), ..Command::default() };
+        let command = Command { at_ns: now().as_ns(), actions, call: Some(api_call), ..Command::default() };
         let reply = store::propose_command(&self.raft, &command, CALL_DEADLINE).await;
-        reply.and_then(store::accepted).map(|_| answer).map_err(errors::store)
+        let index = reply.and_then(store::accepted).map_err(errors::store)?;
+        debug_assert!(self.store.view().index >= index, "a change is acknowledged before it is applied");
+        Ok(answer)
     }
 }
 
@@ -222,9 +225,9 @@ impl Call {
     }
 }
 
-/// The current time, Unix nanoseconds.
-pub(crate) fn now_ns() -> i64 {
-    unix_ns(SystemTime::now())
+/// The current time of this machine.
+pub(crate) fn now() -> UnixTime {
+    SystemTime::now().into()
 }
 
 /// Implements the gRPC service. Each line has a method, its messages, and its handler. `any_manager`: the manager that receives
@@ -242,6 +245,7 @@ macro_rules! control_calls {
         #[tonic::async_trait]
         impl control_server::Control for Control {
             $(
+                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($a_method)))]
                 async fn $a_method(
                     &self,
                     request: Request<skep_proto::v1::$a_request>,
@@ -252,6 +256,7 @@ macro_rules! control_calls {
             )*
 
             $(
+                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($l_method)))]
                 async fn $l_method(
                     &self,
                     request: Request<skep_proto::v1::$l_request>,
@@ -277,6 +282,7 @@ macro_rules! control_calls {
             )*
 
             $(
+                #[tracing::instrument(name = "control", skip_all, fields(method = stringify!($method)))]
                 async fn $method(
                     &self,
                     request: Request<skep_proto::v1::$request>,
@@ -370,6 +376,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::cell::Cell;
 
+    use skep_proto::id::NodeId;
     use skep_proto::v1::control_server::Control as _;
     use skep_proto::v1::*;
 
@@ -477,7 +484,7 @@ mod tests {
 
         call_twice!(control.update_node(|state: &State| UpdateNodeRequest {
             reference: "n".into(),
-            version: version(state.node("n").unwrap().meta),
+            version: version(state.node(NodeId::new("n")).unwrap().meta),
             spec: Some(NodeSpec::default()),
         }));
         call_twice!(control.remove_node(|_: &State| RemoveNodeRequest { reference: "n".into(), force: true }));
@@ -517,7 +524,7 @@ mod tests {
         for (conflicts, expected) in [(0, Ok(())), (3, Ok(())), (MAX_ATTEMPTS, Err(Code::Aborted))] {
             let attempts = Cell::new(0);
             let plan = |state: &State| {
-                let mut next = state.node("n").unwrap().as_ref().clone();
+                let mut next = state.node(NodeId::new("n")).unwrap().as_ref().clone();
                 // An old version, as if the object had been changed since it was read.
                 let is_conflict = u64::from(attempts.get() < conflicts);
                 next.meta.as_mut().unwrap().version -= is_conflict;

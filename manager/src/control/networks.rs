@@ -20,7 +20,7 @@ pub(super) async fn create(control: &Control, call: &Call, request: CreateNetwor
     let mut attempts = 1;
     loop {
         let state = control.store.view().state;
-        let network = validate::network(&state, spec.clone(), &answer.id).map_err(errors::invalid)?;
+        let network = validate::network(&state, spec.clone(), answer.id()).map_err(errors::invalid)?;
         match control.change(call, vec![put(object::Kind::Network(network))], answer.clone()).await {
             // The state has changed since it was read: allocate another subnet.
             Err(status) if is_conflict(&status) && attempts < MAX_ATTEMPTS => attempts += 1,
@@ -55,7 +55,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
         match validate::network_removal(state, &network) {
             Ok(()) => {
                 let version = network.meta().version;
-                Ok((vec![remove_object(ObjectKind::Network, &network.id, version)], Empty {}))
+                Ok((vec![remove_object(network.id(), version)], Empty {}))
             }
             Err(validate::Error::Draining(_)) => {
                 let removing = Network { removing: true, ..network.as_ref().clone() };

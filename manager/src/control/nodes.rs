@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_plan::validate;
+use skep_proto::id::NodeId;
 use skep_proto::v1::{
     Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeState, ObjectKind, RemoveNodeRequest,
     Role, UpdateNodeRequest, object,
@@ -85,21 +86,21 @@ pub(super) async fn remove(control: &Control, call: &Call, request: RemoveNodeRe
 
 /// The actions that remove a node, its tasks, and the services of its attached containers.
 pub(crate) fn removal(state: &State, node: &Node) -> Vec<Action> {
-    let attachments: Vec<_> = state.attachments_of_node(&node.id).collect();
+    let attachments: Vec<_> = state.attachments_of_node(node.id()).collect();
     // The task of an attachment may not be assigned to the node yet.
-    let unassigned = attachments.iter().flat_map(|service| state.tasks_of_service(&service.id));
+    let unassigned = attachments.iter().flat_map(|service| state.tasks_of_service(service.id()));
     let unassigned = unassigned.filter(|task| task.node_id != node.id);
-    let tasks = state.tasks_of_node(&node.id).chain(unassigned);
-    let mut actions: Vec<_> = tasks.map(|task| remove_object(ObjectKind::Task, &task.id, 0)).collect();
-    actions.extend(attachments.iter().map(|service| remove_object(ObjectKind::Service, &service.id, 0)));
+    let tasks = state.tasks_of_node(node.id()).chain(unassigned);
+    let mut actions: Vec<_> = tasks.map(|task| remove_object(task.id(), 0)).collect();
+    actions.extend(attachments.iter().map(|service| remove_object(service.id(), 0)));
     let version = node.meta().version;
-    actions.push(remove_object(ObjectKind::Node, &node.id, version));
+    actions.push(remove_object(node.id(), version));
     actions
 }
 
 impl Control {
     /// Removes a node whose join has failed, by its complete id. Succeeds if the node does not exist.
-    pub(crate) async fn forget_node(&self, id: &str) -> Result<(), Status> {
+    pub(crate) async fn forget_node(&self, id: &NodeId) -> Result<(), Status> {
         let plan = |state: &State| match state.node(id) {
             None => Ok((Vec::new(), Empty {})),
             Some(node) if node.manager.is_none() => Ok((removal(state, &node), Empty {})),
@@ -192,7 +193,7 @@ fn show(control: &Control, node: &Node) -> Node {
     if let Some(status) = &mut shown.status
         && status.state() == NodeState::Ready
         && control.raft.leadership().borrow().is_self
-        && control.liveness.awaits(&node.id)
+        && control.liveness.awaits(node.id())
     {
         NO_HEARTBEAT_YET.clone_into(&mut status.message);
     }

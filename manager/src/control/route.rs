@@ -19,6 +19,8 @@ const HOPS_KEY: &str = "skep-hops";
 /// Metadata key for a call's id.
 const CALL_KEY: &str = "skep-call";
 
+/// Size limit for messages between nodes. The largest are assignments of nodes with many tasks, and lists of services.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// Prevents a loop of managers that each believe that another one leads.
 const MAX_HOPS: u32 = 3;
 
@@ -132,7 +134,7 @@ impl<'a> Router<'a> {
             .leader
             .to(&leader.address)
             .map_err(|e| Status::unavailable(format!("can't connect to the leader at {}: {e}", leader.address)))?;
-        Ok(Target::Leader(ControlClient::new(channel).max_decoding_message_size(crate::MAX_MESSAGE_BYTES)))
+        Ok(Target::Leader(ControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)))
     }
 
     /// Waits for the answer of another manager. `None`: the caller must try again.

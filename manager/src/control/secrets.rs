@@ -88,7 +88,7 @@ macro_rules! handlers {
                 let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
                 $validate_removal(state, &found).map_err(errors::invalid)?;
                 let version = found.meta().version;
-                Ok((vec![remove(ObjectKind::$kind, &found.id, version)], Empty {}))
+                Ok((vec![remove(found.id(), version)], Empty {}))
             };
             control.change_current(call, plan).await
         }

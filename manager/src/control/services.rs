@@ -2,6 +2,7 @@
 
 use skep_plan::nodes::is_lost;
 use skep_plan::validate;
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
     ObjectKind, RebalanceServiceRequest, RebalanceServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView,
@@ -22,7 +23,13 @@ pub(super) async fn create(
     let spec = request.spec.ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
     let spec = validate::service(&call.view.state, spec, None).map_err(errors::invalid)?;
     let answer = CreateServiceResponse { id: request.id.clone(), warnings: validate::warnings(&spec) };
-    control.change(call, vec![put(object::Kind::Service(spec.into_service(request.id, &call.author)))], answer).await
+    control
+        .change(
+            call,
+            vec![put(object::Kind::Service(spec.into_service(ServiceId::new(&request.id), &call.author)))],
+            answer,
+        )
+        .await
 }
 
 /// Changes the specification of a service, or restores the previous one.
@@ -63,7 +70,7 @@ pub(super) async fn update(
         let is_job = matches!(spec.mode, Some(service_spec::Mode::ReplicatedJob(_) | service_spec::Mode::GlobalJob(_)));
         // A job has no rolling updates, so a rollback status would never end.
         let next = if request.rollback && !is_job {
-            spec.roll_back(&service, &call.author, super::now_ns())
+            spec.roll_back(&service, &call.author, super::now())
         } else {
             spec.update(&service, &call.author)
         };
@@ -83,13 +90,13 @@ fn use_current_versions(state: &State, spec: &mut ServiceSpec) -> Vec<String> {
         ));
     };
     for container in spec.task.iter_mut().flat_map(|task| &mut task.container) {
-        for reference in container.secrets.iter_mut().filter(|used| state.secret(&used.secret_id).is_none()) {
+        for reference in container.secrets.iter_mut().filter(|used| state.secret(used.secret_id()).is_none()) {
             if let Some(current) = state.secrets().find(|secret| secret.name() == reference.secret_name) {
                 reference.secret_id.clone_from(&current.id);
                 warn("secret", &reference.secret_name);
             }
         }
-        for reference in container.configs.iter_mut().filter(|used| state.config(&used.config_id).is_none()) {
+        for reference in container.configs.iter_mut().filter(|used| state.config(used.config_id()).is_none()) {
             if let Some(current) = state.configs().find(|config| config.name() == reference.config_name) {
                 reference.config_id.clone_from(&current.id);
                 warn("config", &reference.config_name);
@@ -117,9 +124,9 @@ pub(super) async fn rebalance(
 ) -> Result<RebalanceServiceResponse, Status> {
     let plan = |state: &State| {
         let service = find(state, &request.reference)?;
-        let (moves, reason) = match skep_plan::rebalance::moves(state, &service, super::now_ns()) {
+        let (moves, reason) = match skep_plan::rebalance::moves(state, &service, super::now()) {
             Ok(moves) => (moves, String::new()),
-            Err(reason) => (Vec::new(), reason.to_owned()),
+            Err(reason) => (Vec::new(), reason.to_string()),
         };
         let mut actions = Vec::new();
         if !request.dry_run && !moves.is_empty() {
@@ -156,10 +163,10 @@ pub(super) async fn list(control: &Control, _: ListServicesRequest) -> Result<Li
 
 fn count(state: &State, service: &Service) -> ServiceView {
     let mut shown = ServiceView { service: Some(service.clone()), ..ServiceView::default() };
-    for task in state.tasks_of_service(&service.id).filter(|task| !task.job || service.is_in_run(task)) {
+    for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
         let in_service = task.in_service();
         // A task that can't move, such as one of a global service, stays in service while its node is down.
-        shown.running += u64::from(in_service && skep_plan::progress::counts_as_running(task) && !is_lost(state, task));
+        shown.running += u64::from(in_service && task.counts_as_running() && !is_lost(state, task));
         shown.completed += u64::from(task.observed() == TaskState::Complete);
         shown.desired += u64::from(in_service);
     }
@@ -188,6 +195,7 @@ fn find(state: &State, reference: &str) -> Result<std::sync::Arc<Service>, Statu
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use skep_proto::id::{NodeId, ServiceId};
     use skep_proto::v1::{
         Annotations, Command, ConfigReference, ContainerSpec, Endpoint, Meta, Node, Secret, SecretReference,
         SecretSpec, TaskSpec, UpdateNodeRequest,
@@ -225,7 +233,7 @@ mod tests {
         // The leader stores the allocated addresses.
         let endpoint = Some(Endpoint::default());
         let allocate = |state: &State| {
-            let service = state.service("s").unwrap();
+            let service = state.service(ServiceId::new("s")).unwrap();
             let service = Service { endpoint: endpoint.clone(), ..service.as_ref().clone() };
             Ok((vec![put(object::Kind::Service(service))], Empty {}))
         };
@@ -242,7 +250,7 @@ mod tests {
         let node = super::super::nodes::get(control, GetRequest { reference: "n".into() }).await.unwrap();
         let version = node.meta.as_ref().map(Meta::client_version).unwrap();
         let set_status = |state: &State| {
-            let node = state.node("n").unwrap();
+            let node = state.node(NodeId::new("n")).unwrap();
             let status = Some(skep_proto::v1::NodeStatus { message: "changed".into(), ..Default::default() });
             Ok((vec![put(object::Kind::Node(Node { status, ..node.as_ref().clone() }))], Empty {}))
         };

@@ -1,5 +1,6 @@
 //! Calls for tasks. Clients can only read tasks; the leader's plans create and change them.
 
+use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::v1::{GetRequest, ListTasksRequest, ListTasksResponse, ObjectKind, Task, TaskView};
 use skep_state::State;
 use tonic::Status;
@@ -20,7 +21,7 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
     let state = &view.state;
     let is_requested = |task: &Task| {
         let is_attachment =
-            || state.service(&task.service_id).is_some_and(|service| service.attached_container().is_some());
+            || state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());
         (if request.service_id.is_empty() {
             is_attachment() == request.attachments
         } else {
@@ -28,9 +29,13 @@ pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result
         }) && (request.node_id.is_empty() || task.node_id == request.node_id)
     };
     let tasks = if !request.service_id.is_empty() {
-        state.tasks_of_service(&request.service_id).filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
+        state
+            .tasks_of_service(ServiceId::new(&request.service_id))
+            .filter(|t| is_requested(t))
+            .map(|t| show(state, t))
+            .collect()
     } else if !request.node_id.is_empty() {
-        state.tasks_of_node(&request.node_id).filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
+        state.tasks_of_node(NodeId::new(&request.node_id)).filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
     } else {
         state.tasks().filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
     };
@@ -45,11 +50,11 @@ fn show(state: &State, task: &Task) -> TaskView {
     {
         status.error = problem;
     }
-    let service = state.service(&task.service_id);
+    let service = state.service(task.service_id());
     let annotations = service.as_ref().map(|service| service.spec().annotations());
     TaskView {
         task: Some(shown),
-        spec: state.task_spec(&task.service_id, task.spec_version).map(|spec| spec.as_ref().clone()),
+        spec: state.spec_of(task).map(|spec| spec.as_ref().clone()),
         service_name: annotations.map(|a| a.name.clone()).unwrap_or_default(),
         service_labels: annotations.map(|a| a.labels.clone()).unwrap_or_default(),
     }

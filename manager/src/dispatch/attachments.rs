@@ -3,6 +3,7 @@
 
 use skep_common::Hinted;
 use skep_plan::untrusted::Checked;
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::control_server::Control as _;
 use skep_proto::v1::{
     Annotations, AttachContainerRequest, AttachContainerResponse, CreateServiceRequest, EndpointSpec, GetRequest,
@@ -22,7 +23,7 @@ fn as_manager<T>(message: T) -> Request<T> {
 /// Attaches a container of a node to a network.
 pub(super) async fn attach(
     control: &Control,
-    node_id: &str,
+    node_id: &NodeId,
     request: Checked<AttachContainerRequest>,
 ) -> Result<AttachContainerResponse, Status> {
     let request = request.into_inner();
@@ -33,7 +34,7 @@ pub(super) async fn attach(
         return Err(Status::permission_denied(Hinted::new(text, "create it with --attachable")));
     }
     let service_id = request.service_id.clone();
-    let spec = attachment_spec(node_id, &network.id, request);
+    let spec = attachment_spec(node_id, network.id(), request);
     let wants_ipv6 = spec.task().networks.iter().any(|network| !network.ipv6_address.is_empty());
     control.create_service(as_manager(CreateServiceRequest { spec: Some(spec), id: service_id.clone() })).await?;
     let mut ipv6_address = String::new();
@@ -45,11 +46,11 @@ pub(super) async fn attach(
     Ok(AttachContainerResponse { network_id: network.id, ipv6_address })
 }
 
-fn attachment_spec(node_id: &str, network_id: &str, request: AttachContainerRequest) -> ServiceSpec {
+fn attachment_spec(node_id: &NodeId, network_id: &NetworkId, request: AttachContainerRequest) -> ServiceSpec {
     // The name is unique, also when a container starts again.
     let name = format!("container-{}", request.service_id);
     let network = NetworkAttachmentConfig {
-        target: network_id.to_owned(),
+        target: network_id.to_string(),
         aliases: request.aliases,
         address: request.address,
         ipv6_address: request.ipv6_address,
@@ -70,17 +71,17 @@ fn attachment_spec(node_id: &str, network_id: &str, request: AttachContainerRequ
 }
 
 /// Detaches a container of a node from a network. Succeeds if it is detached already.
-pub(super) async fn detach(control: &Control, node_id: &str, service_id: String) -> Result<(), Status> {
-    let service = match control.get_service(as_manager(GetRequest { reference: service_id.clone() })).await {
+pub(super) async fn detach(control: &Control, node_id: &NodeId, service_id: &ServiceId) -> Result<(), Status> {
+    let service = match control.get_service(as_manager(GetRequest { reference: service_id.to_string() })).await {
         Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
         service => service?.into_inner(),
     };
-    if service.id != service_id || service.attached_node() != Some(node_id) {
+    if service.id() != service_id || service.attached_node() != Some(node_id) {
         return Err(Status::permission_denied(format!(
             "{service_id} is not an attachment of a container of this node"
         )));
     }
-    match control.remove_service(as_manager(GetRequest { reference: service_id })).await {
+    match control.remove_service(as_manager(GetRequest { reference: service_id.to_string() })).await {
         Err(status) if status.code() != tonic::Code::NotFound => Err(status),
         _ => Ok(()),
     }

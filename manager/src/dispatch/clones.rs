@@ -13,7 +13,7 @@ use skep_proto::v1::{CurrentManagerRequest, Node, NodeDescription};
 use tonic::Status;
 
 use crate::control::Control;
-use crate::nodes::silent_nodes::NODE_PORT;
+use crate::nodes::NODE_PORT;
 
 /// How long a machine that has accepted the connection may take to answer. Workers wait 15 s for a session.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub(super) async fn require_only_instance(control: &Control, node: &Node, instan
     let NodeDescription { hostname, data_path_address, .. } = node.description();
     // A node has no address before its first session.
     let Ok(address) = data_path_address.parse() else { return Ok(()) };
-    let channel = control.dialer.node_channel(&SocketAddr::new(address, NODE_PORT).to_string(), &node.id)?;
+    let channel = control.dialer.node_channel(&SocketAddr::new(address, NODE_PORT).to_string(), node.id())?;
     let mut client = ManagerAddressClient::new(channel).max_decoding_message_size(untrusted::MAX_ANSWER_BYTES);
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.current_manager(CurrentManagerRequest::default())).await;
     let facts = match answer {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use skep_common::debounce::Debounce;
 use skep_plan::assignment::{self, Delta};
+use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_state::State;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -44,7 +45,7 @@ pub(super) struct Feed {
 struct Newest {
     published: Arc<Published>,
     /// Cache of [`assignment::encoded_network`] by network id. Entries are removed when the network changes.
-    networks: BTreeMap<String, Vec<Bytes>>,
+    networks: BTreeMap<OwnedNetworkId, Vec<Bytes>>,
 }
 
 impl Feed {
@@ -82,7 +83,7 @@ impl Feed {
     }
 
     /// The complete description of a network in a published state, encoded.
-    pub(super) fn network(&self, view: &View, id: &str) -> Vec<Bytes> {
+    pub(super) fn network(&self, view: &View, id: &NetworkId) -> Vec<Bytes> {
         let mut newest = self.newest.lock();
         if newest.published.view.index != view.index {
             return assignment::encoded_network(&view.state, id);
@@ -124,6 +125,7 @@ fn managers(view: &View) -> Arc<[String]> {
 mod tests {
     use prost::Message;
     use skep_plan::assignment::NodeAssignments;
+    use skep_proto::id::NodeId;
     use skep_proto::v1::{
         Action, Annotations, AssignmentChange, Command, Network, NetworkSpec, Node, NodeAttachment, NodeChange, action,
         object,
@@ -165,7 +167,7 @@ mod tests {
         apply(&store, 2, nodes.into_iter().map(|node| put(object::Kind::Node(node))).collect());
         let mut sessions = ["a", "b", "c"].map(|node| {
             let (published, steps) = feed.subscribe();
-            let mut assignments = NodeAssignments::new(node);
+            let mut assignments = NodeAssignments::new(NodeId::new(node));
             let complete = assignments.complete(&published.view.state, |id| feed.network(&published.view, id));
             (assignments, steps, complete)
         });

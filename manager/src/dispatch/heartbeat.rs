@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_common::debounce::Debounce;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{NodeBeat, RelayRequest};
 use tokio::sync::Notify;
@@ -31,7 +32,7 @@ pub(crate) struct Heartbeats(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     /// Ids of nodes that have sent a heartbeat.
-    pending: Mutex<BTreeSet<String>>,
+    pending: Mutex<BTreeSet<OwnedNodeId>>,
     has_pending: Notify,
     /// The generations that were reported to the leader; see [`Heartbeats::is_reported`].
     reported: Mutex<Reported>,
@@ -45,12 +46,12 @@ struct Reported {
     /// See `RelayResponse`.
     leadership: u64,
     /// The applied generation by node.
-    generations: BTreeMap<String, u64>,
+    generations: BTreeMap<OwnedNodeId, u64>,
 }
 
 impl Heartbeats {
     /// Records a heartbeat of a node.
-    pub(crate) fn record(&self, node_id: &str) {
+    pub(crate) fn record(&self, node_id: &NodeId) {
         self.0.pending.lock().insert(node_id.to_owned());
         self.0.has_pending.notify_one();
     }
@@ -63,17 +64,17 @@ impl Heartbeats {
             *reported = Reported { leadership, ..Reported::default() };
         }
         let heard = beats.iter().filter(|beat| beat.heard);
-        reported.generations.extend(heard.map(|beat| (beat.node_id.clone(), beat.applied_generation)));
+        reported.generations.extend(heard.map(|beat| (beat.node_id().to_owned(), beat.applied_generation)));
     }
 
     /// Whether the leader knows that the node has applied `generation`. Then heartbeats are enough.
-    pub(super) fn is_reported(&self, node_id: &str, generation: u64) -> bool {
+    pub(super) fn is_reported(&self, node_id: &NodeId, generation: u64) -> bool {
         let reported = self.0.reported.lock();
         reported.leadership != 0 && reported.generations.get(node_id) == Some(&generation)
     }
 
     /// Forgets a node whose session has ended.
-    pub(super) fn forget(&self, node_id: &str) {
+    pub(super) fn forget(&self, node_id: &NodeId) {
         self.0.reported.lock().generations.remove(node_id);
     }
 
@@ -84,7 +85,8 @@ impl Heartbeats {
 
     fn take(&self) -> Vec<NodeBeat> {
         let pending = std::mem::take(&mut *self.0.pending.lock());
-        let beat = |node_id| NodeBeat { node_id, applied_generation: 0, heard: true, left: false };
+        let beat =
+            |id: OwnedNodeId| NodeBeat { node_id: id.to_string(), applied_generation: 0, heard: true, left: false };
         pending.into_iter().map(beat).collect()
     }
 
@@ -172,7 +174,7 @@ mod tests {
     fn nodes_are_reported_once_and_the_first_success_ends_an_outage() {
         let heartbeats = Heartbeats::default();
         for node in ["b", "a", "b"] {
-            heartbeats.record(node);
+            heartbeats.record(NodeId::new(node));
         }
         let taken: Vec<_> = heartbeats.take().into_iter().map(|b| (b.node_id, b.heard)).collect();
         assert_eq!(taken, [("a".to_owned(), true), ("b".to_owned(), true)]);
@@ -191,7 +193,7 @@ mod tests {
     fn a_generation_is_reported_again_to_a_leader_that_may_not_know_it() {
         let heartbeats = Heartbeats::default();
         let beat = |applied_generation| NodeBeat { node_id: "a".into(), applied_generation, heard: true, left: false };
-        let is_reported = || [6, 7].map(|generation| heartbeats.is_reported("a", generation));
+        let is_reported = || [6, 7].map(|generation| heartbeats.is_reported(NodeId::new("a"), generation));
         heartbeats.record_reported(0, &[beat(7)]);
         assert_eq!(is_reported(), [false, false], "an older version");
         heartbeats.record_reported(1, &[NodeBeat { heard: false, ..beat(7) }]);
@@ -203,7 +205,7 @@ mod tests {
         heartbeats.record_attempt(Instant::now(), &Ok(2));
         assert_eq!(is_reported(), [false, false], "another leader");
         heartbeats.record_reported(2, &[beat(7)]);
-        heartbeats.forget("a");
+        heartbeats.forget(NodeId::new("a"));
         assert_eq!(is_reported(), [false, false]);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_plan::untrusted;
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{LogBatch, LogFailure, LogSubscription, PublishLogsRequest, SessionMessage, TaskLogsRequest};
 use tokio::time::{Instant, timeout_at};
@@ -32,15 +33,18 @@ const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// to send.
 const MAX_OPEN: usize = 256;
 
+/// The tasks whose logs each node is asked for.
+type TasksByNode = BTreeMap<OwnedNodeId, BTreeSet<OwnedTaskId>>;
+
 #[derive(Debug)]
 struct Subscription {
     reader: Sender,
     /// The reader waits for future lines, so a stream may be silent.
     follow: bool,
     /// Nodes whose streams have not ended, with their requested tasks.
-    pending: BTreeMap<String, BTreeSet<String>>,
+    pending: TasksByNode,
     /// The nodes among them whose streams have begun.
-    begun: BTreeSet<String>,
+    begun: BTreeSet<OwnedNodeId>,
 }
 
 /// The open subscriptions of one manager.
@@ -49,7 +53,11 @@ pub(crate) struct Subscriptions(Arc<Mutex<HashMap<String, Subscription>>>);
 
 impl Subscriptions {
     /// Forwards the stream of a worker to the reader of the subscription.
-    pub(super) async fn publish(&self, node_id: &str, mut stream: Streaming<PublishLogsRequest>) -> Result<(), Status> {
+    pub(super) async fn publish(
+        &self,
+        node_id: &NodeId,
+        mut stream: Streaming<PublishLogsRequest>,
+    ) -> Result<(), Status> {
         let closed = || Status::not_found("this log subscription is closed");
         let first = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.message()).await.map_err(|_| closed())?;
         let Some(mut message) = first? else { return Ok(()) };
@@ -90,7 +98,7 @@ impl Subscriptions {
     }
 
     /// Accepts one stream of each node that was asked. Returns whether the reader follows the logs, and the node's tasks.
-    fn begin(&self, id: &str, node_id: &str) -> Option<(bool, BTreeSet<String>)> {
+    fn begin(&self, id: &str, node_id: &NodeId) -> Option<(bool, BTreeSet<OwnedTaskId>)> {
         let mut open = self.0.lock();
         let subscription = open.get_mut(id)?;
         let asked = subscription.pending.get(node_id)?.clone();
@@ -99,13 +107,13 @@ impl Subscriptions {
     }
 
     /// The reader of a subscription, while it waits for the node.
-    fn reader(&self, id: &str, node_id: &str) -> Option<Sender> {
+    fn reader(&self, id: &str, node_id: &NodeId) -> Option<Sender> {
         let open = self.0.lock();
         open.get(id).filter(|found| found.pending.contains_key(node_id)).map(|found| found.reader.clone())
     }
 
     /// The stream of a node has ended. The last one ends the subscription.
-    fn finish(&self, id: &str, node_id: &str) {
+    fn finish(&self, id: &str, node_id: &NodeId) {
         let mut open = self.0.lock();
         if let Some(subscription) = open.get_mut(id) {
             subscription.pending.remove(node_id);
@@ -116,8 +124,8 @@ impl Subscriptions {
     }
 
     /// A node's session has ended: reports a failure for its tasks in all subscriptions.
-    pub(super) fn fail_node(&self, node_id: &str) {
-        let is_pending = |_: &str, pending: &BTreeMap<String, BTreeSet<String>>, _: &BTreeSet<String>| {
+    pub(super) fn fail_node(&self, node_id: &NodeId) {
+        let is_pending = |_: &str, pending: &TasksByNode, _: &BTreeSet<OwnedNodeId>| {
             pending.contains_key(node_id).then(|| node_id.to_owned())
         };
         self.fail(is_pending, "the connection to the node was closed");
@@ -125,18 +133,18 @@ impl Subscriptions {
 
     /// Reports a failure for the tasks of each node that `next` returns. `next` gets a subscription's id, `pending` and
     /// `begun`.
-    fn fail(
-        &self,
-        next: impl Fn(&str, &BTreeMap<String, BTreeSet<String>>, &BTreeSet<String>) -> Option<String>,
-        reason: &str,
-    ) {
+    fn fail(&self, next: impl Fn(&str, &TasksByNode, &BTreeSet<OwnedNodeId>) -> Option<OwnedNodeId>, reason: &str) {
         let mut open = self.0.lock();
         open.retain(|id, subscription| {
             while let Some(node_id) = next(id, &subscription.pending, &subscription.begun) {
                 let tasks = subscription.pending.remove(&node_id).unwrap_or_default();
                 let failures = tasks
                     .into_iter()
-                    .map(|task_id| LogFailure { task_id, node_id: node_id.clone(), message: reason.to_owned() })
+                    .map(|task| LogFailure {
+                        task_id: task.to_string(),
+                        node_id: node_id.to_string(),
+                        message: reason.to_owned(),
+                    })
                     .collect();
                 subscription.reader.try_send(LogBatch { failures, ..LogBatch::default() });
             }
@@ -151,16 +159,17 @@ impl Dispatcher {
     /// The first batch contains the ids of these tasks. The stream ends when the streams of all workers have ended.
     pub(crate) async fn task_logs(self: &Arc<Self>, request: TaskLogsRequest) -> Result<Receiver, Status> {
         let view = self.store.view();
-        let mut by_node: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        let mut by_node: TasksByNode = BTreeMap::new();
         for task_id in &request.task_ids {
-            if let Some(task) = view.state.task(task_id)
-                && self.session_of(&task.node_id).is_some()
+            if let Some(task) = view.state.task(TaskId::new(task_id))
+                && let Some(node_id) = task.node_id()
+                && self.session_of(node_id).is_some()
             {
-                by_node.entry(task.node_id.clone()).or_default().insert(task_id.clone());
+                by_node.entry(node_id.to_owned()).or_default().insert(task.id().to_owned());
             }
         }
         let (reader, lines) = log_queue::queue();
-        let covered = by_node.values().flatten().cloned().collect();
+        let covered = by_node.values().flatten().map(ToString::to_string).collect();
         reader.try_send(LogBatch { covered_task_ids: covered, ..LogBatch::default() });
         if by_node.is_empty() {
             return Ok(lines);
@@ -186,8 +195,11 @@ impl Dispatcher {
             );
         }
         for (node_id, tasks) in &by_node {
-            let subscription =
-                LogSubscription { id: id.clone(), task_ids: tasks.iter().cloned().collect(), options: request.options };
+            let subscription = LogSubscription {
+                id: id.clone(),
+                task_ids: tasks.iter().map(ToString::to_string).collect(),
+                options: request.options,
+            };
             let Some(session) = self.session_of(node_id) else { continue };
             let _ = session.to_worker.try_send(Ok(SessionMessage { kind: Some(Kind::Logs(subscription)) }));
         }
@@ -203,7 +215,7 @@ impl Dispatcher {
 
     /// Reports failures for workers whose stream does not begin, and closes the subscription at all workers when the reader
     /// closes the stream. Has only a weak sender, so that the stream ends together with the last worker's.
-    async fn watch_subscription(&self, id: &str, nodes: &[String], reader: WeakSender) {
+    async fn watch_subscription(&self, id: &str, nodes: &[OwnedNodeId], reader: WeakSender) {
         let begin_until = Instant::now() + FIRST_BATCH_TIMEOUT;
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         loop {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use tonic::Status;
 
 /// The most calls of a node whose messages are being read. A worker has up to 128 streams of logs.
@@ -22,7 +23,7 @@ const BURST: Duration = Duration::from_secs(20);
 
 /// The usage of each node. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Quotas(Arc<Mutex<HashMap<String, Quota>>>);
+pub(crate) struct Quotas(Arc<Mutex<HashMap<OwnedNodeId, Quota>>>);
 
 #[derive(Debug)]
 struct Quota {
@@ -39,7 +40,7 @@ pub(crate) struct CallPermit {
 }
 
 impl Quotas {
-    fn with<T>(&self, node_id: &str, now: Instant, change: impl FnOnce(&mut Quota) -> T) -> T {
+    fn with<T>(&self, node_id: &NodeId, now: Instant, change: impl FnOnce(&mut Quota) -> T) -> T {
         let mut nodes = self.0.lock();
         // Idle nodes are forgotten before the map grows.
         if nodes.len() == nodes.capacity() && !nodes.contains_key(node_id) {
@@ -49,7 +50,7 @@ impl Quotas {
     }
 
     /// Admits a call of a node.
-    pub(crate) fn begin_call(&self, node_id: &str, now: Instant) -> Result<CallPermit, Status> {
+    pub(crate) fn begin_call(&self, node_id: &NodeId, now: Instant) -> Result<CallPermit, Status> {
         self.with(node_id, now, |quota| match Arc::strong_count(&quota.calls) {
             ..=MAX_CALLS => Ok(CallPermit { _call: Arc::clone(&quota.calls) }),
             _ => Err(Status::resource_exhausted(format!("node {node_id} has {MAX_CALLS} unfinished calls; try again"))),
@@ -57,7 +58,7 @@ impl Quotas {
     }
 
     /// Admits changes of a node. Refused changes cost nothing.
-    pub(super) fn spend(&self, node_id: &str, cost: Duration, now: Instant) -> Result<(), Status> {
+    pub(super) fn spend(&self, node_id: &NodeId, cost: Duration, now: Instant) -> Result<(), Status> {
         self.with(node_id, now, |quota| {
             let paid_at = quota.paid_at.max(now) + cost;
             if paid_at > now + BURST {
@@ -76,11 +77,17 @@ mod tests {
     #[test]
     fn a_node_that_exceeds_its_quota_does_not_limit_another_one() {
         let (quotas, now) = (Quotas::default(), Instant::now());
-        assert_eq!((0..100).filter(|_| quotas.spend("a", REGISTRATION, now).is_ok()).count(), 40);
-        let calls: Vec<_> = (0..1000).filter_map(|_| quotas.begin_call("a", now).ok()).collect();
+        assert_eq!((0..100).filter(|_| quotas.spend(NodeId::new("a"), REGISTRATION, now).is_ok()).count(), 40);
+        let calls: Vec<_> = (0..1000).filter_map(|_| quotas.begin_call(NodeId::new("a"), now).ok()).collect();
         assert_eq!(calls.len(), MAX_CALLS);
-        assert!(quotas.spend("b", REGISTRATION, now).is_ok() && quotas.begin_call("b", now).is_ok());
+        assert!(
+            quotas.spend(NodeId::new("b"), REGISTRATION, now).is_ok()
+                && quotas.begin_call(NodeId::new("b"), now).is_ok()
+        );
         drop(calls);
-        assert!(quotas.spend("a", REGISTRATION, now + REGISTRATION).is_ok() && quotas.begin_call("a", now).is_ok());
+        assert!(
+            quotas.spend(NodeId::new("a"), REGISTRATION, now + REGISTRATION).is_ok()
+                && quotas.begin_call(NodeId::new("a"), now).is_ok()
+        );
     }
 }

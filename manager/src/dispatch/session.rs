@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use skep_plan::assignment::NodeAssignments;
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{AssignmentChange, ManagerList, NodeBeat, Registered, RemovedNodes, SessionMessage};
 use skep_state::State;
@@ -20,14 +21,14 @@ const SEND_DEADLINE: Duration = Duration::from_secs(10);
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
 /// Serves a session until the worker closes it, the node opens a new session, or the manager stops.
-pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &str, session: &WorkerSession) {
+pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &NodeId, session: &WorkerSession) {
     let ended = tokio::select! {
         ended = send_assignments(dispatcher, node_id, session) => ended,
         () = session.cancel.cancelled() => Err(Ended::Cancelled),
         () = session.to_worker.closed() => Err(Ended::ClosedByWorker),
     };
     match ended {
-        Ok(()) | Err(Ended::ClosedByWorker) => tracing::debug!(node.id = node_id, "the worker closed its session"),
+        Ok(()) | Err(Ended::ClosedByWorker) => tracing::debug!("the worker closed its session"),
         Err(Ended::Cancelled) => {
             let _ = session.to_worker.try_send(Err(Status::unavailable("the session was closed by the manager")));
         }
@@ -37,10 +38,7 @@ pub(super) async fn serve(dispatcher: &Dispatcher, node_id: &str, session: &Work
                 .try_send(Err(Status::permission_denied(format!("node {node_id} was removed from the cluster"))));
         }
         Err(Ended::TooSlow) => {
-            tracing::warn!(
-                node.id = node_id,
-                "the session was closed, because the worker received no messages for 10 s"
-            );
+            tracing::warn!("the session was closed, because the worker received no messages for 10 s");
         }
     }
 }
@@ -56,7 +54,7 @@ enum Ended {
     TooSlow,
 }
 
-async fn send_assignments(dispatcher: &Dispatcher, node_id: &str, session: &WorkerSession) -> Result<(), Ended> {
+async fn send_assignments(dispatcher: &Dispatcher, node_id: &NodeId, session: &WorkerSession) -> Result<(), Ended> {
     let feed = &dispatcher.feed;
     let (mut published, mut steps) = feed.subscribe();
     let registered = Registered { session_id: session.id.clone(), heartbeat_ns: heartbeat_ns(&published.view.state) };
@@ -82,7 +80,7 @@ async fn send_assignments(dispatcher: &Dispatcher, node_id: &str, session: &Work
             send(session, Kind::RemovedNodes(RemovedNodes { nodes: removed })).await?;
         }
         last_state = view.state.clone();
-        let encoded = |id: &str| feed.network(view, id);
+        let encoded = |id: &NetworkId| feed.network(view, id);
         let change = if complete {
             Some(assignments.complete(&view.state, encoded))
         } else {
@@ -102,11 +100,7 @@ async fn send_assignments(dispatcher: &Dispatcher, node_id: &str, session: &Work
         published = match steps.recv().await {
             Ok(next) => next,
             Err(RecvError::Lagged(missed)) => {
-                tracing::info!(
-                    node.id = node_id,
-                    missed,
-                    "the session was too slow; the node gets a complete assignment"
-                );
+                tracing::info!(missed, "the session was too slow; the node gets a complete assignment");
                 complete = true;
                 let (newest, new_steps) = feed.subscribe();
                 steps = new_steps;
@@ -118,17 +112,18 @@ async fn send_assignments(dispatcher: &Dispatcher, node_id: &str, session: &Work
 }
 
 fn heartbeat_ns(state: &State) -> i64 {
-    state.cluster().and_then(|c| c.spec.as_ref().map(|s| s.heartbeat_ns)).unwrap_or(1_000_000_000)
+    let set = state.cluster().and_then(|c| c.spec.as_ref().map(|s| s.heartbeat_ns));
+    set.unwrap_or(skep_proto::time::duration_ns(Duration::from_secs(1)))
 }
 
 /// Acknowledges a generation for a node whose assignment it does not change.
-fn acknowledge_unchanged(dispatcher: &Dispatcher, node_id: &str, session: &WorkerSession, index: u64) {
+fn acknowledge_unchanged(dispatcher: &Dispatcher, node_id: &NodeId, session: &WorkerSession, index: u64) {
     let (before, now) = {
         let mut generations = session.generations.lock();
         (generations.acknowledged(), generations.record_unchanged(index))
     };
     if before != now {
-        let beat = NodeBeat { node_id: node_id.to_owned(), applied_generation: now, heard: false, left: false };
+        let beat = NodeBeat { node_id: node_id.to_string(), applied_generation: now, heard: false, left: false };
         // If the queue is full, the worker's next report contains the generation.
         dispatcher.relay.try_send(Item::Beat(beat));
     }

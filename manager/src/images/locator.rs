@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use skep_proto::id::{NodeId, OwnedNodeId};
+
 /// How long nodes may take to answer that they have an image.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 /// A node that pulls an image repeats its request within this time. Otherwise another node may pull the image.
@@ -26,7 +28,7 @@ const MAX_HOLDERS: usize = 100;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LocatorReply {
     /// Copy the image from one of these nodes.
-    Holders(Vec<String>),
+    Holders(Vec<OwnedNodeId>),
     /// Pull the image from the registry.
     Fetch,
     /// Repeat the request soon. The caller must ask all nodes whether they have the image.
@@ -34,7 +36,7 @@ pub(super) enum LocatorReply {
     /// Repeat the request soon.
     Wait,
     /// Repeat the request until these nodes have answered whether they have the image. `ask`: the caller must ask them now.
-    AwaitNodes { nodes: Vec<String>, ask: bool },
+    AwaitNodes { nodes: Vec<OwnedNodeId>, ask: bool },
     /// Neither the registry nor a node has the image.
     NotFound,
 }
@@ -48,31 +50,31 @@ pub(super) struct ImageLocator {
 #[derive(Debug)]
 struct ImageLocation {
     /// Nodes that have the image.
-    holders: Vec<String>,
+    holders: Vec<OwnedNodeId>,
     /// The node that pulls the image from the registry, and when its lease ends.
-    puller: Option<(String, Instant)>,
+    puller: Option<(OwnedNodeId, Instant)>,
     /// When each node began its first pull.
-    first_pulls: BTreeMap<String, Instant>,
+    first_pulls: BTreeMap<OwnedNodeId, Instant>,
     /// When all nodes were asked for the image. Only nodes that have it answer.
     asked: Option<Instant>,
     /// When all nodes were asked to answer even if they do not have the image.
     asked_for_answer: Option<Instant>,
     /// Nodes that do not have the image, and when they reported this.
-    missing: BTreeMap<String, Instant>,
+    missing: BTreeMap<OwnedNodeId, Instant>,
     last_used: Instant,
 }
 
 impl ImageLocation {
     /// The holders that `node` can try. They stay holders for other nodes, because `failed` may be a lie.
-    fn holders_for(&self, node: &str, failed: &[String]) -> Vec<String> {
-        let usable = self.holders.iter().filter(|holder| *holder != node && !failed.contains(holder));
+    fn holders_for(&self, node: &NodeId, failed: &[OwnedNodeId]) -> Vec<OwnedNodeId> {
+        let usable = self.holders.iter().filter(|holder| **holder != node && !failed.contains(holder));
         usable.take(HOLDERS_RETURNED).cloned().collect()
     }
 }
 
 impl ImageLocator {
     /// Where `node` can get an image. `failed`: the nodes from which it could not copy the image.
-    pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &str, failed: &[String]) -> LocatorReply {
+    pub(super) fn locate(&mut self, now: Instant, digest: &str, node: &NodeId, failed: &[OwnedNodeId]) -> LocatorReply {
         let image = self.image(now, digest);
         let holders = image.holders_for(node, failed);
         if !holders.is_empty() {
@@ -91,7 +93,7 @@ impl ImageLocator {
         if image.first_pulls.get(node).is_some_and(|began| now.duration_since(*began) > PULL_TIMEOUT) {
             return LocatorReply::Fetch;
         }
-        if image.puller.as_ref().is_some_and(|(puller, until)| puller != node && *until > now) {
+        if image.puller.as_ref().is_some_and(|(puller, until)| *puller != node && *until > now) {
             return LocatorReply::Wait;
         }
         image.first_pulls.entry(node.to_owned()).or_insert(now);
@@ -104,22 +106,22 @@ impl ImageLocator {
         &mut self,
         now: Instant,
         digest: &str,
-        node: &str,
-        failed: &[String],
-        ready: impl Iterator<Item = &'a str>,
+        node: &NodeId,
+        failed: &[OwnedNodeId],
+        ready: impl Iterator<Item = &'a NodeId>,
     ) -> LocatorReply {
         let image = self.image(now, digest);
-        image.puller.take_if(|(puller, _)| puller == node);
-        let ready: Vec<&str> = ready.collect();
-        image.holders.retain(|holder| ready.contains(&holder.as_str()));
+        image.puller.take_if(|(puller, _)| *puller == node);
+        let ready: Vec<&NodeId> = ready.collect();
+        image.holders.retain(|holder| ready.contains(&&**holder));
         let holders = image.holders_for(node, failed);
         if !holders.is_empty() {
             return LocatorReply::Holders(holders);
         }
         image.missing.retain(|_, at| now.duration_since(*at) < MISSING_TTL);
         let may_have_it =
-            |id: &&str| *id != node && !image.missing.contains_key(*id) && !failed.iter().any(|failed| failed == id);
-        let nodes: Vec<String> = ready.into_iter().filter(may_have_it).map(str::to_owned).collect();
+            |id: &&NodeId| *id != node && !image.missing.contains_key(*id) && !failed.iter().any(|failed| failed == id);
+        let nodes: Vec<OwnedNodeId> = ready.into_iter().filter(may_have_it).map(NodeId::to_owned).collect();
         let ask = image.asked_for_answer.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
         // Holders that have failed are asked too: they may not have the image any more.
         if nodes.is_empty() && (failed.is_empty() || !ask) {
@@ -132,14 +134,14 @@ impl ImageLocator {
     }
 
     /// Records that a node has an image, or that it does not have it and could not pull it.
-    pub(super) fn report(&mut self, now: Instant, digest: &str, node: &str, present: bool) {
+    pub(super) fn report(&mut self, now: Instant, digest: &str, node: &NodeId, present: bool) {
         // Reports about images that no node needs would displace the others.
         if !self.images.contains_key(digest) {
             return;
         }
         let image = self.image(now, digest);
-        image.puller.take_if(|(puller, _)| puller == node);
-        image.holders.retain(|holder| holder != node);
+        image.puller.take_if(|(puller, _)| *puller == node);
+        image.holders.retain(|holder| *holder != node);
         image.missing.remove(node);
         if !present {
             image.missing.insert(node.to_owned(), now);
@@ -177,55 +179,67 @@ mod tests {
     fn one_node_pulls_an_image_and_the_others_copy_it_from_that_node() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let holders = |nodes: &[&str]| LocatorReply::Holders(nodes.iter().map(|node| (*node).to_owned()).collect());
-        assert_eq!(locator.locate(at(0), "x", "a", &[]), LocatorReply::AskNodes);
-        assert_eq!(locator.locate(at(100), "x", "b", &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(500), "x", "b", &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(600), "x", "a", &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(5000), "x", "b", &[]), LocatorReply::Fetch, "the puller keeps its lease");
-        locator.report(at(6000), "x", "b", true);
-        assert_eq!(locator.locate(at(6100), "x", "a", &[]), holders(&["b"]));
-        locator.report(at(6200), "x", "a", true);
-        assert_eq!(locator.locate(at(6300), "x", "c", &[]), holders(&["b", "a"]));
-        assert_eq!(locator.locate(at(6400), "x", "d", &[]), holders(&["a", "b"]), "the first holder alternates");
-        assert_eq!(locator.locate(at(6500), "x", "d", &["a".to_owned()]), holders(&["b"]));
+        let holders = |nodes: &[&str]| LocatorReply::Holders(nodes.iter().map(|node| (*node).into()).collect());
+        assert_eq!(locator.locate(at(0), "x", NodeId::new("a"), &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(100), "x", NodeId::new("b"), &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(500), "x", NodeId::new("b"), &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(600), "x", NodeId::new("a"), &[]), LocatorReply::Wait);
+        assert_eq!(
+            locator.locate(at(5000), "x", NodeId::new("b"), &[]),
+            LocatorReply::Fetch,
+            "the puller keeps its lease"
+        );
+        locator.report(at(6000), "x", NodeId::new("b"), true);
+        assert_eq!(locator.locate(at(6100), "x", NodeId::new("a"), &[]), holders(&["b"]));
+        locator.report(at(6200), "x", NodeId::new("a"), true);
+        assert_eq!(locator.locate(at(6300), "x", NodeId::new("c"), &[]), holders(&["b", "a"]));
+        assert_eq!(
+            locator.locate(at(6400), "x", NodeId::new("d"), &[]),
+            holders(&["a", "b"]),
+            "the first holder alternates"
+        );
+        assert_eq!(locator.locate(at(6500), "x", NodeId::new("d"), &["a".into()]), holders(&["b"]));
     }
 
     #[test]
     fn another_node_pulls_the_image_if_the_first_one_is_lost_or_fails() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(locator.locate(at(0), "x", "a", &[]), LocatorReply::AskNodes);
-        assert_eq!(locator.locate(at(1), "x", "a", &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(15), "x", "b", &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(17), "x", "b", &[]), LocatorReply::Fetch);
-        locator.report(at(18), "x", "b", false);
-        assert_eq!(locator.locate(at(19), "x", "c", &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(200), "x", "d", &[]), LocatorReply::AskNodes, "the image was forgotten");
+        assert_eq!(locator.locate(at(0), "x", NodeId::new("a"), &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(1), "x", NodeId::new("a"), &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(15), "x", NodeId::new("b"), &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(17), "x", NodeId::new("b"), &[]), LocatorReply::Fetch);
+        locator.report(at(18), "x", NodeId::new("b"), false);
+        assert_eq!(locator.locate(at(19), "x", NodeId::new("c"), &[]), LocatorReply::Fetch);
+        assert_eq!(
+            locator.locate(at(200), "x", NodeId::new("d"), &[]),
+            LocatorReply::AskNodes,
+            "the image was forgotten"
+        );
     }
 
     #[test]
     fn an_image_without_a_registry_is_not_found_only_after_all_nodes_have_answered() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        let wait = |nodes: &[&str], ask| LocatorReply::AwaitNodes {
-            nodes: nodes.iter().map(|n| (*n).to_owned()).collect(),
-            ask,
+        let wait =
+            |nodes: &[&str], ask| LocatorReply::AwaitNodes { nodes: nodes.iter().map(|n| (*n).into()).collect(), ask };
+        let ready = || ["a", "b", "c"].map(NodeId::new).into_iter();
+        let locate = |locator: &mut ImageLocator, seconds| {
+            locator.locate_elsewhere(at(seconds), "x", NodeId::new("a"), &[], ready())
         };
-        let ready = || ["a", "b", "c"].into_iter();
-        let locate =
-            |locator: &mut ImageLocator, seconds| locator.locate_elsewhere(at(seconds), "x", "a", &[], ready());
         assert_eq!(locate(&mut locator, 0), wait(&["b", "c"], true));
-        locator.report(at(1), "x", "c", false);
+        locator.report(at(1), "x", NodeId::new("c"), false);
         assert_eq!(locate(&mut locator, 1), wait(&["b"], false));
         assert_eq!(locate(&mut locator, 6), wait(&["b"], true), "the message may have been lost");
-        locator.report(at(7), "x", "b", false);
+        locator.report(at(7), "x", NodeId::new("b"), false);
         assert_eq!(locate(&mut locator, 7), LocatorReply::NotFound);
         assert_eq!(locate(&mut locator, 17), wait(&["c"], true), "the node may have the image now");
-        locator.report(at(18), "x", "b", true);
-        assert_eq!(locate(&mut locator, 18), LocatorReply::Holders(vec!["b".to_owned()]));
-        let failed = ["b".to_owned()];
-        let answer = locator.locate_elsewhere(at(18), "x", "a", &failed, ["a", "b"].into_iter());
+        locator.report(at(18), "x", NodeId::new("b"), true);
+        assert_eq!(locate(&mut locator, 18), LocatorReply::Holders(vec!["b".into()]));
+        let failed = ["b".into()];
+        let answer =
+            locator.locate_elsewhere(at(18), "x", NodeId::new("a"), &failed, ["a", "b"].map(NodeId::new).into_iter());
         assert_eq!(answer, LocatorReply::NotFound);
     }
 
@@ -234,26 +248,30 @@ mod tests {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for seconds in 0..140 {
-            locator.locate(at(seconds), "x", "hostile", &[]);
+            locator.locate(at(seconds), "x", NodeId::new("hostile"), &[]);
         }
-        assert_eq!(locator.locate(at(140), "x", "a", &[]), LocatorReply::Fetch, "the endless pull does not count");
-        locator.report(at(141), "x", "a", true);
-        locator.locate(at(142), "x", "hostile", &["a".to_owned()]);
+        assert_eq!(
+            locator.locate(at(140), "x", NodeId::new("a"), &[]),
+            LocatorReply::Fetch,
+            "the endless pull does not count"
+        );
+        locator.report(at(141), "x", NodeId::new("a"), true);
+        locator.locate(at(142), "x", NodeId::new("hostile"), &["a".into()]);
         for n in 0..2 * MAX_IMAGES {
-            locator.report(at(143), &n.to_string(), "hostile", true);
+            locator.report(at(143), &n.to_string(), NodeId::new("hostile"), true);
         }
-        assert_eq!(locator.locate(at(144), "x", "b", &[]), LocatorReply::Holders(vec!["a".to_owned()]));
+        assert_eq!(locator.locate(at(144), "x", NodeId::new("b"), &[]), LocatorReply::Holders(vec!["a".into()]));
     }
 
     #[test]
     fn the_numbers_of_images_and_holders_are_limited() {
         let (mut locator, now) = (ImageLocator::default(), Instant::now());
         for n in 0..2 * MAX_IMAGES {
-            locator.locate(now + Duration::from_millis(n as u64), &n.to_string(), "a", &[]);
+            locator.locate(now + Duration::from_millis(n as u64), &n.to_string(), NodeId::new("a"), &[]);
         }
-        locator.locate(now, "x", "a", &[]);
+        locator.locate(now, "x", NodeId::new("a"), &[]);
         for n in 0..2 * MAX_HOLDERS {
-            locator.report(now, "x", &n.to_string(), true);
+            locator.report(now, "x", NodeId::new(&n.to_string()), true);
         }
         assert_eq!((locator.images.len(), locator.images["x"].holders.len()), (MAX_IMAGES, MAX_HOLDERS));
     }

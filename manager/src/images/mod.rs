@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
     AuthorizeImageRequest, ImageHolder, LocateImageRequest, LocateImageResponse, MountType, Node, NodeState,
@@ -56,7 +57,7 @@ impl Images {
     /// Tells the leader that a node has an image, or that it could not get it.
     pub(crate) async fn report(&self, request: ReportImageRequest) -> Result<(), Status> {
         let Some(mut leader) = self.leader()? else {
-            self.locator().report(Instant::now(), &request.digest, &request.node_id, request.present);
+            self.locator().report(Instant::now(), &request.digest, request.node_id(), request.present);
             return Ok(());
         };
         let answer = tokio::time::timeout(DEADLINE, leader.report_image(request)).await;
@@ -67,7 +68,7 @@ impl Images {
     pub(crate) async fn authorize(&self, request: &AuthorizeImageRequest) -> Result<(), Status> {
         let mut applied = self.control.store.applied();
         let assigned = async {
-            while !is_authorized(&self.control.store.view().state, &request.node_id, &request.digest) {
+            while !is_authorized(&self.control.store.view().state, request.node_id(), &request.digest) {
                 if applied.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -101,19 +102,20 @@ impl Images {
 
     fn decide(&self, request: &LocateImageRequest) -> LocateImageResponse {
         let state = &self.control.store.view().state;
-        let (now, digest, node) = (Instant::now(), &request.digest, &request.node_id);
+        let (now, digest, node) = (Instant::now(), &request.digest, request.node_id());
+        let failed: Vec<OwnedNodeId> = request.failed_node_ids.iter().map(|id| id.as_str().into()).collect();
         let answer = if request.not_in_registry {
             let is_ready = |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
-            let ready = state.nodes().filter(is_ready).map(|node| node.id.as_str());
-            self.locator().locate_elsewhere(now, digest, node, &request.failed_node_ids, ready)
+            let ready = state.nodes().filter(is_ready).map(|node| node.id());
+            self.locator().locate_elsewhere(now, digest, node, &failed, ready)
         } else {
-            self.locator().locate(now, digest, node, &request.failed_node_ids)
+            self.locator().locate(now, digest, node, &failed)
         };
         match answer {
             LocatorReply::Holders(nodes) => {
                 let holders = nodes.into_iter().filter_map(|node_id| {
                     let address = state.node(&node_id)?.description.as_ref()?.data_path_address.clone();
-                    Some(ImageHolder { node_id, address })
+                    Some(ImageHolder { node_id: node_id.to_string(), address })
                 });
                 LocateImageResponse { holders: holders.collect(), ..LocateImageResponse::default() }
             }
@@ -127,9 +129,9 @@ impl Images {
                 if ask {
                     self.ask_all(&request.digest, true, state);
                 }
-                let name = |id: &String| {
+                let name = |id: &OwnedNodeId| {
                     let hostname = state.node(id).and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
-                    hostname.unwrap_or_else(|| id.clone())
+                    hostname.unwrap_or_else(|| id.to_string())
                 };
                 LocateImageResponse { awaited: nodes.iter().map(name).collect(), ..LocateImageResponse::default() }
             }
@@ -167,12 +169,12 @@ impl Images {
     }
 }
 
-fn is_authorized(state: &State, node_id: &str, digest: &str) -> bool {
-    if state.managers().any(|node| node.id == node_id) {
+fn is_authorized(state: &State, node_id: &NodeId, digest: &str) -> bool {
+    if state.managers().any(|node| node.id() == node_id) {
         return true;
     }
     state.tasks_of_node(node_id).any(|task| {
-        let spec = state.task_spec(&task.service_id, task.spec_version);
+        let spec = state.spec_of(task);
         spec.as_ref().and_then(|spec| spec.container.as_ref()).is_some_and(|container| {
             let mut mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
             skep_proto::image::digest(container) == Some(digest) || mounted.any(|mount| mount.source.ends_with(digest))

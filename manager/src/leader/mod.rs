@@ -5,18 +5,22 @@
 //! The loops run while this manager leads. The first plan of a new leader also completes what the former leader started.
 
 pub(crate) mod channel;
+mod task_log;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
 use skep_plan::Planner;
+use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, ObjectKind, Role};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::{Control, now_ns};
+use crate::control::{Control, now};
 use crate::nodes::silent_nodes::{self, SilentNodes};
 use crate::peers::remove_member;
 use crate::store;
@@ -34,9 +38,13 @@ const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time between two searches for managers to demote, while there are some and while there are none. Each change also starts one.
 const DEMOTION_INTERVAL: Duration = Duration::from_secs(1);
 const DEMOTION_INTERVAL_IDLE: Duration = Duration::from_secs(30);
-/// Shortest and longest pause after a failed demotion; each failure doubles the pause. A demotion fails while other managers
+/// The pauses after failed demotions; each failure doubles the pause. A demotion fails while other managers
 /// are unreachable, which may last for days.
-const DEMOTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const DEMOTION_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_secs(1))
+    .with_max_delay(DEMOTION_PAUSE_MAX)
+    .without_max_times();
+const DEMOTION_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A manager without a vote that has never opened a session is removed from the group this long after it got its certificate. It
 /// is listed again if it still tries to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -70,7 +78,7 @@ async fn lead(control: &Control) {
         tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
     }
     control.liveness.reset(Instant::now());
-    tokio::join!(plan_loop(control), demotion_loop(control));
+    tokio::join!(plan_loop(control), demotion_loop(control), task_log::run(&control.store));
 }
 
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
@@ -83,9 +91,9 @@ async fn demotion_loop(control: &Control) {
         let view = control.store.view();
         let members = control.raft.members();
         let has_vote = |raft_id| members.iter().any(|member| member.id == raft_id && member.voter);
-        let now_ns = now_ns();
-        let leaves = |node: &&Arc<Node>| is_demoted(node) || has_failed_to_join(node, has_vote, now_ns);
-        let demoted: Vec<&str> = view.state.managers().filter(leaves).map(|node| node.id.as_str()).collect();
+
+        let leaves = |node: &&Arc<Node>| is_demoted(node) || has_failed_to_join(node, has_vote, now());
+        let demoted: Vec<&NodeId> = view.state.managers().filter(leaves).map(|node| node.id()).collect();
         backoff.retain(&demoted);
         let now = Instant::now();
         let interval = if demoted.is_empty() { DEMOTION_INTERVAL_IDLE } else { DEMOTION_INTERVAL };
@@ -96,7 +104,7 @@ async fn demotion_loop(control: &Control) {
             if let Err(status) = remove_member(control, id).await {
                 let retry_after = backoff.record_failure(id, Instant::now());
                 let error = status.message();
-                tracing::warn!(node.id = id, error, ?retry_after, "the manager could not be demoted yet");
+                tracing::warn!(node.id = %id, error, ?retry_after, "the manager could not be demoted yet");
             }
         }
         tokio::select! {
@@ -114,32 +122,32 @@ fn is_demoted(node: &Node) -> bool {
 
 /// Whether a manager's join was given up, for example because its machine was lost. Otherwise it would be listed for ever, because
 /// only nodes that are no managers are removed when they never connect.
-fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now_ns: i64) -> bool {
+fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now: UnixTime) -> bool {
     let has_connected = node.description.as_ref().is_some_and(|d| !d.data_path_address.is_empty());
-    let age = skep_proto::time::duration(now_ns.saturating_sub(node.meta.map_or(now_ns, |meta| meta.created_ns)));
+    let age = now.since(node.meta.map_or(now, |meta| meta.created_at()));
     let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
     !has_connected && age > JOIN_TIMEOUT && !raft_id.is_some_and(has_vote)
 }
 
-/// The failed demotions by node: the time of the next attempt, and the pause before it.
+/// The failed demotions by node: the time of the next attempt, and the pauses after further failures.
 #[derive(Debug, Default)]
-struct DemotionBackoff(BTreeMap<String, (Instant, Duration)>);
+struct DemotionBackoff(BTreeMap<OwnedNodeId, (Instant, ExponentialBackoff)>);
 
 impl DemotionBackoff {
     /// Forgets nodes that are not in `demoted`.
-    fn retain(&mut self, demoted: &[&str]) {
-        self.0.retain(|id, _| demoted.contains(&id.as_str()));
+    fn retain(&mut self, demoted: &[&NodeId]) {
+        self.0.retain(|id, _| demoted.contains(&&**id));
     }
 
-    fn is_due(&self, id: &str, now: Instant) -> bool {
+    fn is_due(&self, id: &NodeId, now: Instant) -> bool {
         self.0.get(id).is_none_or(|(due, _)| *due <= now)
     }
 
     /// Returns the pause before the next attempt.
-    fn record_failure(&mut self, id: &str, now: Instant) -> Duration {
-        let (shortest, longest) = DEMOTION_BACKOFF;
-        let pause = self.0.get(id).map_or(shortest, |(_, pause)| (*pause * 2).min(longest));
-        self.0.insert(id.to_owned(), (now + pause, pause));
+    fn record_failure(&mut self, id: &NodeId, now: Instant) -> Duration {
+        let (due, pauses) = self.0.entry(id.to_owned()).or_insert_with(|| (now, DEMOTION_BACKOFF.build()));
+        let pause = pauses.next().unwrap_or(DEMOTION_PAUSE_MAX);
+        *due = now + pause;
         pause
     }
 }
@@ -193,17 +201,19 @@ async fn plan_loop(control: &Control) {
 }
 
 /// Computes one plan and proposes its actions. Returns the time until the next plan is due.
+#[tracing::instrument(name = "plan", skip_all, fields(generation))]
 async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration, store::Error> {
     let view = control.store.view();
     let state = &view.state;
-    let now = skep_proto::time::unix_ns(control.clocks.now());
+    tracing::Span::current().record("generation", view.index);
+    let now = UnixTime::from(control.clocks.now());
     control.liveness.retain(state.node_count(), |id| state.node(id).is_some());
     let inputs = control.liveness.inputs(Instant::now());
     let plan = {
         let (view, mut planner) = (view.clone(), std::mem::take(planner));
         // The first plan of a big cluster takes long, and would block the other tasks of this thread.
         tokio::task::spawn_blocking(move || {
-            let plan = planner.plan(&view.state, now, &inputs, &mut skep_proto::id::new);
+            let plan = planner.plan(&view.state, now, &inputs, &mut || skep_proto::id::new().into());
             (plan, planner)
         })
         .await
@@ -230,8 +240,7 @@ async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration,
             );
         }
     }
-    let until = |at: i64| skep_proto::time::duration(at.saturating_sub(now));
-    Ok(plan.next_wake_ns.map_or(PLAN_INTERVAL_MAX, until))
+    Ok(plan.next_wake.map_or(PLAN_INTERVAL_MAX, |at| at.since(now)))
 }
 
 #[cfg(test)]
@@ -254,7 +263,7 @@ mod tests {
             ("has a vote", node(121, "", 1), false),
             ("is a promoted worker", node(121, "192.168.1.2", 7), false),
         ] {
-            assert_eq!(has_failed_to_join(&node, |raft_id| raft_id == 1, 0), expected, "{what}");
+            assert_eq!(has_failed_to_join(&node, |raft_id| raft_id == 1, UnixTime::EPOCH), expected, "{what}");
         }
     }
 
@@ -262,15 +271,15 @@ mod tests {
     fn failed_demotions_are_retried_with_exponential_backoff() {
         let mut backoff = DemotionBackoff::default();
         let start = Instant::now();
-        assert!(backoff.is_due("a", start));
-        let pauses: Vec<u64> = (0..7).map(|_| backoff.record_failure("a", start).as_secs()).collect();
+        assert!(backoff.is_due(NodeId::new("a"), start));
+        let pauses: Vec<u64> = (0..7).map(|_| backoff.record_failure(NodeId::new("a"), start).as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
-        assert!(!backoff.is_due("a", start + Duration::from_secs(29)));
-        assert!(backoff.is_due("a", start + Duration::from_secs(30)));
-        assert!(backoff.is_due("b", start));
-        backoff.retain(&["a"]);
-        assert!(!backoff.is_due("a", start));
+        assert!(!backoff.is_due(NodeId::new("a"), start + Duration::from_secs(29)));
+        assert!(backoff.is_due(NodeId::new("a"), start + Duration::from_secs(30)));
+        assert!(backoff.is_due(NodeId::new("b"), start));
+        backoff.retain(&[NodeId::new("a")]);
+        assert!(!backoff.is_due(NodeId::new("a"), start));
         backoff.retain(&[]);
-        assert!(backoff.is_due("a", start));
+        assert!(backoff.is_due(NodeId::new("a"), start));
     }
 }

@@ -8,17 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, SelectAll};
+use skep_proto::id::{OwnedServiceId, OwnedTaskId, TaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{LogBatch, LogFailure, LogOptions, Task, TaskLogsRequest, TaskState};
 use skep_state::State;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::Manager;
 use crate::logs::queue::{self as log_queue, Receiver, Sender};
-
-/// The number of clients that can read logs through one manager at a time. Each needs some hundred KiB of memory.
-pub(crate) const MAX_READERS: usize = 256;
+use crate::{MAX_LOG_READERS, Manager};
 
 /// Timeout for a manager's first answer.
 const FIRST_BATCH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,17 +29,17 @@ const TASK_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogTasks {
     /// The ids of the tasks.
-    pub task_ids: Vec<String>,
+    pub task_ids: Vec<OwnedTaskId>,
     /// With `follow`: also read all future tasks of this service.
-    pub service_id: Option<String>,
+    pub service_id: Option<OwnedServiceId>,
 }
 
 /// The opened log streams of all managers.
 struct OpenedLogs {
     /// Each stream, with the tasks that it covers.
-    streams: Vec<(Vec<String>, Batches)>,
+    streams: Vec<(Vec<OwnedTaskId>, Batches)>,
     /// Tasks whose node has no session with any manager.
-    missing: BTreeSet<String>,
+    missing: BTreeSet<OwnedTaskId>,
 }
 
 /// Decides which logs a client that follows them has to read next. Pure.
@@ -49,11 +48,11 @@ struct FollowedLogs {
     tasks: LogTasks,
     options: LogOptions,
     /// Tasks whose logs are being read.
-    reading: BTreeSet<String>,
+    reading: BTreeSet<OwnedTaskId>,
     /// Tasks that have ended and whose logs were read to the end.
-    finished: BTreeSet<String>,
-    /// Time of each task's newest line, Unix nanoseconds.
-    last_ns: BTreeMap<String, i64>,
+    finished: BTreeSet<OwnedTaskId>,
+    /// Time of each task's newest line.
+    last_line: BTreeMap<OwnedTaskId, UnixTime>,
 }
 
 impl FollowedLogs {
@@ -70,23 +69,23 @@ impl FollowedLogs {
     }
 
     /// Whether the end of the requested period has passed.
-    fn is_past_until(&self, now_ns: i64) -> bool {
-        self.options.until_ns > 0 && now_ns > self.options.until_ns
+    fn is_past_until(&self, now: UnixTime) -> bool {
+        self.options.until_ns > 0 && now > UnixTime::from_ns(self.options.until_ns)
     }
 
     /// The tasks whose logs must be opened now, grouped by their options. Marks them as being read.
-    fn requests(&mut self, state: &State, now_ns: i64) -> Vec<(Vec<String>, LogOptions)> {
-        if self.is_past_until(now_ns) {
+    fn requests(&mut self, state: &State, now: UnixTime) -> Vec<(Vec<OwnedTaskId>, LogOptions)> {
+        if self.is_past_until(now) {
             return Vec::new();
         }
         // Forget removed tasks, to limit the memory of a client that follows for weeks.
         self.finished.retain(|id| state.task(id).is_some());
-        self.last_ns.retain(|id, _| state.task(id).is_some());
+        self.last_line.retain(|id, _| state.task(id).is_some());
         let has_container = |task: &Arc<Task>| task.observed() >= TaskState::Running && !task.node_id.is_empty();
-        let is_unread = |task: &Arc<Task>| !self.reading.contains(&task.id) && !self.finished.contains(&task.id);
+        let is_unread = |task: &Arc<Task>| !self.reading.contains(task.id()) && !self.finished.contains(task.id());
         let unread = self.existing(state).filter(has_container).filter(is_unread);
-        let unread: BTreeSet<String> = unread.map(|task| task.id.clone()).collect();
-        let mut requests: Vec<(Vec<String>, LogOptions)> = Vec::new();
+        let unread: BTreeSet<OwnedTaskId> = unread.map(|task| task.id().to_owned()).collect();
+        let mut requests: Vec<(Vec<OwnedTaskId>, LogOptions)> = Vec::new();
         for id in unread {
             let options = self.options_of(&id);
             match requests.iter_mut().find(|(_, of_others)| *of_others == options) {
@@ -99,10 +98,10 @@ impl FollowedLogs {
     }
 
     /// Continues after the last line that was read. Logs of tasks that were created later are read from the beginning.
-    fn options_of(&self, id: &str) -> LogOptions {
-        match self.last_ns.get(id) {
-            Some(last) => LogOptions { since_ns: last + 1, tail: None, ..self.options },
-            None if self.tasks.task_ids.iter().any(|given| given == id) => self.options,
+    fn options_of(&self, id: &TaskId) -> LogOptions {
+        match self.last_line.get(id) {
+            Some(last) => LogOptions { since_ns: last.as_ns() + 1, tail: None, ..self.options },
+            None if self.tasks.task_ids.iter().any(|given| *given == id) => self.options,
             None => LogOptions { tail: None, ..self.options },
         }
     }
@@ -111,19 +110,18 @@ impl FollowedLogs {
     /// because their logs are requested again. Failures of ended tasks are final.
     fn record(&mut self, state: &State, mut batch: LogBatch) -> LogBatch {
         for line in &batch.lines {
-            let last = self.last_ns.entry(line.task_id.clone()).or_default();
-            *last = line.at_ns.max(*last);
+            let last = self.last_line.entry(line.task_id().to_owned()).or_default();
+            *last = UnixTime::from_ns(line.at_ns).max(*last);
         }
         batch.failures.retain(|failure| {
-            let tasks = std::slice::from_ref(&failure.task_id);
-            self.stream_ended(state, tasks);
-            self.finished.contains(&failure.task_id)
+            self.stream_ended(state, &[failure.task_id().to_owned()]);
+            self.finished.contains(failure.task_id())
         });
         batch
     }
 
     /// The log stream of these tasks has ended. If a task has ended too, its log is complete; else it is requested again.
-    fn stream_ended(&mut self, state: &State, tasks: &[String]) {
+    fn stream_ended(&mut self, state: &State, tasks: &[OwnedTaskId]) {
         for id in tasks {
             let was_read = self.reading.remove(id);
             if was_read && state.task(id).is_some_and(|task| task.observed().is_terminal()) {
@@ -133,19 +131,23 @@ impl FollowedLogs {
     }
 
     /// Whether there can be no more lines.
-    fn is_complete(&self, state: &State, now_ns: i64) -> bool {
+    fn is_complete(&self, state: &State, now: UnixTime) -> bool {
         let service = self.tasks.service_id.as_deref();
         let may_get_tasks = service.is_some_and(|id| state.service(id).is_some());
-        let are_finished = || self.existing(state).all(|task| self.finished.contains(&task.id));
-        self.is_past_until(now_ns) || (!may_get_tasks && are_finished())
+        let are_finished = || self.existing(state).all(|task| self.finished.contains(task.id()));
+        self.is_past_until(now) || (!may_get_tasks && are_finished())
     }
 }
 
 /// The failures for tasks whose node is not connected. A task that never had a node has no log, which is no failure.
-fn disconnected(state: &State, tasks: BTreeSet<String>) -> Vec<LogFailure> {
-    let failure = |task_id: String| {
-        let node_id = state.task(&task_id).map(|task| task.node_id.clone()).filter(|node| !node.is_empty())?;
-        Some(LogFailure { task_id, node_id, message: "the node is not connected to any manager".to_owned() })
+fn disconnected(state: &State, tasks: BTreeSet<OwnedTaskId>) -> Vec<LogFailure> {
+    let failure = |task_id: OwnedTaskId| {
+        let node_id = state.task(&task_id)?.node_id()?.to_string();
+        Some(LogFailure {
+            task_id: task_id.to_string(),
+            node_id,
+            message: "the node is not connected to any manager".to_owned(),
+        })
     };
     tasks.into_iter().filter_map(failure).collect()
 }
@@ -161,7 +163,7 @@ impl Manager {
     pub fn task_logs(&self, tasks: LogTasks, options: LogOptions) -> Result<Receiver, Status> {
         let permit = Arc::clone(&self.log_readers).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{MAX_READERS} clients already read logs through this manager: close some of them, or ask another manager"
+                "{MAX_LOG_READERS} clients already read logs through this manager: close some of them, or ask another manager"
             ))
         })?;
         let (out, reader) = log_queue::queue();
@@ -185,7 +187,7 @@ impl Manager {
         Ok(reader)
     }
 
-    async fn read_logs(&self, task_ids: Vec<String>, options: LogOptions, out: Sender) {
+    async fn read_logs(&self, task_ids: Vec<OwnedTaskId>, options: LogOptions, out: Sender) {
         let view = self.store.view();
         let opened = self.open_logs(task_ids, options).await;
         let failures = disconnected(&view.state, opened.missing);
@@ -212,7 +214,7 @@ impl Manager {
         loop {
             tokio::select! {
                 _ = refresh.tick() => {
-                    let (view, now) = (self.store.view(), crate::control::now_ns());
+                    let (view, now) = (self.store.view(), crate::control::now());
                     for (tasks, options) in followed.requests(&view.state, now) {
                         let this = self.clone();
                         opening.push(async move { this.open_logs(tasks, options).await });
@@ -249,15 +251,18 @@ impl Manager {
     }
 
     /// Opens the logs of tasks at all managers.
-    async fn open_logs(&self, task_ids: Vec<String>, options: LogOptions) -> OpenedLogs {
+    async fn open_logs(&self, task_ids: Vec<OwnedTaskId>, options: LogOptions) -> OpenedLogs {
         let view = self.store.view();
-        let request =
-            TaskLogsRequest { task_ids: task_ids.clone(), options: Some(options), ..TaskLogsRequest::default() };
-        let mut missing: BTreeSet<String> = task_ids.into_iter().collect();
+        let request = TaskLogsRequest {
+            task_ids: task_ids.iter().map(ToString::to_string).collect(),
+            options: Some(options),
+            ..TaskLogsRequest::default()
+        };
+        let mut missing: BTreeSet<OwnedTaskId> = task_ids.into_iter().collect();
         let mut answered = Vec::new();
         for node in view.state.nodes() {
             let Some(manager) = &node.manager else { continue };
-            let stream = if node.id == self.node_id {
+            let stream = if self.node_id == node.id() {
                 self.dispatcher.task_logs(request.clone()).await.map(|lines| Box::pin(lines) as Batches)
             } else {
                 self.remote_logs(&manager.address, request.clone()).await
@@ -277,10 +282,11 @@ impl Manager {
         let mut streams = Vec::new();
         for mut stream in answered {
             if let Ok(Some(Ok(batch))) = tokio::time::timeout(FIRST_BATCH_TIMEOUT, stream.next()).await {
-                for task in &batch.covered_task_ids {
+                let covered: Vec<OwnedTaskId> = batch.covered_task_ids.into_iter().map(Into::into).collect();
+                for task in &covered {
                     missing.remove(task);
                 }
-                streams.push((batch.covered_task_ids, stream));
+                streams.push((covered, stream));
             }
         }
         OpenedLogs { streams, missing }
@@ -300,9 +306,10 @@ impl Manager {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use skep_proto::id::ServiceId;
     use skep_proto::v1::{
-        Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Object, ObjectKind, Service, ServiceSpec,
-        TaskSpec, TaskStatus, action, object,
+        Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Object, Service, ServiceSpec, TaskSpec,
+        TaskStatus, action, object,
     };
 
     use super::*;
@@ -340,9 +347,9 @@ mod tests {
                 id: id.into(),
                 service_id: "web".into(),
                 node_id: "n".into(),
-                spec_version: self.state.service("web").unwrap().spec_version,
+                spec_version: self.state.service(ServiceId::new("web")).unwrap().spec_version,
                 status,
-                meta: self.state.task(id).and_then(|task| task.meta),
+                meta: self.state.task(TaskId::new(id)).and_then(|task| task.meta),
                 ..Task::default()
             };
             self.apply(action::Kind::Put(Object { kind: Some(object::Kind::Task(task)) }));
@@ -354,8 +361,9 @@ mod tests {
     }
 
     /// Each request as text: tasks, `since_ns`, and `tail`.
-    fn shown(requests: &[(Vec<String>, LogOptions)]) -> Vec<String> {
-        let show = |(ids, o): &(Vec<String>, LogOptions)| {
+    fn shown(requests: &[(Vec<OwnedTaskId>, LogOptions)]) -> Vec<String> {
+        let show = |(ids, o): &(Vec<OwnedTaskId>, LogOptions)| {
+            let ids: Vec<&str> = ids.iter().map(|id| id.as_str()).collect();
             format!("{} {} {}", ids.join(","), o.since_ns, o.tail.map_or("all".to_owned(), |tail| tail.to_string()))
         };
         let mut shown: Vec<String> = requests.iter().map(show).collect();
@@ -372,39 +380,39 @@ mod tests {
         let options = LogOptions { follow: true, tail: Some(3), since_ns: 5, ..LogOptions::default() };
         let mut followed = FollowedLogs::new(tasks, options);
         // "b" has not started and has no log. The log of "a" is requested only once.
-        assert_eq!(shown(&followed.requests(&w.state, 0)), ["a 5 3"]);
-        assert!(followed.requests(&w.state, 0).is_empty());
+        assert_eq!(shown(&followed.requests(&w.state, UnixTime::EPOCH)), ["a 5 3"]);
+        assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());
         w.task("b", TaskState::Running);
         w.task("new", TaskState::Running);
-        assert_eq!(shown(&followed.requests(&w.state, 0)), ["b 5 3", "new 5 all"]);
+        assert_eq!(shown(&followed.requests(&w.state, UnixTime::EPOCH)), ["b 5 3", "new 5 all"]);
         // The stream of "a" fails, and the node of "b" is not connected. Both are requested again.
         let failure = LogFailure { task_id: "a".into(), ..LogFailure::default() };
         let batch =
             LogBatch { lines: vec![line("a", 70), line("a", 60)], failures: vec![failure], ..LogBatch::default() };
         let recorded = followed.record(&w.state, batch);
         assert_eq!((recorded.lines.len(), recorded.failures.len()), (2, 0));
-        let failures = disconnected(&w.state, BTreeSet::from(["b".to_owned(), "none".to_owned()]));
+        let failures = disconnected(&w.state, BTreeSet::from(["b".into(), "none".into()]));
         let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
         assert!(recorded.failures.is_empty());
-        assert_eq!(shown(&followed.requests(&w.state, 0)), ["a 71 all", "b 5 3"]);
+        assert_eq!(shown(&followed.requests(&w.state, UnixTime::EPOCH)), ["a 71 all", "b 5 3"]);
         // "a" has ended and was read to its end, so it is not requested again.
         w.task("a", TaskState::Complete);
         followed.stream_ended(&w.state, &["a".into()]);
-        assert!(followed.requests(&w.state, 0).is_empty());
-        assert!(!followed.is_complete(&w.state, 0));
+        assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());
+        assert!(!followed.is_complete(&w.state, UnixTime::EPOCH));
         // "b" has ended and can't be read: the client gets the failure, and "b" is not requested again.
         w.task("b", TaskState::Failed);
-        let failures = disconnected(&w.state, BTreeSet::from(["b".to_owned()]));
+        let failures = disconnected(&w.state, BTreeSet::from(["b".into()]));
         let recorded = followed.record(&w.state, LogBatch { failures, ..LogBatch::default() });
         assert_eq!(recorded.failures.len(), 1);
-        assert!(followed.requests(&w.state, 0).is_empty());
+        assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());
         // Removed tasks are forgotten.
-        assert_eq!((followed.finished.len(), followed.last_ns.len()), (2, 1));
+        assert_eq!((followed.finished.len(), followed.last_line.len()), (2, 1));
         for id in ["a", "b", "new"] {
-            w.apply(crate::action::remove(ObjectKind::Task, id, 0).kind.unwrap());
+            w.apply(crate::action::remove(TaskId::new(id), 0).kind.unwrap());
         }
-        assert!(followed.requests(&w.state, 0).is_empty());
-        assert_eq!((followed.finished.len(), followed.last_ns.len()), (0, 0));
+        assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());
+        assert_eq!((followed.finished.len(), followed.last_line.len()), (0, 0));
     }
 
     #[test]
@@ -414,15 +422,18 @@ mod tests {
         let tasks = LogTasks { task_ids: vec!["a".into()], service_id: None };
         let options = LogOptions { follow: true, until_ns: 100, ..LogOptions::default() };
         let mut followed = FollowedLogs::new(tasks, options);
-        assert_eq!(followed.requests(&w.state, 100).len(), 1);
-        assert!(!followed.is_complete(&w.state, 100) && followed.is_complete(&w.state, 101));
+        assert_eq!(followed.requests(&w.state, UnixTime::from_ns(100)).len(), 1);
+        assert!(
+            !followed.is_complete(&w.state, UnixTime::from_ns(100))
+                && followed.is_complete(&w.state, UnixTime::from_ns(101))
+        );
         followed.stream_ended(&w.state, &["a".into()]);
-        assert!(followed.requests(&w.state, 101).is_empty());
-        assert_eq!(followed.requests(&w.state, 100).len(), 1);
+        assert!(followed.requests(&w.state, UnixTime::from_ns(101)).is_empty());
+        assert_eq!(followed.requests(&w.state, UnixTime::from_ns(100)).len(), 1);
         w.task("a", TaskState::Failed);
         followed.stream_ended(&w.state, &["a".into()]);
-        assert!(followed.is_complete(&w.state, 0));
+        assert!(followed.is_complete(&w.state, UnixTime::EPOCH));
         let removed = LogTasks { task_ids: vec!["removed".into()], service_id: Some("removed".into()) };
-        assert!(FollowedLogs::new(removed, LogOptions::default()).is_complete(&w.state, 0));
+        assert!(FollowedLogs::new(removed, LogOptions::default()).is_complete(&w.state, UnixTime::EPOCH));
     }
 }

@@ -7,25 +7,32 @@ use std::time::Instant;
 
 use imbl::OrdMap;
 use parking_lot::{Mutex, MutexGuard};
-use skep_plan::{Heartbeat, Inputs};
-use skep_proto::time::duration_ns;
+use skep_plan::{Heartbeat, Inputs, LeaderTime};
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Node, NodeBeat, NodeState, PortAnswer};
 use skep_state::Pair;
 use tokio::sync::watch;
 
+/// The heartbeats that this leader has received.
+#[derive(Debug, Default)]
+struct Received {
+    heartbeats: OrdMap<OwnedNodeId, Heartbeat>,
+    /// Since when heartbeats are expected.
+    since: LeaderTime,
+}
+
 /// The heartbeats and probe results of all nodes.
 #[derive(Debug)]
 pub struct Liveness {
-    /// Times are nanoseconds since this instant.
+    /// The start of [`LeaderTime`].
     epoch: Instant,
-    /// The heartbeats by node id, and the time since which heartbeats are expected.
-    known: Mutex<(OrdMap<String, Heartbeat>, i64)>,
+    known: Mutex<Received>,
     /// How nodes without heartbeats answer a TCP connection; see `silent_nodes`.
-    answers: Mutex<OrdMap<String, PortAnswer>>,
+    answers: Mutex<OrdMap<OwnedNodeId, PortAnswer>>,
     /// See [`Inputs::locked_out`].
-    locked_out: parking_lot::Mutex<OrdMap<String, String>>,
+    locked_out: parking_lot::Mutex<OrdMap<OwnedNodeId, String>>,
     /// See [`Inputs::disconnected`]. Followers keep this, too.
-    disconnected: Mutex<OrdMap<String, i64>>,
+    disconnected: Mutex<OrdMap<OwnedNodeId, LeaderTime>>,
     changed: watch::Sender<u64>,
     /// See [`Self::leadership`].
     leadership: AtomicU64,
@@ -46,13 +53,13 @@ impl Default for Liveness {
 }
 
 impl Liveness {
-    fn clock(&self, at: Instant) -> i64 {
-        duration_ns(at.saturating_duration_since(self.epoch))
+    fn clock(&self, at: Instant) -> LeaderTime {
+        LeaderTime(at.saturating_duration_since(self.epoch))
     }
 
     /// Forgets everything: called when leadership begins.
     pub fn reset(&self, now: Instant) {
-        *self.known.lock() = (OrdMap::new(), self.clock(now));
+        *self.known.lock() = Received { heartbeats: OrdMap::new(), since: self.clock(now) };
         self.answers().clear();
         self.locked_out.lock().clear();
         self.leadership.store(rand::random::<u64>().max(1), Ordering::Release);
@@ -63,12 +70,12 @@ impl Liveness {
         self.leadership.load(Ordering::Acquire)
     }
 
-    fn answers(&self) -> MutexGuard<'_, OrdMap<String, PortAnswer>> {
+    fn answers(&self) -> MutexGuard<'_, OrdMap<OwnedNodeId, PortAnswer>> {
         self.answers.lock()
     }
 
     /// Stores how a silent node answers a TCP connection. `None`: the node sends heartbeats again.
-    pub fn set_answer(&self, id: &str, answer: Option<PortAnswer>) {
+    pub fn set_answer(&self, id: &NodeId, answer: Option<PortAnswer>) {
         let before = match answer {
             Some(answer) => self.answers().insert(id.to_owned(), answer),
             None => self.answers().remove(id),
@@ -82,7 +89,7 @@ impl Liveness {
     }
 
     /// Stores why a silent node whose daemon runs can't open a session. `None`: no reason is known.
-    pub fn set_locked_out(&self, id: &str, reason: Option<String>) {
+    pub fn set_locked_out(&self, id: &NodeId, reason: Option<String>) {
         let before = match reason.clone() {
             Some(reason) => self.locked_out.lock().insert(id.to_owned(), reason),
             None => self.locked_out.lock().remove(id),
@@ -100,9 +107,9 @@ impl Liveness {
             let is_disconnected =
                 |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Disconnected);
             match (after.as_ref().filter(is_disconnected), before) {
-                (Some(node), _) if disconnected.contains_key(&node.id) => {}
-                (Some(node), _) => drop(disconnected.insert(node.id.clone(), now)),
-                (None, Some(node)) => drop(disconnected.remove(&node.id)),
+                (Some(node), _) if disconnected.contains_key(node.id()) => {}
+                (Some(node), _) => drop(disconnected.insert(node.id().to_owned(), now)),
+                (None, Some(node)) => drop(disconnected.remove(node.id())),
                 (None, None) => {}
             }
         }
@@ -112,17 +119,19 @@ impl Liveness {
     pub fn restart_timeouts(&self, now: Instant) {
         let now = self.clock(now);
         let mut known = self.known.lock();
-        let heartbeats = known.0.iter().map(|(id, last)| (id.clone(), Heartbeat { at_ns: now, ..*last })).collect();
-        *known = (heartbeats, now);
+        let heartbeats =
+            known.heartbeats.iter().map(|(id, last)| (id.clone(), Heartbeat { at: now, ..*last })).collect();
+        *known = Received { heartbeats, since: now };
         let mut disconnected = self.disconnected.lock();
         *disconnected = disconnected.keys().map(|id| (id.clone(), now)).collect();
     }
 
     /// Forgets removed nodes. Does nothing unless more nodes are known than `nodes`, the number that exists.
-    pub fn retain(&self, nodes: usize, exists: impl Fn(&str) -> bool) {
+    pub fn retain(&self, nodes: usize, exists: impl Fn(&NodeId) -> bool) {
         let mut known = self.known.lock();
-        if known.0.len() > nodes {
-            known.0 = known.0.iter().filter(|(id, _)| exists(id)).map(|(id, heard)| (id.clone(), *heard)).collect();
+        if known.heartbeats.len() > nodes {
+            known.heartbeats =
+                known.heartbeats.iter().filter(|(id, _)| exists(id)).map(|(id, heard)| (id.clone(), *heard)).collect();
         }
     }
 
@@ -132,12 +141,12 @@ impl Liveness {
         let mut has_news = false;
         let mut known = self.known.lock();
         for beat in beats {
-            let before = known.0.get(&beat.node_id).copied();
+            let before = known.heartbeats.get(beat.node_id()).copied();
             let acknowledged = beat.applied_generation.max(before.map_or(0, |b| b.acknowledged));
-            let at_ns = match before {
+            let at = match before {
                 // Heartbeats may arrive in a different order than they were sent.
-                Some(before) if beat.heard => before.at_ns.max(now),
-                Some(before) => before.at_ns,
+                Some(before) if beat.heard => before.at.max(now),
+                Some(before) => before.at,
                 None if beat.heard || beat.left => now,
                 // An acknowledgement alone is no heartbeat.
                 None => continue,
@@ -145,7 +154,7 @@ impl Liveness {
             // Heartbeats are sent separately, and may arrive after the message that the node has left.
             let left = beat.left || before.is_some_and(|b| b.left);
             has_news |= before.is_none_or(|b| b.acknowledged != acknowledged || b.left != left);
-            known.0.insert(beat.node_id.clone(), Heartbeat { at_ns, acknowledged, left });
+            known.heartbeats.insert(beat.node_id().to_owned(), Heartbeat { at, acknowledged, left });
         }
         drop(known);
         if has_news {
@@ -154,9 +163,9 @@ impl Liveness {
     }
 
     /// Whether this manager leads and has not received a heartbeat from the node since then.
-    pub fn awaits(&self, id: &str) -> bool {
+    pub fn awaits(&self, id: &NodeId) -> bool {
         let known = self.known.lock();
-        self.leadership() != 0 && !known.0.contains_key(id)
+        self.leadership() != 0 && !known.heartbeats.contains_key(id)
     }
 
     /// Wakes when the planner should run.
@@ -165,10 +174,10 @@ impl Liveness {
     }
 
     /// These nodes have opened a session, so they have not left.
-    pub fn registered<'a>(&self, nodes: impl Iterator<Item = &'a str>) {
+    pub fn registered<'a>(&self, nodes: impl Iterator<Item = &'a NodeId>) {
         let mut known = self.known.lock();
         for id in nodes {
-            if let Some(heard) = known.0.get_mut(id) {
+            if let Some(heard) = known.heartbeats.get_mut(id) {
                 heard.left = false;
             }
         }
@@ -181,12 +190,12 @@ impl Liveness {
         let disconnected = self.disconnected.lock().clone();
         let locked_out = self.locked_out.lock().clone();
         Inputs {
-            heartbeats: known.0.clone(),
+            heartbeats: known.heartbeats.clone(),
             answers,
             locked_out,
             disconnected,
-            since_ns: known.1,
-            clock_ns: self.clock(now),
+            elected_at: known.since,
+            now: self.clock(now),
         }
     }
 }
@@ -205,8 +214,8 @@ mod tests {
     /// A node's entry, and the time since its last heartbeat.
     fn entry(liveness: &Liveness, now: Instant, id: &str) -> Option<(Heartbeat, Duration)> {
         let inputs = liveness.inputs(now);
-        let heard = inputs.heartbeats.get(id).copied()?;
-        Some((heard, skep_proto::time::duration(inputs.clock_ns - heard.at_ns)))
+        let heard = inputs.heartbeats.get(NodeId::new(id)).copied()?;
+        Some((heard, inputs.now.since(heard.at)))
     }
 
     #[test]
@@ -214,9 +223,9 @@ mod tests {
         let liveness = Liveness::default();
         let start = Instant::now();
         liveness.reset(start);
-        assert!(liveness.awaits("a"));
+        assert!(liveness.awaits(NodeId::new("a")));
         liveness.record(start + Duration::from_secs(1), &[beat("a", 7)]);
-        assert!(!liveness.awaits("a"));
+        assert!(!liveness.awaits(NodeId::new("a")));
         liveness.record(start + Duration::from_secs(2), &[beat("a", 5)]);
         assert_eq!(entry(&liveness, start, "a").unwrap().0.acknowledged, 7);
         let acknowledgement = |node: &str| NodeBeat { heard: false, ..beat(node, 9) };
@@ -225,7 +234,7 @@ mod tests {
         assert_eq!((heard.acknowledged, silence), (9, Duration::from_secs(3)));
         assert_eq!(entry(&liveness, start, "b"), None);
         let inputs = liveness.inputs(start + Duration::from_secs(5));
-        assert_eq!(inputs.clock_ns - inputs.since_ns, 5_000_000_000);
+        assert_eq!(inputs.now.since(inputs.elected_at), Duration::from_secs(5));
     }
 
     #[test]
@@ -244,7 +253,7 @@ mod tests {
         liveness.record(start, &[NodeBeat { heard: false, ..beat("a", 8) }]);
         liveness.restart_timeouts(start);
         assert!(left());
-        liveness.registered(["a", "b"].into_iter());
+        liveness.registered(["a", "b"].map(NodeId::new).into_iter());
         assert!(!left());
     }
 
@@ -254,12 +263,12 @@ mod tests {
         let start = Instant::now();
         liveness.reset(start);
         liveness.record(start, &[beat("a", 7), beat("gone", 7)]);
-        liveness.retain(1, |id| id != "gone");
+        liveness.retain(1, |id| id.as_str() != "gone");
         assert_eq!(entry(&liveness, start, "gone"), None);
         let woke = start + Duration::from_secs(60);
         liveness.restart_timeouts(woke);
         let (heard, silence) = entry(&liveness, woke + Duration::from_secs(2), "a").unwrap();
         assert_eq!((heard.acknowledged, silence), (7, Duration::from_secs(2)));
-        assert_eq!(liveness.inputs(woke).since_ns, liveness.inputs(woke).clock_ns);
+        assert_eq!(liveness.inputs(woke).elected_at, liveness.inputs(woke).now);
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::action::Kind;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
@@ -35,7 +36,7 @@ impl NodeRegistry for ReplicatedRegistry {
         self.0.store.view().state.cluster()
     }
 
-    async fn node(&self, id: &str) -> Result<Option<Arc<Node>>, Status> {
+    async fn node(&self, id: &NodeId) -> Result<Option<Arc<Node>>, Status> {
         self.0.raft.read_barrier(DEADLINE).await.map_err(raft_error)?;
         Ok(self.0.store.view().state.node(id))
     }
@@ -44,12 +45,12 @@ impl NodeRegistry for ReplicatedRegistry {
         self.0.clocks.candidates()
     }
 
-    fn expected_id(&self, hostname: &str) -> Option<String> {
+    fn expected_id(&self, hostname: &str) -> Option<OwnedNodeId> {
         let state = self.0.store.view().state;
         let mut found = state.nodes().filter(|node| node.expected && node.description().hostname == hostname);
         // Several machines may have the same name: then it is not known which one joins.
         match (found.next(), found.next()) {
-            (Some(node), None) => Some(node.id.clone()),
+            (Some(node), None) => Some(node.id().to_owned()),
             _ => None,
         }
     }
@@ -63,7 +64,7 @@ impl NodeRegistry for ReplicatedRegistry {
         let availability =
             if new.availability == Availability::Active { spec.availability() } else { new.availability };
         let node = Node {
-            id: new.id,
+            id: new.id.to_string(),
             meta: expected.as_ref().and_then(|node| node.meta),
             spec: Some(NodeSpec {
                 annotations: Some(spec.annotations.unwrap_or_default()),
@@ -84,9 +85,9 @@ impl NodeRegistry for ReplicatedRegistry {
         self.write(put(object::Kind::Node(node))).await
     }
 
-    async fn set_certificate_role(&self, node_id: &str, role: Role) -> Result<(), Status> {
+    async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let change =
-            NodeChange { id: node_id.to_owned(), certificate_role: Some(role.into()), ..NodeChange::default() };
+            NodeChange { id: node_id.to_string(), certificate_role: Some(role.into()), ..NodeChange::default() };
         self.write(Action { kind: Some(Kind::Node(change)) }).await
     }
 }
@@ -151,7 +152,7 @@ mod tests {
         let (_dir, manager) = start_single_manager(vec![node("n1", "a"), node("n2", "b"), node("n3", "b")]).await;
         let registry = ReplicatedRegistry(manager.control().clone());
         // Two nodes had the name b.
-        assert_eq!((registry.expected_id("a").as_deref(), registry.expected_id("b")), (Some("n1"), None));
+        assert_eq!((registry.expected_id("a").as_deref(), registry.expected_id("b")), (Some(NodeId::new("n1")), None));
         let new = NewNode {
             id: "n1".into(),
             role: Role::Manager,
@@ -161,7 +162,7 @@ mod tests {
             networks: Vec::new(),
         };
         registry.register(new).await.unwrap();
-        let node = registry.node("n1").await.unwrap().unwrap();
+        let node = registry.node(NodeId::new("n1")).await.unwrap().unwrap();
         let spec = node.spec();
         assert_eq!((spec.role(), spec.availability(), node.expected), (Role::Manager, Availability::Drain, false));
         assert_eq!(spec.annotations().labels["zone"], "n1");

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport, action};
 use skep_state::State;
 use tonic::Status;
 
-use crate::control::now_ns;
+use crate::control;
 use crate::nodes::liveness::Liveness;
 use crate::raft::Raft;
 use crate::store::{self, Store};
@@ -48,15 +49,15 @@ impl ReportHandler {
         // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
         let term = self.raft.leadership().borrow().term;
         if self.caught_up_term.load(Ordering::Acquire) != term {
-            self.raft.read_barrier(DEADLINE).await.map_err(crate::control::raft_error)?;
+            self.raft.read_barrier(DEADLINE).await.map_err(control::raft_error)?;
             self.caught_up_term.store(term, Ordering::Release);
         }
-        let registered: Vec<String> = request.registrations.iter().map(|node| node.id.clone()).collect();
+        let registered: Vec<OwnedNodeId> = request.registrations.iter().map(|node| node.id().to_owned()).collect();
         let actions = changes(&self.store.view().state, request.reports, request.registrations);
         if !actions.is_empty() {
-            store::propose_plan(&self.raft, now_ns(), actions, DEADLINE).await.map_err(crate::control::store_error)?;
+            store::propose_plan(&self.raft, control::now(), actions, DEADLINE).await.map_err(control::store_error)?;
         }
-        self.liveness.registered(registered.iter().map(String::as_str));
+        self.liveness.registered(registered.iter().map(|id| &**id));
         // Record the acknowledged generations after the statuses, in the order in which the node reported them.
         self.liveness.record(now, &request.beats);
         Ok(leadership)
@@ -73,14 +74,14 @@ fn without_acknowledgements(beats: &[NodeBeat]) -> Vec<NodeBeat> {
 fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<NodeChange>) -> Vec<Action> {
     let mut became_ready = BTreeSet::new();
     let statuses = reports.into_iter().filter_map(|mut report| {
-        let task = state.task(&report.task_id)?;
+        let task = state.task(report.task_id())?;
         let (old, new) = (task.status.as_ref()?, report.status.as_mut()?);
         // `unhealthy` ends the readiness of a task. A task that was never ready is still starting. Its node can't know that after
         // a restart of its daemon.
         new.unhealthy &=
-            skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(&task.id);
+            skep_plan::progress::shown_state(&task) == TaskState::Running || became_ready.contains(task.id());
         if new.state() == TaskState::Running && !new.unready {
-            became_ready.insert(task.id.clone());
+            became_ready.insert(task.id().to_owned());
         }
         let same = old.state == new.state
             && old.message == new.message
@@ -97,7 +98,7 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
         })
     });
     let registrations = registrations.into_iter().filter(|change| {
-        state.node(&change.id).is_some_and(|node| {
+        state.node(change.id()).is_some_and(|node| {
             node.description != change.description
                 || node.status != change.status
                 || Some(node.certificate_role) != change.certificate_role
@@ -109,6 +110,7 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
+    use skep_proto::id::NodeId;
     use skep_proto::v1::{Node, NodeDescription, object};
 
     use super::*;
@@ -129,9 +131,9 @@ mod tests {
         let liveness = &manager.control.liveness;
         let silence = |at| {
             let inputs = liveness.inputs(at);
-            Duration::from_nanos(u64::try_from(inputs.clock_ns - inputs.heartbeats["n"].at_ns).unwrap_or(0))
+            inputs.now.since(inputs.heartbeats[NodeId::new("n")].at)
         };
-        let acknowledged = || liveness.inputs(now).heartbeats["n"].acknowledged;
+        let acknowledged = || liveness.inputs(now).heartbeats[NodeId::new("n")].acknowledged;
         assert_eq!(silence(now + Duration::from_secs(1)), Duration::from_secs(1), "the heartbeat counts");
         assert_eq!(acknowledged(), 0, "the report before the acknowledgement was not committed");
         let request = RelayRequest { beats: vec![beat(7)], ..RelayRequest::default() };

@@ -8,24 +8,24 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use skep_plan::Inputs;
 use skep_plan::cluster::clocks::Verdict;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{Action, Node, NodeState, PortAnswer, ProbeNodeRequest, Role, action};
 use skep_state::State;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::ca::certificate_lifetime;
 use crate::clocks::{self, NodeClock};
 use crate::control::Control;
+use crate::nodes::NODE_PORT;
 use crate::nodes::announcement::announce_leader;
 
-/// The port at which every node serves other nodes.
-pub(crate) const NODE_PORT: u16 = 7946;
 /// Long enough for the kernel to repeat a lost SYN packet once, after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Without an answer after this time, the leader also asks other managers to probe the node.
@@ -36,6 +36,8 @@ const OTHERS_ASKED: usize = 2;
 /// the accept queue of a daemon that hangs, and with a full queue the node would look like one that is down.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const PROBE_BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(PROBE_INTERVAL).with_max_delay(PROBE_INTERVAL_MAX).without_max_times();
 /// Shortest time between two searches for silent nodes.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of nodes that are probed at a time. If more are silent, it is the leader that has lost its network.
@@ -44,7 +46,7 @@ const MAX_PROBED: usize = 1000;
 /// The silent nodes, each with a task that probes it.
 #[derive(Debug, Default)]
 pub(crate) struct SilentNodes {
-    probes: BTreeMap<String, AbortOnDropHandle<()>>,
+    probes: BTreeMap<OwnedNodeId, AbortOnDropHandle<()>>,
     last_search: Option<Instant>,
 }
 
@@ -60,16 +62,16 @@ impl SilentNodes {
         let (view, inputs) = (control.store.view(), control.liveness.inputs(now));
         let silent: Vec<&Arc<Node>> = silent(&view.state, &inputs).take(MAX_PROBED).collect();
         self.probes.retain(|id, _| {
-            let is_silent = silent.iter().any(|node| node.id == *id);
+            let is_silent = silent.iter().any(|node| *id == node.id());
             if !is_silent {
                 control.liveness.set_answer(id, None);
             }
             is_silent
         });
         for node in silent {
-            if !self.probes.contains_key(&node.id) {
-                let task = tokio::spawn(probe_repeatedly(control.clone(), node.id.clone()));
-                self.probes.insert(node.id.clone(), AbortOnDropHandle::new(task));
+            if !self.probes.contains_key(node.id()) {
+                let task = tokio::spawn(probe_repeatedly(control.clone(), node.id().to_owned()));
+                self.probes.insert(node.id().to_owned(), AbortOnDropHandle::new(task));
             }
         }
     }
@@ -78,10 +80,10 @@ impl SilentNodes {
 /// Nodes that have had a session and have missed a heartbeat.
 fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a Arc<Node>> {
     let period = state.cluster().map_or(0, |cluster| cluster.spec().heartbeat_ns);
-    let timeout = period.max(1_000_000_000) * 3 / 2;
+    let timeout = skep_proto::time::duration(period).max(Duration::from_secs(1)) * 3 / 2;
     state.nodes().filter(move |node| {
-        let heartbeat = inputs.heartbeats.get(&node.id);
-        let silence = inputs.clock_ns.saturating_sub(heartbeat.map_or(inputs.since_ns, |heartbeat| heartbeat.at_ns));
+        let heartbeat = inputs.heartbeats.get(node.id());
+        let silence = inputs.now.since(heartbeat.map_or(inputs.elected_at, |heartbeat| heartbeat.at));
         let state = node.status.as_ref().map(|status| status.state());
         let left = heartbeat.is_some_and(|heartbeat| heartbeat.left);
         silence > timeout && !left && state.is_some_and(|state| state != NodeState::Unknown)
@@ -92,22 +94,24 @@ fn silent<'a>(state: &'a State, inputs: &'a Inputs) -> impl Iterator<Item = &'a 
 /// node would answer the probe.
 fn has_successor(state: &State, node: &Node) -> bool {
     let address = |node: &Node| node.description.as_ref().map(|d| d.data_path_address.clone());
-    let created = |node: &Node| node.meta.map_or(0, |meta| meta.created_ns);
+    let created = |node: &Node| node.meta().created_at();
     let is_ready = |node: &Node| node.status().state() == NodeState::Ready;
     let is_later = |other: &Node| is_ready(other) || created(other) > created(node);
     state.nodes().any(|other| other.id != node.id && address(other) == address(node) && is_later(other))
 }
 
 /// Probes a node until it is removed, and stores each answer in `control.liveness`.
-async fn probe_repeatedly(control: Control, id: String) {
-    let (mut interval, mut last) = (PROBE_INTERVAL, None);
+async fn probe_repeatedly(control: Control, id: OwnedNodeId) {
+    let (mut intervals, mut last) = (PROBE_BACKOFF.build(), None);
     while let Some(node) = control.store.view().state.node(&id) {
         let (answer, stream) = match has_successor(&control.store.view().state, &node) {
             true => (PortAnswer::None, None),
             false => probe_from_managers(&control, &node).await,
         };
-        let is_same = last.replace(answer) == Some(answer);
-        interval = if is_same { (interval * 2).min(PROBE_INTERVAL_MAX) } else { PROBE_INTERVAL };
+        if last.replace(answer) != Some(answer) {
+            intervals = PROBE_BACKOFF.build();
+        }
+        let interval = intervals.next().unwrap_or(PROBE_INTERVAL_MAX);
         control.liveness.set_answer(&id, Some(answer));
         if answer == PortAnswer::Accepted {
             let announced = announce_leader(&control, &node);
@@ -131,11 +135,11 @@ async fn probe_repeatedly(control: Control, id: String) {
 
 /// Finds out whether the certificate or the clock of a silent node prevents a session, and stores that in `control.liveness`.
 async fn check_certificate(control: &Control, node: &Node) {
-    let Some(clock) = clocks::read_node(control, node).await else { return };
+    let Some(clock) = clocks::comparison::read_node(control, node).await else { return };
     let Some(cluster) = control.store.view().state.cluster() else { return };
     let is_disputed = matches!(control.clocks.verdict(), Verdict::Disputed(_));
-    let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, certificate_lifetime(&cluster));
-    control.liveness.set_locked_out(&node.id, lockout.map(|lockout| lockout.message(node.spec().role())));
+    let lockout = Lockout::of(clock, control.clocks.now(), is_disputed, cluster.certificate_lifetime());
+    control.liveness.set_locked_out(node.id(), lockout.map(|lockout| lockout.message(node.spec().role())));
 }
 
 /// Why a node whose daemon runs can't open a session.
@@ -193,7 +197,7 @@ async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Opt
             can_ask.then(|| manager.address.clone())
         });
         let mut answers: FuturesUnordered<_> =
-            others.take(OTHERS_ASKED).map(|address| probe_from(control, address, &node.id)).collect();
+            others.take(OTHERS_ASKED).map(|address| probe_from(control, address, node.id())).collect();
         while let Some(answer) = answers.next().await {
             if !matches!(answer, PortAnswer::None | PortAnswer::Unknown) {
                 return answer;
@@ -211,10 +215,10 @@ async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Opt
 }
 
 /// Has the manager at `address` probe a node.
-async fn probe_from(control: &Control, address: String, node_id: &str) -> PortAnswer {
+async fn probe_from(control: &Control, address: String, node_id: &NodeId) -> PortAnswer {
     let Ok(channel) = control.dialer.channel(&address) else { return PortAnswer::Unknown };
     let mut client = PeersClient::new(channel);
-    let call = client.probe_node(ProbeNodeRequest { node_id: node_id.to_owned() });
+    let call = client.probe_node(ProbeNodeRequest { node_id: node_id.to_string() });
     match tokio::time::timeout(CONNECT_TIMEOUT * 2, call).await {
         Ok(Ok(response)) => response.into_inner().answer(),
         _ => PortAnswer::Unknown,

@@ -38,6 +38,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use rustls_pki_types::CertificateDer;
+use skep_proto::id::NodeId;
 use skep_proto::v1::raft_server::RaftServer;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -105,7 +106,7 @@ pub trait Dialer: Send + Sync + 'static {
     ///
     /// # Errors
     /// The address is invalid, or this dialer connects only to managers.
-    fn node_channel(&self, _address: &str, _node_id: &str) -> io::Result<Channel> {
+    fn node_channel(&self, _address: &str, _node_id: &NodeId) -> io::Result<Channel> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -115,7 +116,7 @@ pub trait Dialer: Send + Sync + 'static {
     }
 
     /// The clock of the node `node_id` at `address`, also if a certificate has expired. `None`: the node does not answer.
-    fn read_clock(&self, _address: &str, _node_id: &str) -> BoxFuture<'static, Option<crate::clocks::NodeClock>> {
+    fn read_clock(&self, _address: &str, _node_id: &NodeId) -> BoxFuture<'static, Option<crate::clocks::NodeClock>> {
         Box::pin(std::future::ready(None))
     }
 

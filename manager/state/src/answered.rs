@@ -4,14 +4,14 @@
 //! the second one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use imbl::OrdMap;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{AnsweredCall, ApiCall};
 
-use crate::tables::Id;
-
 /// How long a response is kept. Managers repeat a call for 30 s at most.
-const RESPONSE_TTL_NS: i64 = 120 * 1_000_000_000;
+const RESPONSE_TTL: Duration = Duration::from_secs(120);
 /// Maximum number of responses. Clients repeat a call for 10 s, and a cluster applies less than 1,000 changes per second.
 const MAX_CALLS: usize = 10_000;
 /// Maximum size of all responses in bytes. Most responses have 30 bytes. All of them have to fit into one record of a snapshot.
@@ -23,22 +23,22 @@ const OVERHEAD: usize = 64;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Answered {
     /// The calls with the times of their commands.
-    by_index: OrdMap<u64, (i64, Arc<ApiCall>)>,
-    indexes: OrdMap<Id, u64>,
+    by_index: OrdMap<u64, (UnixTime, Arc<ApiCall>)>,
+    indexes: OrdMap<Arc<str>, u64>,
     bytes: usize,
 }
 
 impl Answered {
     /// Stores the response of a call, which the command at this index and time executed. Removes old responses.
-    pub(crate) fn keep(&mut self, index: u64, at_ns: i64, call: &ApiCall) {
+    pub(crate) fn keep(&mut self, index: u64, at: UnixTime, call: &ApiCall) {
         if call.id.is_empty() || self.indexes.contains_key(call.id.as_str()) {
             return;
         }
         self.bytes += size(call);
-        self.indexes.insert(Id::from(call.id.as_str()), index);
-        self.by_index.insert(index, (at_ns, Arc::new(call.clone())));
-        while let Some((index, (oldest_ns, oldest))) = self.by_index.get_min().cloned() {
-            let is_old = oldest_ns < at_ns.saturating_sub(RESPONSE_TTL_NS);
+        self.indexes.insert(Arc::from(call.id.as_str()), index);
+        self.by_index.insert(index, (at, Arc::new(call.clone())));
+        while let Some((index, (oldest_at, oldest))) = self.by_index.get_min().cloned() {
+            let is_old = oldest_at < at - RESPONSE_TTL;
             if !is_old && self.by_index.len() <= MAX_CALLS && self.bytes <= MAX_BYTES {
                 return;
             }
@@ -58,14 +58,14 @@ impl Answered {
     pub(crate) fn to_list(&self) -> Vec<AnsweredCall> {
         let calls = self.by_index.iter();
         calls
-            .map(|(index, (at_ns, call))| AnsweredCall { index: *index, call: Some((**call).clone()), at_ns: *at_ns })
+            .map(|(index, (at, call))| AnsweredCall { index: *index, call: Some((**call).clone()), at_ns: at.as_ns() })
             .collect()
     }
 
     pub(crate) fn from_list(list: Vec<AnsweredCall>) -> Self {
         let mut answered = Self::default();
         for AnsweredCall { index, call, at_ns } in list {
-            answered.keep(index, at_ns, &call.unwrap_or_default());
+            answered.keep(index, UnixTime::from_ns(at_ns), &call.unwrap_or_default());
         }
         answered
     }
@@ -87,7 +87,7 @@ mod tests {
     fn the_latest_responses_are_kept_up_to_a_limit() {
         for (bytes, least, last) in [(30, MAX_CALLS, 12_000), (1 << 20, 3, 9), (MAX_BYTES, 0, 2)] {
             let mut answered = Answered::default();
-            (1..=last).for_each(|index| answered.keep(index, 0, &call(index, bytes)));
+            (1..=last).for_each(|index| answered.keep(index, UnixTime::EPOCH, &call(index, bytes)));
             let kept = answered.to_list();
             assert_eq!(kept.len(), least, "answers of {bytes} bytes");
             assert_eq!(answered.indexes.len(), least);
@@ -100,9 +100,9 @@ mod tests {
     #[test]
     fn the_first_response_of_a_call_is_kept() {
         let mut answered = Answered::default();
-        answered.keep(5, 0, &call(1, 1));
-        answered.keep(6, 0, &call(1, 2));
-        answered.keep(7, 0, &ApiCall::default());
+        answered.keep(5, UnixTime::EPOCH, &call(1, 1));
+        answered.keep(6, UnixTime::EPOCH, &call(1, 2));
+        answered.keep(7, UnixTime::EPOCH, &ApiCall::default());
         assert_eq!(answered.get("call-1"), Some((5, &call(1, 1))));
         assert_eq!(answered.to_list().len(), 1);
         assert_eq!(answered.get(""), None);
@@ -111,8 +111,9 @@ mod tests {
     #[test]
     fn old_responses_are_forgotten() {
         let mut answered = Answered::default();
-        for (index, at_ns) in [(1, 0), (2, RESPONSE_TTL_NS / 2), (3, RESPONSE_TTL_NS + 1)] {
-            answered.keep(index, at_ns, &call(index, 1));
+        for (index, later) in [(1, Duration::ZERO), (2, RESPONSE_TTL / 2), (3, RESPONSE_TTL + Duration::from_nanos(1))]
+        {
+            answered.keep(index, UnixTime::EPOCH + later, &call(index, 1));
         }
         assert_eq!(answered.to_list().iter().map(|call| call.index).collect::<Vec<_>>(), [2, 3]);
         assert_eq!(Answered::from_list(answered.to_list()).to_list().len(), 2);

@@ -8,6 +8,7 @@ mod put;
 mod remove;
 mod task;
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Action, Command, CommandReply, Meta, ObjectKind, Refusal, RefusalReason, action};
 
 use crate::change::Change;
@@ -17,15 +18,15 @@ use crate::tables::State;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommandStamp {
     pub(crate) index: u64,
-    pub(crate) at_ns: i64,
+    pub(crate) at: UnixTime,
 }
 
 impl CommandStamp {
     /// The metadata of an object after this command. `old`: its metadata before; `None` for a new object.
     pub(crate) fn meta(self, old: Option<&Meta>) -> Option<Meta> {
-        let created_ns = old.map_or(self.at_ns, |m| m.created_ns);
+        let created_ns = old.map_or(self.at.as_ns(), |m| m.created_ns);
         let spec_index = old.map_or(0, |m| m.spec_index);
-        Some(Meta { version: self.index, created_ns, updated_ns: self.at_ns, spec_index })
+        Some(Meta { version: self.index, created_ns, updated_ns: self.at.as_ns(), spec_index })
     }
 }
 
@@ -33,10 +34,10 @@ impl State {
     /// Applies the command at a log index. Deterministic: the same commands in the same order give the same state.
     pub fn apply(&mut self, index: u64, command: &Command) -> (CommandReply, Vec<Change>) {
         let mut reply = CommandReply { index, ..CommandReply::default() };
-        let mut changes = Vec::new();
+        let (at, mut changes) = (UnixTime::from_ns(command.at_ns), Vec::new());
         let before = (!command.best_effort).then(|| self.clone());
         for action in &command.actions {
-            match self.apply_action(index, command.at_ns, action) {
+            match self.apply_action(index, at, action) {
                 Ok(change) => changes.extend(change),
                 Err(refusal) => match before {
                     Some(before) => {
@@ -53,14 +54,14 @@ impl State {
             }
         }
         if let Some(call) = command.call.as_ref().filter(|_| !command.best_effort) {
-            self.answered.keep(index, command.at_ns, call);
+            self.answered.keep(index, at, call);
         }
         (reply, changes)
     }
 
     /// Applies a single action. `Ok(None)`: it changes nothing. The planner also calls this, for its copy of the state.
-    pub fn apply_action(&mut self, index: u64, at_ns: i64, action: &Action) -> Result<Option<Change>, Refusal> {
-        let now = CommandStamp { index, at_ns };
+    pub fn apply_action(&mut self, index: u64, at: UnixTime, action: &Action) -> Result<Option<Change>, Refusal> {
+        let now = CommandStamp { index, at };
         match &action.kind {
             Some(action::Kind::Put(object)) => self.put(now, object).map(Some),
             Some(action::Kind::Remove(reference)) => self.remove(now, reference).map(Some),

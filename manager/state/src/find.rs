@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use skep_proto::id::{Id, OwnedId, TaskId};
 use skep_proto::v1::{Config, Network, Node, Secret, Service, Task};
 
-use crate::tables::{Id, Named, State};
+use crate::tables::{Names, State, Table};
 
 /// Maximum number of ids in the error for an ambiguous reference.
 const MAX_CANDIDATES: usize = 10;
@@ -31,7 +31,7 @@ pub enum FindError {
 impl State {
     /// A node by id, host name or prefix of the id. Nodes choose their host names, so a name has no precedence over a prefix.
     pub fn find_node(&self, reference: &str) -> Result<Arc<Node>, FindError> {
-        if let Some(node) = self.nodes.get(reference) {
+        if let Some(node) = self.nodes.get(Id::new(reference)) {
             return Ok(Arc::clone(node));
         }
         let is_prefix = |node: &Node| reference.len() >= MIN_CONFLICTING_NAME && node.id.starts_with(reference);
@@ -50,17 +50,20 @@ impl State {
 
     /// A service by id, name or unambiguous prefix of the id.
     pub fn find_service(&self, reference: &str) -> Result<Arc<Service>, FindError> {
-        self.find(&self.services, Named::Service, reference)
+        find(&self.services, &self.index.service_names, reference)
     }
 
     /// A task by id, name or unambiguous prefix of the id; or by service and slot, as in `web.1`. In a slot with several tasks,
     /// the one in service, or else the newest.
     pub fn find_task(&self, reference: &str) -> Result<Arc<Task>, FindError> {
-        if let Some(task) = self.tasks.get(reference) {
+        if let Some(task) = self.tasks.get(Id::new(reference)) {
             return Ok(Arc::clone(task));
         }
         // A task's name ends in its id.
-        let named = reference.rsplit_once('.').and_then(|(_, id)| self.tasks.get(id)).filter(|t| t.name == reference);
+        let named = reference
+            .rsplit_once('.')
+            .and_then(|(_, id)| self.tasks.get(TaskId::new(id)))
+            .filter(|t| t.name == reference);
         if let Some(task) = named {
             return Ok(Arc::clone(task));
         }
@@ -69,7 +72,7 @@ impl State {
 
     fn task_of_slot(&self, reference: &str) -> Option<Arc<Task>> {
         let (service, _) = reference.rsplit_once('.')?;
-        let service = self.index.names.get(&(Named::Service, Id::from(service)))?;
+        let service = self.index.service_names.get(service)?;
         let of_slot = |task: &&Arc<Task>| {
             task.name.strip_prefix(reference).is_some_and(|id| id.strip_prefix('.') == Some(task.id.as_str()))
         };
@@ -79,34 +82,31 @@ impl State {
 
     /// A network by id, name or unambiguous prefix of the id. Networks that are being removed are not found.
     pub fn find_network(&self, reference: &str) -> Result<Arc<Network>, FindError> {
-        let found = self.find(&self.networks, Named::Network, reference)?;
+        let found = find(&self.networks, &self.index.network_names, reference)?;
         if found.removing { Err(FindError::NotFound) } else { Ok(found) }
     }
 
     /// A secret by id, name or unambiguous prefix of the id.
     pub fn find_secret(&self, reference: &str) -> Result<Arc<Secret>, FindError> {
-        self.find(&self.secrets, Named::Secret, reference)
+        find(&self.secrets, &self.index.secret_names, reference)
     }
 
     /// A config by id, name or unambiguous prefix of the id.
     pub fn find_config(&self, reference: &str) -> Result<Arc<Config>, FindError> {
-        self.find(&self.configs, Named::Config, reference)
-    }
-
-    fn find<T>(&self, table: &OrdMap<Id, Arc<T>>, kind: Named, reference: &str) -> Result<Arc<T>, FindError> {
-        if let Some(object) = table.get(reference) {
-            return Ok(Arc::clone(object));
-        }
-        let named = self.index.names.get(&(kind, Id::from(reference))).and_then(|id| table.get(id));
-        named.map_or_else(|| by_prefix(table, reference), |object| Ok(Arc::clone(object)))
+        find(&self.configs, &self.index.config_names, reference)
     }
 }
 
-fn by_prefix<T>(table: &OrdMap<Id, Arc<T>>, prefix: &str) -> Result<Arc<T>, FindError> {
+fn find<T>(table: &Table<T>, names: &Names<T>, reference: &str) -> Result<Arc<T>, FindError> {
+    let exact = table.get(Id::new(reference)).or_else(|| table.get(names.get(reference)?));
+    exact.map_or_else(|| by_prefix(table, reference), |object| Ok(Arc::clone(object)))
+}
+
+fn by_prefix<T>(table: &Table<T>, prefix: &str) -> Result<Arc<T>, FindError> {
     if prefix.is_empty() {
         return Err(FindError::NotFound);
     }
-    let mut fits = table.range(Id::from(prefix)..).take_while(|(id, _)| id.starts_with(prefix));
+    let mut fits = table.range(OwnedId::<T>::from(prefix)..).take_while(|(id, _)| id.as_str().starts_with(prefix));
     let Some((first, object)) = fits.next() else { return Err(FindError::NotFound) };
     let mut candidates: Vec<String> = fits.take(MAX_CANDIDATES - 1).map(|(id, _)| id.to_string()).collect();
     if candidates.is_empty() {

@@ -4,20 +4,23 @@
 use std::sync::Arc;
 
 use skep_common::labels::ServiceSettings;
+use skep_proto::PublishedPort;
+use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::{Config, Network, Node, PortConfig, PublishMode, Secret, Service, Task, TaskSpec};
 
 use crate::subnet::parse_address;
-use crate::tables::{Id, Named, Owner, SharedSpec, State};
+use crate::tables::{Names, NetworkAddress, Owner, SharedSpec, State};
+use crate::workload::serves;
 
 impl State {
     pub(crate) fn insert_node(&mut self, node: Arc<Node>) {
-        let id = Id::from(node.id.as_str());
+        let id = node.id().to_owned();
         debug_assert!(!self.removed.contains(&id), "node {id} was removed, and can't be added again");
-        if let Some(old) = self.nodes.insert(Arc::clone(&id), Arc::clone(&node)) {
+        if let Some(old) = self.nodes.insert(id.clone(), Arc::clone(&node)) {
             self.release_node(&id, &old);
         }
         for key in node_addresses(&node) {
-            self.set_owner(key, Owner::Node(Arc::clone(&id)));
+            self.set_owner(key, Owner::Node(id.clone()));
         }
         if node.manager.is_some() {
             self.index.managers.insert(id, node);
@@ -26,72 +29,105 @@ impl State {
         }
     }
 
-    pub(crate) fn remove_node(&mut self, id: &str) {
+    pub(crate) fn remove_node(&mut self, id: &NodeId) {
         if let Some((id, old)) = self.nodes.remove_with_key(id) {
             self.index.managers.remove(&id);
             self.release_node(&id, &old);
         }
     }
 
-    fn release_node(&mut self, id: &Id, old: &Node) {
+    fn release_node(&mut self, id: &OwnedNodeId, old: &Node) {
         for key in node_addresses(old) {
-            self.release(&key, &Owner::Node(Arc::clone(id)));
+            self.release(&key, &Owner::Node(id.clone()));
         }
     }
 
     pub(crate) fn insert_task(&mut self, task: Arc<Task>) {
-        let id = Id::from(task.id.as_str());
-        let old = self.tasks.insert(Arc::clone(&id), Arc::clone(&task));
+        let id = task.id().to_owned();
+        let old = self.tasks.insert(id.clone(), Arc::clone(&task));
         debug_assert!(
             old.as_ref().is_none_or(|old| follows(old, &task)),
             "task {id} went back to an earlier state, or moved to another node"
         );
-        let service = Id::from(task.service_id.as_str());
+        let service = task.service_id().to_owned();
         match &old {
             Some(old) => self.release_task(&id, old),
             None => {
-                if let Some(shared) = self.specs.get_mut(&(Arc::clone(&service), task.spec_version)) {
+                if let Some(shared) = self.specs.get_mut(&(service.clone(), task.spec_version)) {
                     shared.tasks += 1;
                 }
             }
         }
         if !task.observed().is_terminal() {
             for key in task_addresses(&task) {
-                self.set_owner(key, Owner::Task(Arc::clone(&id)));
+                self.set_owner(key, Owner::Task(id.clone()));
             }
         }
-        self.index.by_service.insert((service, task.slot, Arc::clone(&id)), Arc::clone(&task));
+        self.index.by_service.insert((service, task.slot, id.clone()), Arc::clone(&task));
         self.update_workload(&id, old.as_deref(), Some(&task));
-        if !task.node_id.is_empty() {
-            self.index.by_node.insert((Id::from(task.node_id.as_str()), id), task);
+        if let Some(node_id) = task.node_id() {
+            self.index.by_node.insert((node_id.to_owned(), id), task);
         }
     }
 
-    pub(crate) fn remove_task(&mut self, id: &str) {
+    pub(crate) fn remove_task(&mut self, id: &TaskId) {
         let Some((id, old)) = self.tasks.remove_with_key(id) else { return };
         self.release_task(&id, &old);
-        let service = Id::from(old.service_id.as_str());
-        self.index.by_service.remove(&(Arc::clone(&service), old.slot, Arc::clone(&id)));
+        let service = old.service_id().to_owned();
+        self.index.by_service.remove(&(service.clone(), old.slot, id.clone()));
         self.update_workload(&id, Some(&old), None);
-        if !old.node_id.is_empty() {
-            self.index.by_node.remove(&(Id::from(old.node_id.as_str()), id));
+        if let Some(node_id) = old.node_id() {
+            self.index.by_node.remove(&(node_id.to_owned(), id));
         }
-        if let Some(shared) = self.specs.get_mut(&(Arc::clone(&service), old.spec_version)) {
+        if let Some(shared) = self.specs.get_mut(&(service.clone(), old.spec_version)) {
             debug_assert!(shared.tasks > 0, "task {} was not counted as a user of its specification", old.id);
             shared.tasks = shared.tasks.saturating_sub(1);
         }
         self.remove_unused_spec(&service, old.spec_version);
     }
 
-    fn release_task(&mut self, id: &Id, old: &Task) {
+    /// Updates the indexes after a change of a task in the tables.
+    fn update_workload(&mut self, id: &OwnedTaskId, old: Option<&Task>, new: Option<&Arc<Task>>) {
+        let Some(task) = new.map(AsRef::as_ref).or(old) else { return };
+        let spec = self.spec_of(task);
+        let reserved = spec.and_then(|s| s.resources.as_ref()?.reservations).unwrap_or_default();
+        if let Some(old) = old {
+            self.index.workload.remove(id, old, reserved);
+        }
+        if let Some(new) = new {
+            self.index.workload.insert(id, new, reserved);
+        }
+        // Tasks of a global service have no slot.
+        if task.slot != 0 && old.is_some_and(serves) != new.is_some_and(|new| serves(new)) {
+            let key = (task.service_id().to_owned(), task.slot);
+            if self.tasks_of_slot(&key.0, key.1).filter(|task| serves(task)).take(2).count() > 1 {
+                self.index.workload.crowded.insert(key);
+            } else {
+                self.index.workload.crowded.remove(&key);
+            }
+        }
+    }
+
+    /// The indexes, computed from the tables.
+    #[cfg(test)]
+    pub(crate) fn computed_workload(&self) -> crate::workload::Workload {
+        let mut state = Self { specs: self.specs.clone(), ..Self::default() };
+        for (id, task) in &self.tasks {
+            state.index.by_service.insert((task.service_id().to_owned(), task.slot, id.clone()), Arc::clone(task));
+            state.update_workload(id, None, Some(task));
+        }
+        state.index.workload
+    }
+
+    fn release_task(&mut self, id: &OwnedTaskId, old: &Task) {
         for key in task_addresses(old) {
-            self.release(&key, &Owner::Task(Arc::clone(id)));
+            self.release(&key, &Owner::Task(id.clone()));
         }
     }
 
     /// Sets the owner of an address.
-    fn set_owner(&mut self, key: (Id, u32), owner: Owner) {
-        let network = Arc::clone(&key.0);
+    fn set_owner(&mut self, key: NetworkAddress, owner: Owner) {
+        let network = key.network.clone();
         let previous = self.index.addresses.insert(key, owner.clone());
         debug_assert!(
             previous.as_ref().is_none_or(|previous| *previous == owner),
@@ -103,60 +139,60 @@ impl State {
     }
 
     /// Releases an address if `owner` still owns it.
-    fn release(&mut self, key: &(Id, u32), owner: &Owner) {
+    fn release(&mut self, key: &NetworkAddress, owner: &Owner) {
         if self.index.addresses.get(key) == Some(owner) {
             self.index.addresses.remove(key);
-            match self.index.used_addresses.get_mut(&key.0) {
+            match self.index.used_addresses.get_mut(&key.network) {
                 Some(count) if *count > 1 => *count -= 1,
-                _ => drop(self.index.used_addresses.remove(&key.0)),
+                _ => drop(self.index.used_addresses.remove(&key.network)),
             }
         }
     }
 
     /// Stores a specification for tasks.
-    pub(crate) fn insert_spec(&mut self, service: &Id, version: u64, spec: Arc<TaskSpec>) {
-        let key = (Arc::clone(service), version);
+    pub(crate) fn insert_spec(&mut self, service: &ServiceId, version: u64, spec: Arc<TaskSpec>) {
+        let key = (service.to_owned(), version);
         let tasks = self.specs.get(&key).map_or(0, |shared| shared.tasks);
         self.specs.insert(key, SharedSpec { spec, tasks });
     }
 
     /// Removes a specification that neither a task nor its service uses.
-    fn remove_unused_spec(&mut self, service: &Id, version: u64) {
+    fn remove_unused_spec(&mut self, service: &ServiceId, version: u64) {
         let named =
             self.services.get(service).is_some_and(|s| s.spec_version == version || s.previous_spec_version == version);
-        let key = (Arc::clone(service), version);
+        let key = (service.to_owned(), version);
         if !named && self.specs.get(&key).is_some_and(|shared| shared.tasks == 0) {
             self.specs.remove(&key);
         }
     }
 
     pub(crate) fn insert_service(&mut self, service: Arc<Service>) {
-        let id = Id::from(service.id.as_str());
+        let id = service.id().to_owned();
         if self.services.get(&id).is_none_or(|old| old.labels() != service.labels()) {
             let mut settings = ServiceSettings::read(service.labels());
             // Versions without schedules accepted the label for all services.
             settings.schedule = settings.schedule.filter(|_| service.is_job());
             self.index.settings.insert(id.clone(), Arc::new(settings));
         }
-        if let Some(old) = self.services.insert(Arc::clone(&id), Arc::clone(&service)) {
+        if let Some(old) = self.services.insert(id.clone(), Arc::clone(&service)) {
             self.release_service(&id, &old);
             self.remove_unused_spec(&id, old.spec_version);
             self.remove_unused_spec(&id, old.previous_spec_version);
         }
         // Another service can use the name and the ports of a service that is being removed.
         if !service.removing {
-            self.index.names.insert((Named::Service, Id::from(service.name())), Arc::clone(&id));
+            self.index.service_names.insert(service.name().into(), id.clone());
             for key in ingress_ports(&service) {
-                let other = self.index.ports.insert(key, Arc::clone(&id));
-                debug_assert!(other.is_none_or(|other| other == id), "two services publish port {}", key.0);
+                let other = self.index.ports.insert(key, id.clone());
+                debug_assert!(other.is_none_or(|other| other == id), "two services publish port {}", key.number);
             }
         }
         for key in service_addresses(&service) {
-            self.set_owner(key, Owner::Service(Arc::clone(&id)));
+            self.set_owner(key, Owner::Service(id.clone()));
         }
     }
 
-    pub(crate) fn remove_service(&mut self, id: &str) {
+    pub(crate) fn remove_service(&mut self, id: &ServiceId) {
         let Some((id, old)) = self.services.remove_with_key(id) else { return };
         self.index.settings.remove(&id);
         self.release_service(&id, &old);
@@ -164,54 +200,54 @@ impl State {
         self.remove_unused_spec(&id, old.previous_spec_version);
     }
 
-    fn release_service(&mut self, id: &Id, old: &Service) {
-        self.release_name(Named::Service, old.name(), id);
+    fn release_service(&mut self, id: &OwnedServiceId, old: &Service) {
+        release_name(&mut self.index.service_names, old.name(), id);
         for key in ingress_ports(old) {
             if self.index.ports.get(&key) == Some(id) {
                 self.index.ports.remove(&key);
             }
         }
         for key in service_addresses(old) {
-            self.release(&key, &Owner::Service(Arc::clone(id)));
+            self.release(&key, &Owner::Service(id.clone()));
         }
     }
 
     fn update_ingress(&mut self) {
         let is_ingress = |n: &Network| !n.removing && n.spec().ingress;
         let ingress = self.networks.iter().find(|(_, n)| is_ingress(n));
-        self.index.ingress = ingress.map(|(id, _)| Arc::clone(id));
+        self.index.ingress = ingress.map(|(id, _)| id.clone());
     }
+}
 
-    fn release_name(&mut self, kind: Named, name: &str, id: &Id) {
-        let key = (kind, Id::from(name));
-        if self.index.names.get(&key) == Some(id) {
-            self.index.names.remove(&key);
-        }
+/// Releases a name if the object `id` still has it.
+fn release_name<T>(names: &mut Names<T>, name: &str, id: &OwnedId<T>) {
+    if names.get(name) == Some(id) {
+        names.remove(name);
     }
 }
 
 /// Tables whose only index is by name.
 macro_rules! named_tables {
-    ($($object:ident: $table:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)?;)*) => {
+    ($($object:ident: $table:ident, $names:ident, $insert:ident, $remove:ident, $has_name:expr $(, $note:ident)?;)*) => {
         impl State {
             $(
                 pub(crate) fn $insert(&mut self, object: Arc<$object>) {
-                    let id = Id::from(object.id.as_str());
-                    let name = Id::from(object.name());
+                    let id = object.id().to_owned();
+                    let name = Arc::from(object.name());
                     let has_name: fn(&$object) -> bool = $has_name;
                     let has_name = has_name(&object);
-                    if let Some(old) = self.$table.insert(Arc::clone(&id), object) {
-                        self.release_name(Named::$object, old.name(), &id);
+                    if let Some(old) = self.$table.insert(id.clone(), object) {
+                        release_name(&mut self.index.$names, old.name(), &id);
                     }
                     if has_name {
-                        self.index.names.insert((Named::$object, name), id);
+                        self.index.$names.insert(name, id);
                     }
                     $(self.$note();)?
                 }
 
-                pub(crate) fn $remove(&mut self, id: &str) {
+                pub(crate) fn $remove(&mut self, id: &Id<$object>) {
                     if let Some((id, old)) = self.$table.remove_with_key(id) {
-                        self.release_name(Named::$object, old.name(), &id);
+                        release_name(&mut self.index.$names, old.name(), &id);
                     }
                     $(self.$note();)?
                 }
@@ -222,9 +258,9 @@ macro_rules! named_tables {
 
 named_tables! {
     // Another network can use the name of a network that is being removed.
-    Network: networks, insert_network, remove_network, |network| !network.removing, update_ingress;
-    Secret: secrets, insert_secret, remove_secret, |_| true;
-    Config: configs, insert_config, remove_config, |_| true;
+    Network: networks, network_names, insert_network, remove_network, |network| !network.removing, update_ingress;
+    Secret: secrets, secret_names, insert_secret, remove_secret, |_| true;
+    Config: configs, config_names, insert_config, remove_config, |_| true;
 }
 
 /// Whether a change of a task is valid: its states only move forward, and it stays on its node.
@@ -235,27 +271,27 @@ fn follows(old: &Task, new: &Task) -> bool {
 }
 
 /// The ingress ports of a service: those in its specification, and allocated ones.
-pub(crate) fn ingress_ports(service: &Service) -> impl Iterator<Item = (u32, i32)> {
+pub(crate) fn ingress_ports(service: &Service) -> impl Iterator<Item = PublishedPort> {
     let (requested, allocated) = (&service.spec().endpoint().ports, &service.endpoint().ports);
-    let mesh = |p: &&PortConfig| p.mode() == PublishMode::Ingress && p.published_port != 0;
-    requested.iter().chain(allocated).filter(mesh).map(|p| (p.published_port, p.protocol))
+    let mesh = |p: &&PortConfig| p.mode() == PublishMode::Ingress;
+    requested.iter().chain(allocated).filter(mesh).filter_map(PortConfig::published)
 }
 
-fn key(network: &str, address: &str) -> Option<(Id, u32)> {
-    Some((Id::from(network), parse_address(address)?))
+fn key(network: &NetworkId, address: &str) -> Option<NetworkAddress> {
+    Some(NetworkAddress { network: network.to_owned(), address: parse_address(address)? })
 }
 
-pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = (Id, u32)> {
+pub(crate) fn task_addresses(task: &Task) -> impl Iterator<Item = NetworkAddress> {
     task.networks
         .iter()
-        .flat_map(|n| [&n.address, &n.held_address].map(|address| key(&n.network_id, address)))
+        .flat_map(|n| [&n.address, &n.held_address].map(|address| key(n.network_id(), address)))
         .flatten()
 }
 
-pub(crate) fn node_addresses(node: &Node) -> impl Iterator<Item = (Id, u32)> {
-    node.attachments.iter().filter_map(|a| key(&a.network_id, &a.address))
+pub(crate) fn node_addresses(node: &Node) -> impl Iterator<Item = NetworkAddress> {
+    node.attachments.iter().filter_map(|a| key(a.network_id(), &a.address))
 }
 
-pub(crate) fn service_addresses(service: &Service) -> impl Iterator<Item = (Id, u32)> {
-    service.endpoint().virtual_ips.iter().filter_map(|v| key(&v.network_id, &v.address))
+pub(crate) fn service_addresses(service: &Service) -> impl Iterator<Item = NetworkAddress> {
+    service.endpoint().virtual_ips.iter().filter_map(|v| key(v.network_id(), &v.address))
 }

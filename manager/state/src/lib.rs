@@ -5,6 +5,7 @@
 //! unordered collections. The state machine of `skep-manager` calls it.
 //!
 //! ```
+//! use skep_proto::id::NodeId;
 //! use skep_proto::v1::{Action, Command, Node, Object, action, object};
 //! use skep_state::State;
 //!
@@ -16,8 +17,8 @@
 //! let before = state.clone();
 //! let (reply, changes) = state.apply(1, &command);
 //! assert_eq!((reply.refusal, changes.len()), (None, 1));
-//! assert!(state.node("a").is_some());
-//! assert!(before.node("a").is_none(), "a clone does not change");
+//! assert!(state.node(NodeId::new("a")).is_some());
+//! assert!(before.node(NodeId::new("a")).is_none(), "a clone does not change");
 //! ```
 #![forbid(unsafe_code)]
 
@@ -37,7 +38,7 @@ pub use change::{Change, Value};
 pub use find::FindError;
 pub use since::{Difference, Pair};
 pub use snapshot::SnapshotError;
-pub use tables::{Id, Owner, State};
+pub use tables::{Owner, State};
 pub use workload::Usage;
 
 #[cfg(test)]

@@ -4,11 +4,10 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use skep_proto::v1::{Network, Node, Service, Task};
 
-use crate::tables::{Id, State};
+use crate::tables::{State, Table};
 
 /// An object in the old and in the new state.
 pub type Pair<T> = (Option<Arc<T>>, Option<Arc<T>>);
@@ -44,7 +43,7 @@ impl State {
     }
 }
 
-fn pairs<T: PartialEq>(old: &OrdMap<Id, Arc<T>>, new: &OrdMap<Id, Arc<T>>) -> Vec<Pair<T>> {
+fn pairs<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> Vec<Pair<T>> {
     old.diff(new)
         .map(|item| match item {
             DiffItem::Add(_, new) => (None, Some(Arc::clone(new))),
@@ -54,7 +53,7 @@ fn pairs<T: PartialEq>(old: &OrdMap<Id, Arc<T>>, new: &OrdMap<Id, Arc<T>>) -> Ve
         .collect()
 }
 
-fn differ<T: PartialEq>(old: &OrdMap<Id, Arc<T>>, new: &OrdMap<Id, Arc<T>>) -> bool {
+fn differ<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
     old.diff(new).next().is_some()
 }
 

@@ -6,11 +6,13 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use prost::Message;
+use skep_proto::id::ServiceId;
+use skep_proto::time::{duration, duration_ns};
 use skep_proto::v1::{Object, SharedTaskSpec, SnapshotHeader, SnapshotRecord, object, snapshot_record::Kind};
 
 use crate::answered::Answered;
 use crate::removed::RemovedNodes;
-use crate::tables::{Id, State};
+use crate::tables::State;
 
 /// Version of the format. Other versions are refused.
 const FORMAT: u32 = 1;
@@ -57,7 +59,8 @@ impl State {
             number += 1;
             Ok(out.write_all(&record.encode_length_delimited_to_vec())?)
         };
-        let (removed_nodes, certificate_life_ns) = self.removed.to_list();
+        let (removed_nodes, lifetime) = self.removed.to_list();
+        let certificate_life_ns = duration_ns(lifetime);
         let answered = self.answered.to_list();
         write(Kind::Header(SnapshotHeader { format: FORMAT, index, answered, removed_nodes, certificate_life_ns }))?;
         let object = |kind| Kind::Object(Object { kind: Some(kind) });
@@ -102,7 +105,7 @@ impl State {
         };
         let mut state = Self {
             answered: Answered::from_list(header.answered),
-            removed: RemovedNodes::from_list(header.removed_nodes, header.certificate_life_ns),
+            removed: RemovedNodes::from_list(header.removed_nodes, duration(header.certificate_life_ns)),
             ..Self::default()
         };
         while let Some(kind) = records.next()? {
@@ -110,7 +113,7 @@ impl State {
                 Kind::Header(_) => return Err(SnapshotError::Format("it has a second header".into())),
                 Kind::TaskSpec(shared) => {
                     let spec = Arc::new(shared.spec.unwrap_or_default());
-                    state.insert_spec(&Id::from(shared.service_id), shared.version, spec);
+                    state.insert_spec(ServiceId::new(&shared.service_id), shared.version, spec);
                 }
                 Kind::Object(object) => state.restore(object),
             }

@@ -4,24 +4,39 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use skep_common::labels::ServiceSettings;
+use skep_proto::PublishedPort;
+use skep_proto::id::{
+    ConfigId, NetworkId, NodeId, OwnedId, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, SecretId,
+    ServiceId, TaskId,
+};
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
 use crate::removed::RemovedNodes;
-use crate::workload::Workload;
+use crate::workload::{Usage, Workload};
 
-/// An id. The tables share its memory.
-pub type Id = Arc<str>;
+/// The objects of one kind by id.
+pub(crate) type Table<T> = OrdMap<OwnedId<T>, Arc<T>>;
+
+/// The ids of the objects of one kind by name.
+pub(crate) type Names<T> = OrdMap<Arc<str>, OwnedId<T>>;
+
+/// An IPv4 address on a network.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NetworkAddress {
+    pub(crate) network: OwnedNetworkId,
+    pub(crate) address: u32,
+}
 
 /// The owner of an address on a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owner {
     /// A task that has not ended.
-    Task(Id),
+    Task(OwnedTaskId),
     /// A service, as its virtual address.
-    Service(Id),
+    Service(OwnedServiceId),
     /// A node, as the address of its balancer.
-    Node(Id),
+    Node(OwnedNodeId),
 }
 
 impl std::fmt::Display for Owner {
@@ -41,27 +56,18 @@ pub(crate) struct SharedSpec {
     pub(crate) tasks: u64,
 }
 
-/// Kinds of objects with unique names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Named {
-    Service,
-    Network,
-    Secret,
-    Config,
-}
-
 /// All replicated objects with their indexes. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct State {
     pub(crate) cluster: Option<Arc<Cluster>>,
-    pub(crate) nodes: OrdMap<Id, Arc<Node>>,
-    pub(crate) services: OrdMap<Id, Arc<Service>>,
-    pub(crate) tasks: OrdMap<Id, Arc<Task>>,
-    pub(crate) networks: OrdMap<Id, Arc<Network>>,
-    pub(crate) secrets: OrdMap<Id, Arc<Secret>>,
-    pub(crate) configs: OrdMap<Id, Arc<Config>>,
+    pub(crate) nodes: Table<Node>,
+    pub(crate) services: Table<Service>,
+    pub(crate) tasks: Table<Task>,
+    pub(crate) networks: Table<Network>,
+    pub(crate) secrets: Table<Secret>,
+    pub(crate) configs: Table<Config>,
     /// (service id, version of the task specification)
-    pub(crate) specs: OrdMap<(Id, u64), SharedSpec>,
+    pub(crate) specs: OrdMap<(OwnedServiceId, u64), SharedSpec>,
     pub(crate) answered: Answered,
     pub(crate) removed: RemovedNodes,
     pub(crate) index: Indexes,
@@ -71,22 +77,23 @@ pub struct State {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Indexes {
     /// (service, slot, task)
-    pub(crate) by_service: OrdMap<(Id, u64, Id), Arc<Task>>,
-    /// (node, task)
-    pub(crate) by_node: OrdMap<(Id, Id), Arc<Task>>,
-    pub(crate) names: OrdMap<(Named, Id), Id>,
-    /// (published ingress port, protocol) -> service
-    pub(crate) ports: OrdMap<(u32, i32), Id>,
-    /// (network, address) -> owner
-    pub(crate) addresses: OrdMap<(Id, u32), Owner>,
-    /// network -> number of used addresses
-    pub(crate) used_addresses: OrdMap<Id, u32>,
+    pub(crate) by_service: OrdMap<(OwnedServiceId, u64, OwnedTaskId), Arc<Task>>,
+    pub(crate) by_node: OrdMap<(OwnedNodeId, OwnedTaskId), Arc<Task>>,
+    pub(crate) service_names: Names<Service>,
+    pub(crate) network_names: Names<Network>,
+    pub(crate) secret_names: Names<Secret>,
+    pub(crate) config_names: Names<Config>,
+    /// The owners of ingress ports.
+    pub(crate) ports: OrdMap<PublishedPort, OwnedServiceId>,
+    pub(crate) addresses: OrdMap<NetworkAddress, Owner>,
+    /// The number of used addresses of each network.
+    pub(crate) used_addresses: OrdMap<OwnedNetworkId, u32>,
     /// Nodes that are in the managers' group.
-    pub(crate) managers: OrdMap<Id, Arc<Node>>,
-    /// service -> what its labels stand for
-    pub(crate) settings: OrdMap<Id, Arc<ServiceSettings>>,
+    pub(crate) managers: Table<Node>,
+    /// What the labels of each service stand for.
+    pub(crate) settings: OrdMap<OwnedServiceId, Arc<ServiceSettings>>,
     /// The ingress network.
-    pub(crate) ingress: Option<Id>,
+    pub(crate) ingress: Option<OwnedNetworkId>,
     pub(crate) workload: Workload,
 }
 
@@ -102,12 +109,17 @@ impl State {
     }
 
     /// A node by id.
-    pub fn node(&self, id: &str) -> Option<Arc<Node>> {
+    pub fn node(&self, id: &NodeId) -> Option<Arc<Node>> {
         self.nodes.get(id).cloned()
     }
 
+    /// The node of a task. `None`: the task has none yet, or the node was removed.
+    pub fn node_of(&self, task: &Task) -> Option<Arc<Node>> {
+        self.node(task.node_id()?)
+    }
+
     /// Whether the node was removed from the cluster and may still hold a valid certificate.
-    pub fn was_removed(&self, node_id: &str) -> bool {
+    pub fn was_removed(&self, node_id: &NodeId) -> bool {
         self.removed.contains(node_id)
     }
 
@@ -132,13 +144,13 @@ impl State {
     }
 
     /// A service by id.
-    pub fn service(&self, id: &str) -> Option<Arc<Service>> {
+    pub fn service(&self, id: &ServiceId) -> Option<Arc<Service>> {
         self.services.get(id).cloned()
     }
 
     /// The settings of a service that are stored as labels. A service that is not in this state has the defaults.
     pub fn settings(&self, service: &Service) -> Arc<ServiceSettings> {
-        self.index.settings.get(service.id.as_str()).cloned().unwrap_or_default()
+        self.index.settings.get(service.id()).cloned().unwrap_or_default()
     }
 
     /// All services by id, including those that are being removed.
@@ -147,12 +159,12 @@ impl State {
     }
 
     /// The services that represent network attachments of a node's containers.
-    pub fn attachments_of_node(&self, node_id: &str) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn attachments_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Service>> {
         self.services().filter(move |service| service.attached_node() == Some(node_id))
     }
 
     /// A task by id.
-    pub fn task(&self, id: &str) -> Option<Arc<Task>> {
+    pub fn task(&self, id: &TaskId) -> Option<Arc<Task>> {
         self.tasks.get(id).cloned()
     }
 
@@ -162,16 +174,16 @@ impl State {
     }
 
     /// The tasks of a service by slot and id, also if the service was already removed.
-    pub fn tasks_of_service(&self, service_id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (Id::from(service_id), 0, Id::from(""));
-        let id = Arc::clone(&from.0);
+    pub fn tasks_of_service(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+        let from = (service_id.to_owned(), 0, OwnedId::default());
+        let id = from.0.clone();
         self.index.by_service.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
     }
 
     /// The tasks in a slot of a service by id, including ended ones.
-    pub fn tasks_of_slot(&self, service_id: &str, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (Id::from(service_id), slot, Id::from(""));
-        let id = Arc::clone(&from.0);
+    pub fn tasks_of_slot(&self, service_id: &ServiceId, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
+        let from = (service_id.to_owned(), slot, OwnedId::default());
+        let id = from.0.clone();
         self.index
             .by_service
             .range(from..)
@@ -180,19 +192,24 @@ impl State {
     }
 
     /// The tasks of a node by id, including ended ones.
-    pub fn tasks_of_node(&self, node_id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        let from = (Id::from(node_id), Id::from(""));
-        let id = Arc::clone(&from.0);
+    pub fn tasks_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Task>> {
+        let from = (node_id.to_owned(), OwnedId::default());
+        let id = from.0.clone();
         self.index.by_node.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
     }
 
     /// The specification of tasks by service id and version.
-    pub fn task_spec(&self, service_id: &str, spec_version: u64) -> Option<Arc<TaskSpec>> {
-        self.specs.get(&(Id::from(service_id), spec_version)).map(|shared| Arc::clone(&shared.spec))
+    pub fn task_spec(&self, service_id: &ServiceId, spec_version: u64) -> Option<Arc<TaskSpec>> {
+        self.specs.get(&(service_id.to_owned(), spec_version)).map(|shared| Arc::clone(&shared.spec))
+    }
+
+    /// The specification from which a task was created.
+    pub fn spec_of(&self, task: &Task) -> Option<Arc<TaskSpec>> {
+        self.task_spec(task.service_id(), task.spec_version)
     }
 
     /// A network by id.
-    pub fn network(&self, id: &str) -> Option<Arc<Network>> {
+    pub fn network(&self, id: &NetworkId) -> Option<Arc<Network>> {
         self.networks.get(id).cloned()
     }
 
@@ -207,7 +224,7 @@ impl State {
     }
 
     /// A secret by id.
-    pub fn secret(&self, id: &str) -> Option<Arc<Secret>> {
+    pub fn secret(&self, id: &SecretId) -> Option<Arc<Secret>> {
         self.secrets.get(id).cloned()
     }
 
@@ -217,7 +234,7 @@ impl State {
     }
 
     /// A config by id.
-    pub fn config(&self, id: &str) -> Option<Arc<Config>> {
+    pub fn config(&self, id: &ConfigId) -> Option<Arc<Config>> {
         self.configs.get(id).cloned()
     }
 
@@ -227,24 +244,59 @@ impl State {
     }
 
     /// The owner of an address of a network.
-    pub fn address_owner(&self, network_id: &str, address: u32) -> Option<&Owner> {
-        self.index.addresses.get(&(Id::from(network_id), address))
+    pub fn address_owner(&self, network_id: &NetworkId, address: u32) -> Option<&Owner> {
+        self.index.addresses.get(&NetworkAddress { network: network_id.to_owned(), address })
     }
 
     /// The number of used addresses of a network.
-    pub fn used_addresses(&self, network_id: &str) -> u32 {
+    pub fn used_addresses(&self, network_id: &NetworkId) -> u32 {
         self.index.used_addresses.get(network_id).copied().unwrap_or_default()
     }
 
     /// The used addresses of a network in ascending order.
-    pub fn addresses_of(&self, network_id: &str) -> impl Iterator<Item = (u32, &Owner)> {
-        let from = (Id::from(network_id), 0);
-        let id = Arc::clone(&from.0);
-        self.index.addresses.range(from..).take_while(move |(key, _)| key.0 == id).map(|(key, owner)| (key.1, owner))
+    pub fn addresses_of(&self, network_id: &NetworkId) -> impl Iterator<Item = (u32, &Owner)> {
+        let at = |address| NetworkAddress { network: network_id.to_owned(), address };
+        self.index.addresses.range(at(0)..=at(u32::MAX)).map(|(key, owner)| (key.address, owner))
     }
 
     /// The id of the service that publishes an ingress port.
-    pub fn port_owner(&self, published: u32, protocol: i32) -> Option<&Id> {
-        self.index.ports.get(&(published, protocol))
+    pub fn port_owner(&self, port: PublishedPort) -> Option<&ServiceId> {
+        self.index.ports.get(&port).map(|id| &**id)
+    }
+
+    /// The tasks that need an address or a node, or have to stop when the balancers have removed them, by id.
+    pub fn waiting_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.index.workload.waiting.values()
+    }
+
+    /// The failed tasks of a service by id, without tasks that were told to stop.
+    pub fn failed_tasks(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+        let from = (service_id.to_owned(), OwnedId::default());
+        let id = from.0.clone();
+        self.index.workload.failed.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
+    }
+
+    /// The resources in use on a node. `None`: it has no tasks.
+    pub fn usage(&self, node_id: &NodeId) -> Option<&Usage> {
+        self.index.workload.nodes.get(node_id)
+    }
+
+    /// The nodes on which a service has tasks, with the number of tasks.
+    pub fn placed(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
+        let from = (service_id.to_owned(), OwnedId::default());
+        let id = from.0.clone();
+        self.index
+            .workload
+            .placed
+            .range(from..)
+            .take_while(move |(key, _)| key.0 == id)
+            .map(|(key, count)| (&*key.1, *count))
+    }
+
+    /// The slots of a service with several tasks in service.
+    pub fn crowded_slots(&self, service_id: &ServiceId) -> impl Iterator<Item = u64> {
+        let from = (service_id.to_owned(), 0);
+        let id = from.0.clone();
+        self.index.workload.crowded.range(from..).take_while(move |key| key.0 == id).map(|key| key.1)
     }
 }

@@ -3,6 +3,7 @@
 
 mod random;
 
+use skep_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_proto::v1::*;
 
 use crate::{Change, FindError, State, Value};
@@ -94,11 +95,11 @@ fn encoded(state: &State) -> Vec<u8> {
 #[test]
 fn versions_and_times_come_from_the_log() {
     let mut state = base();
-    let stored = state.node("n1").unwrap();
+    let stored = state.node(NodeId::new("n1")).unwrap();
     assert_eq!(stored.meta, Some(Meta { version: 1, created_ns: 10, updated_ns: 10, spec_index: 1 }));
     assert_eq!(apply(&mut state, 5, vec![put(object::Kind::Node(stored.as_ref().clone()))]).refusal, None);
     assert_eq!(
-        state.node("n1").unwrap().meta,
+        state.node(NodeId::new("n1")).unwrap().meta,
         Some(Meta { version: 5, created_ns: 10, updated_ns: 50, spec_index: 1 })
     );
     assert_eq!(refused(&state, put(object::Kind::Node(stored.as_ref().clone()))), Some(RefusalReason::StaleVersion));
@@ -163,7 +164,7 @@ fn all_or_nothing_and_best_effort() {
     assert_eq!((changes.len(), encoded(&state) == before), (0, true));
     let (reply, changes) = state.apply(3, &Command { at_ns: 1, actions, best_effort: true, ..Command::default() });
     assert_eq!((reply.refusal, reply.left_out.len(), changes.len()), (None, 1, 2));
-    assert!(state.node("n3").is_some() && state.node("n4").is_some());
+    assert!(state.node(NodeId::new("n3")).is_some() && state.node(NodeId::new("n4")).is_some());
 }
 
 #[test]
@@ -217,16 +218,20 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
     };
     apply(&mut state, 2, vec![assign("n1")]);
     assert_eq!(refused(&state, assign("n2")), Some(RefusalReason::Invalid));
-    assert_eq!(state.tasks_of_node("n1").count(), 1);
+    assert_eq!(state.tasks_of_node(NodeId::new("n1")).count(), 1);
     assert_eq!(refused(&state, remove(ObjectKind::Node, "n1")), Some(RefusalReason::InUse));
     apply(&mut state, 3, vec![report(TaskState::Running)]);
     let (reply, changes) =
         state.apply(4, &Command { actions: vec![report(TaskState::Preparing)], ..Command::default() });
     assert_eq!((reply.refusal, changes), (None, Vec::new()), "a late report is ignored");
-    assert_eq!(state.task("t").unwrap().meta.unwrap().version, 3);
+    assert_eq!(state.task(TaskId::new("t")).unwrap().meta.unwrap().version, 3);
     apply(&mut state, 5, vec![report(TaskState::Failed)]);
     apply(&mut state, 6, vec![report(TaskState::Rejected)]);
-    assert_eq!(state.task("t").unwrap().observed(), TaskState::Failed, "the state of an ended task does not change");
+    assert_eq!(
+        state.task(TaskId::new("t")).unwrap().observed(),
+        TaskState::Failed,
+        "the state of an ended task does not change"
+    );
     let bold = TaskChange { id: "t".into(), drain: true, reporter_node_id: "n1".into(), ..TaskChange::default() };
     assert_eq!(refused(&state, change(bold)), Some(RefusalReason::Invalid), "a worker reports only a status");
 }
@@ -239,7 +244,7 @@ fn desired_state_and_drain_are_set_once() {
     };
     apply(&mut state, 4, vec![stop(TaskState::Shutdown)]);
     apply(&mut state, 5, vec![stop(TaskState::Running)]);
-    let task = state.task("t").unwrap();
+    let task = state.task(TaskId::new("t")).unwrap();
     assert_eq!((task.desired_state(), task.drain_version, task.drain_ns), (TaskState::Shutdown, 4, 40));
     assert_eq!(task.meta.unwrap().version, 4, "the second one had nothing new");
 }
@@ -284,7 +289,7 @@ fn an_address_has_one_owner() {
 fn specs_are_kept_while_a_task_refers_to_them() {
     let mut state = base();
     let update = |state: &State, image: &str| {
-        let old = state.service("s").unwrap();
+        let old = state.service(ServiceId::new("s")).unwrap();
         let mut next = old.as_ref().clone();
         next.previous_spec = next.spec.clone();
         next.previous_spec_version = next.spec_version;
@@ -295,14 +300,14 @@ fn specs_are_kept_while_a_task_refers_to_them() {
         let action = update(&state, image);
         assert_eq!(apply(&mut state, index, vec![action]).refusal, None);
     }
-    let service = state.service("s").unwrap();
+    let service = state.service(ServiceId::new("s")).unwrap();
     assert_eq!((service.spec_version, service.previous_spec_version), (3, 3), "the last change did not touch the task");
-    assert!(state.task_spec("s", 1).is_some(), "task t runs it");
-    assert!(state.task_spec("s", 2).is_none(), "no task runs it");
+    assert!(state.task_spec(ServiceId::new("s"), 1).is_some(), "task t runs it");
+    assert!(state.task_spec(ServiceId::new("s"), 2).is_none(), "no task runs it");
     apply(&mut state, 5, vec![remove(ObjectKind::Task, "t")]);
-    assert!(state.task_spec("s", 1).is_none());
+    assert!(state.task_spec(ServiceId::new("s"), 1).is_none());
     apply(&mut state, 6, vec![remove(ObjectKind::Service, "s")]);
-    assert!(state.task_spec("s", 3).is_none());
+    assert!(state.task_spec(ServiceId::new("s"), 3).is_none());
     assert!(state.specs.is_empty());
 }
 
@@ -317,7 +322,7 @@ fn a_service_that_is_being_removed_releases_its_name_and_ports() {
     let mut state = State::default();
     apply(&mut state, 1, vec![put(object::Kind::Service(publish("a", "web")))]);
     assert_eq!(refused(&state, put(object::Kind::Service(publish("b", "other")))), Some(RefusalReason::InUse));
-    let going = Service { removing: true, ..state.service("a").unwrap().as_ref().clone() };
+    let going = Service { removing: true, ..state.service(ServiceId::new("a")).unwrap().as_ref().clone() };
     apply(&mut state, 2, vec![put(object::Kind::Service(going))]);
     assert_eq!(state.find_service("web"), Err(FindError::NotFound));
     assert_eq!(refused(&state, put(object::Kind::Service(publish("b", "web")))), None);
@@ -360,12 +365,12 @@ fn references() {
 #[test]
 fn changes_become_events() {
     let mut state = base();
-    let network = state.network("net").unwrap();
+    let network = state.network(NetworkId::new("net")).unwrap();
     let allocated = Network { last_address: "10.0.9.77".into(), ..network.as_ref().clone() };
     let actions = vec![put(object::Kind::Network(allocated))];
     let (_, changes) = state.apply(1, &Command { at_ns: 4, actions, ..Command::default() });
     assert_eq!(changes[0].event(), None, "a new address of a task is no change of its network");
-    let old = state.node("n1").unwrap();
+    let old = state.node(NodeId::new("n1")).unwrap();
     let drained = NodeSpec { availability: Availability::Drain.into(), ..NodeSpec::default() };
     let actions = vec![
         put(object::Kind::Node(Node { spec: Some(drained), ..old.as_ref().clone() })),
@@ -386,7 +391,8 @@ fn a_node_has_a_limited_number_of_attachments() {
     let attach = |number: usize, node_id: &str| {
         let mut service = service(&format!("a{number}"), &format!("container-{number}"), "");
         let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
-        (task.attached_container_id, task.placement) = ("c".repeat(64), Some(Placement::of_attachment(node_id)));
+        (task.attached_container_id, task.placement) =
+            ("c".repeat(64), Some(Placement::of_attachment(NodeId::new(node_id))));
         put(object::Kind::Service(service))
     };
     let mut state = base();

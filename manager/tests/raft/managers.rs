@@ -17,7 +17,8 @@ use skep_manager::peer::Peer;
 use skep_manager::raft::Dialer;
 use skep_manager::{Config, Manager, store};
 use skep_net_testkit::until;
-use skep_proto::time::unix_ns;
+use skep_proto::id::NodeId;
+use skep_proto::time::{UnixTime, unix_ns};
 use skep_proto::v1::{
     Action, Cluster, ManagerInfo, Node, NodeSpec, Object, ObjectKind, ObjectRef, Role, action, object,
 };
@@ -75,7 +76,7 @@ async fn identify(mut stream: TcpStream) -> io::Result<Accepted> {
         }
     }
     let node_id = String::from_utf8(name).map_err(io::Error::other)?;
-    Ok(Accepted { stream, peer: Peer { node_id, role: Role::Manager, cluster_id: "c".into() } })
+    Ok(Accepted { stream, peer: Peer { node_id: node_id.into(), role: Role::Manager, cluster_id: "c".into() } })
 }
 
 impl Connected for Accepted {
@@ -194,17 +195,19 @@ impl Managers {
 
     pub async fn demote(&self, id: &str) {
         let leader = self.get(&self.leader().await).clone();
-        let mut demoted = leader.store().view().state.node(id).unwrap().as_ref().clone();
+        let mut demoted = leader.store().view().state.node(NodeId::new(id)).unwrap().as_ref().clone();
         demoted.spec.as_mut().unwrap().role = Role::Worker.into();
         self.change(put(object::Kind::Node(demoted))).await;
-        let has_left = || leader.store().view().state.node(id).is_some_and(|node| node.manager.is_none());
+        let has_left = || leader.store().view().state.node(NodeId::new(id)).is_some_and(|node| node.manager.is_none());
         until("the demoted manager has left the group", has_left).await;
     }
 
     /// Has the leader commit an action.
     pub async fn change(&self, action: Action) {
         let leader = self.get(&self.leader().await);
-        store::propose(leader.raft(), unix_ns(SystemTime::now()), vec![action], 10 * SECOND).await.unwrap();
+        store::propose(leader.raft(), UnixTime::from_ns(unix_ns(SystemTime::now())), vec![action], 10 * SECOND)
+            .await
+            .unwrap();
     }
 
     /// Stops a manager without a transfer of leadership.

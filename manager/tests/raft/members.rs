@@ -6,6 +6,7 @@ use std::path::Path;
 use prost::Message as _;
 use skep_manager::raft::{Config, Dialer as _, Error, Timing};
 use skep_net_testkit::until;
+use skep_proto::id::NodeId;
 use skep_proto::v1::raft_client::RaftClient;
 use skep_proto::v1::{
     Command, Node, RaftAppendRequest, RaftEntry, RaftLogId, RaftVote, RaftVoteRequest, object, raft_entry,
@@ -55,7 +56,7 @@ async fn the_certificate_of_a_former_manager_gives_no_access() {
     managers.start_new("new", 9).await;
     let state = |id: &str| managers.get(id).store().view().state;
     until("the follower has applied the changes", || {
-        state("b").was_removed("removed") && state("b").node("new").is_some()
+        state("b").was_removed(NodeId::new("removed")) && state("b").node(NodeId::new("new")).is_some()
     })
     .await;
     let leader = managers.leader().await;
@@ -77,7 +78,7 @@ async fn the_certificate_of_a_former_manager_gives_no_access() {
         assert_eq!(answer, Err(refused), "{node} calls {victim} as {raft_id}");
     }
     for id in [left, "new"] {
-        assert!(managers.get(id).store().view().state.node("forged").is_none(), "{id} has a forged entry");
+        assert!(managers.get(id).store().view().state.node(NodeId::new("forged")).is_none(), "{id} has a forged entry");
     }
     // The other managers still work, and the new one can join.
     managers.start(&leader).await;

@@ -197,7 +197,9 @@ pub(crate) async fn unreachable_volumes(
     let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
     let found = skep_plan::unreachable_volumes(&service, &spec, &nodes);
-    Ok(SortedJson(found.into_iter().map(|(volume, node)| UnreachableVolume { volume, node }).collect()))
+    Ok(SortedJson(
+        found.into_iter().map(|found| UnreachableVolume { volume: found.volume, node: found.hostname }).collect(),
+    ))
 }
 
 pub(crate) async fn update(

@@ -33,7 +33,7 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
 
     // Its clock and its certificate can still be read, but only as those of this node.
     let (dialer, old) = (Dialer::new(own), expired.holder.current());
-    let clock = dialer.read_clock(&expired.address, Some(&old.subject.node_id)).await.unwrap();
+    let clock = dialer.read_clock(&expired.address, Some(old.subject.node_id.as_str())).await.unwrap();
     assert!(clock.certificate_expiry == old.not_after && clock.time > Some(old.not_after), "{clock:?}");
     assert_eq!(dialer.read_clock(&expired.address, Some("another")).await, None);
 }
@@ -94,7 +94,7 @@ async fn a_stream_ends_when_the_other_node_loses_its_rights() {
                     let new_root = State::new(DAY).issuer();
                     own.replace(Identity::issue(&new_root, &own.current().subject, DAY, &clock).unwrap()).unwrap();
                 }
-                Loss::Removal => own.set_removed_nodes([other.current().subject.node_id.clone()].into()),
+                Loss::Removal => own.set_removed_nodes([other.current().subject.node_id.to_string()].into()),
             }
             let ended = async { while let Some(Ok(_)) = stream.next().await {} };
             let ended = tokio::time::timeout(Duration::from_secs(30), ended).await;
@@ -130,7 +130,7 @@ async fn a_node_accepts_its_removal_only_after_a_quorum_has_confirmed_it() {
     let manager = Manager::start(State::new(DAY)).await;
     let clock = Clock::default();
     let joined = manager.join(&manager.state.tokens().worker, &clock).await.unwrap();
-    let node_id = joined.subject.node_id.clone();
+    let node_id = joined.subject.node_id.to_string();
     let node = manager.node(joined, clock);
     manager.state.nodes.lock().unwrap().clear();
     *manager.state.reads.lock().unwrap() = false;
@@ -200,7 +200,7 @@ async fn new_connections_use_the_renewed_certificate_and_open_ones_stay() {
     let renewed = node.current();
     assert_ne!(renewed.key_pem, first_key, "a new key each time");
     assert_call_succeeds(&node, &manager).await;
-    let stored = Identity::load(&manager.dir.path().join(&renewed.subject.node_id), &clock).unwrap().unwrap();
+    let stored = Identity::load(&manager.dir.path().join(renewed.subject.node_id.as_str()), &clock).unwrap().unwrap();
     assert_eq!((stored.subject.clone(), stored.root_pem()), (renewed.subject.clone(), renewed.root_pem()));
 
     // Both certificates change again. The stream was opened with the old certificates and still works.

@@ -1,6 +1,7 @@
 //! Ports that are published on the node of each task (`mode=host`). If the specification has no published port, each task gets
 //! a different one. The scheduler does not place two tasks with the same port on a node.
 
+use skep_proto::id::TaskId;
 use skep_proto::v1::{PortConfig, PublishMode, Service};
 use skep_state::State;
 
@@ -14,16 +15,16 @@ pub(crate) fn in_spec(service: &Service) -> impl Iterator<Item = &PortConfig> {
 
 /// The host ports of a new task. Allocated ports depend on the task id: if another process of the node uses the port, the next
 /// task gets a different one.
-pub(crate) fn allocate(state: &State, service: &Service, task_id: &str) -> Vec<PortConfig> {
+pub(crate) fn allocate(state: &State, service: &Service, task_id: &TaskId) -> Vec<PortConfig> {
     let mut ports: Vec<PortConfig> = in_spec(service).cloned().collect();
     for at in 0..ports.len() {
         if ports[at].published_port == 0 {
             let taken = |candidate: &u32| {
                 let same = |port: &PortConfig| port.published_port == *candidate;
-                let mut others = state.tasks_of_service(&service.id).filter(|task| !task.observed().is_terminal());
+                let mut others = state.tasks_of_service(service.id()).filter(|task| !task.observed().is_terminal());
                 ports.iter().any(same) || others.any(|task| task.host_ports.iter().any(same))
             };
-            let first = ALLOCATED.start() + hash(task_id) % (ALLOCATED.end() - ALLOCATED.start() + 1);
+            let first = ALLOCATED.start() + hash(task_id.as_str()) % (ALLOCATED.end() - ALLOCATED.start() + 1);
             let free = (first..=*ALLOCATED.end()).chain(*ALLOCATED.start()..first).find(|candidate| !taken(candidate));
             // If all ports are in use, the scheduler finds a node on which this one is free.
             ports[at].published_port = free.unwrap_or(first);
@@ -67,7 +68,7 @@ mod tests {
         ];
         let endpoint = Some(EndpointSpec { ports, ..EndpointSpec::default() });
         let service = Service { spec: Some(ServiceSpec { endpoint, ..ServiceSpec::default() }), ..Service::default() };
-        let given = allocate(&State::default(), &service, "task");
+        let given = allocate(&State::default(), &service, TaskId::new("task"));
         assert_eq!(given.iter().map(|p| p.target_port).collect::<Vec<_>>(), [80, 81, 82]);
         assert!(ALLOCATED.contains(&given[0].published_port) && ALLOCATED.contains(&given[1].published_port));
         assert_ne!(given[0].published_port, given[1].published_port);
@@ -76,6 +77,9 @@ mod tests {
         assert!(!match_spec(&given[..2], in_spec(&service)));
         let other = PortConfig { published_port: 9001, ..given[2].clone() };
         assert!(!match_spec(&[given[0].clone(), given[1].clone(), other], in_spec(&service)));
-        assert_ne!(allocate(&State::default(), &service, "other")[0].published_port, given[0].published_port);
+        assert_ne!(
+            allocate(&State::default(), &service, TaskId::new("other"))[0].published_port,
+            given[0].published_port
+        );
     }
 }

@@ -11,14 +11,16 @@ pub(crate) mod reserved;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::HOST_NETWORK;
+use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, ServiceId};
 use skep_proto::v1::{
     Endpoint, NetworkAttachmentConfig, NetworkConfig, Node, NodeAttachment, NodeChange, PortConfig, PublishMode,
     ResolutionMode, Service, Task, TaskChange, TaskNetwork, TaskSpec, TaskState, TaskStatus, VirtualIp,
 };
+use skep_proto::{HOST_NETWORK, PublishedPort};
 use skep_state::subnet::{format_address, parse_address};
 use skep_state::{Difference, State};
 
+use crate::allocate::pools::count;
 use crate::allocate::reserved::Reserved;
 use crate::dirty::DirtyObjects;
 use crate::draft::Draft;
@@ -34,7 +36,7 @@ pub(crate) fn is_mesh(port: &PortConfig) -> bool {
 }
 
 /// The configuration of a network whose addresses are chosen by each node. `None`: managers allocate the addresses.
-fn config_of(state: &State, network_id: &str) -> Option<NetworkConfig> {
+fn config_of(state: &State, network_id: &NetworkId) -> Option<NetworkConfig> {
     let network = state.network(network_id)?;
     let spec = network.spec();
     (!spec.config_from.is_empty()).then(|| NetworkConfig {
@@ -67,19 +69,19 @@ pub(crate) fn networks_of(state: &State, service: &Service, spec: &TaskSpec) -> 
 }
 
 /// Allocates addresses and ports for services whose endpoint does not match their specification.
-pub(crate) fn services(draft: &mut Draft<'_>, services: &mut DirtyObjects, pools: &mut Pools) {
+pub(crate) fn services(draft: &mut Draft<'_>, services: &mut DirtyObjects<Service>, pools: &mut Pools) {
     let view = draft.state.clone();
     let changed = |difference: &Difference| {
-        difference.services.iter().filter_map(|(_, new)| new.as_ref().map(|s| s.id.clone())).collect()
+        difference.services.iter().filter_map(|(_, new)| new.as_ref().map(|s| s.id().to_owned())).collect()
     };
-    let dirty = services.take(&view, changed, || view.services().map(|s| s.id.clone()).collect());
+    let dirty = services.take(&view, changed, || view.services().map(|s| s.id().to_owned()).collect());
     for service in dirty.iter().filter_map(|id| view.service(id)).filter(|s| !s.removing) {
         let before = draft.activity();
         if let Some(endpoint) = endpoint(&draft.state, &service, pools) {
             draft.put_service(Service { endpoint: Some(endpoint), ..service.as_ref().clone() });
         }
         if draft.activity() != before || !is_allocated(&view, &service) {
-            services.keep(service.id.clone());
+            services.keep(service.id().to_owned());
         }
     }
 }
@@ -93,16 +95,16 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
         return None;
     }
     let dnsrr = spec.endpoint().mode() == ResolutionMode::Dnsrr;
-    let held = |network: &str| {
-        let virtual_ip = service.endpoint().virtual_ips.iter().find(|v| v.network_id == network)?;
+    let held = |network: &NetworkId| {
+        let virtual_ip = service.endpoint().virtual_ips.iter().find(|v| v.network_id() == network)?;
         Some(virtual_ip.address.clone()).filter(|address| !address.is_empty())
     };
     let mut virtual_ips = Vec::with_capacity(wanted.len());
     for network in wanted {
-        let address = if dnsrr || config_of(state, &network.target).is_some() {
+        let address = if dnsrr || config_of(state, network.target()).is_some() {
             String::new()
         } else {
-            match held(&network.target).or_else(|| pools.take(state, &network.target).map(format_address)) {
+            match held(network.target()).or_else(|| pools.take(state, network.target()).map(format_address)) {
                 Some(address) => address,
                 // The network is full. The tasks of the service wait and show the reason.
                 None => continue,
@@ -118,27 +120,27 @@ fn endpoint(state: &State, service: &Service, pools: &mut Pools) -> Option<Endpo
 /// The ports of a service. Published ports that the specification leaves open are allocated. `None`: no port is free.
 fn allocate_ports(state: &State, service: &Service) -> Option<Vec<PortConfig>> {
     let has = &service.endpoint().ports;
-    let mut taken: BTreeSet<(u32, i32)> =
-        ports(service).iter().filter(|p| is_mesh(p)).map(|p| (p.published_port, p.protocol)).collect();
+    let mut taken: BTreeSet<PublishedPort> =
+        ports(service).iter().filter(|p| is_mesh(p)).filter_map(PortConfig::published).collect();
     let mut published = Vec::with_capacity(ports(service).len());
     for port in ports(service) {
         let mut port = port.clone();
         if is_mesh(&port) && port.published_port == 0 {
             let same = |p: &&PortConfig| {
                 (&p.name, p.protocol, p.target_port, p.mode) == (&port.name, port.protocol, port.target_port, port.mode)
-                    && !taken.contains(&(p.published_port, p.protocol))
+                    && p.published().is_some_and(|published| !taken.contains(&published))
             };
             let kept = has.iter().find(same).map(|p| p.published_port);
             let choose = || {
                 let reserved = Reserved::of(state);
                 DYNAMIC_PORTS.clone().find(|candidate| {
-                    let key = (*candidate, port.protocol);
+                    let key = PublishedPort { number: *candidate, protocol: port.protocol() };
                     let user = reserved.user_of(*candidate, port.protocol());
-                    !taken.contains(&key) && state.port_owner(key.0, key.1).is_none() && user.is_none()
+                    !taken.contains(&key) && state.port_owner(key).is_none() && user.is_none()
                 })
             };
             port.published_port = kept.or_else(choose)?;
-            taken.insert((port.published_port, port.protocol));
+            taken.extend(port.published());
         }
         published.push(port);
     }
@@ -161,7 +163,7 @@ fn is_allocated(state: &State, service: &Service) -> bool {
 /// Allocates the addresses of new tasks. Tasks that have all of them become `PENDING`.
 pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
     let view = draft.state.clone();
-    let mut allocated: BTreeMap<&str, bool> = BTreeMap::new();
+    let mut allocated: BTreeMap<&ServiceId, bool> = BTreeMap::new();
     let waits: Arc<str> =
         "waits for the addresses and ports of its service: a network or the range of ports is full".into();
     let pending: Arc<str> = "pending task scheduling".into();
@@ -170,9 +172,9 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
         if task.observed() != TaskState::New || !task.in_service() {
             continue;
         }
-        let Some(service) = view.service(&task.service_id).filter(|s| !s.removing) else { continue };
-        let Some(spec) = view.task_spec(&task.service_id, task.spec_version) else { continue };
-        let ready = *allocated.entry(task.service_id.as_str()).or_insert_with(|| is_allocated(&view, &service));
+        let Some(service) = view.service(task.service_id()).filter(|s| !s.removing) else { continue };
+        let Some(spec) = view.spec_of(task) else { continue };
+        let ready = *allocated.entry(task.service_id()).or_insert_with(|| is_allocated(&view, &service));
         let given = if ready { addresses(&view, &service, &spec, pools, &mut nodes) } else { Err(Arc::clone(&waits)) };
         let (state, message, networks) = match given {
             Ok(networks) => (TaskState::Pending, Arc::clone(&pending), networks),
@@ -184,7 +186,8 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
         let message = message.as_ref().to_owned();
         // `docker service ps` shows the reason in the column of errors.
         let error = if state == TaskState::New { message.clone() } else { String::new() };
-        let status = TaskStatus { at_ns: draft.now_ns, state: state.into(), message, error, ..TaskStatus::default() };
+        let status =
+            TaskStatus { at_ns: draft.now.as_ns(), state: state.into(), message, error, ..TaskStatus::default() };
         draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
     }
 }
@@ -196,14 +199,23 @@ struct NodeReserve {
     /// Number of nodes in the cluster.
     all: Option<u32>,
     /// Number of tasks that got an address in this round, by network.
-    given: BTreeMap<String, u32>,
-    /// For networks that are nearly full: the number of unassigned tasks before this round, and of nodes without an address.
-    unassigned: BTreeMap<String, (u32, u32)>,
+    given: BTreeMap<OwnedNetworkId, u32>,
+    /// For networks that are nearly full.
+    unassigned: BTreeMap<OwnedNetworkId, Unassigned>,
+}
+
+/// The tasks and nodes of a network that were not paired before this round.
+#[derive(Debug, Clone, Copy)]
+struct Unassigned {
+    /// Number of tasks without a node.
+    tasks: u32,
+    /// Number of nodes without an address.
+    nodes: u32,
 }
 
 impl NodeReserve {
     /// Allocates an address for a task, if an address for its node remains. `wanted`: the address that the user chose.
-    fn take(&mut self, state: &State, pools: &mut Pools, network: &str, wanted: Option<u32>) -> Option<u32> {
+    fn take(&mut self, state: &State, pools: &mut Pools, network: &NetworkId, wanted: Option<u32>) -> Option<u32> {
         let all = *self.all.get_or_insert_with(|| count(state.nodes().count()));
         // No reserve is needed while there are more free addresses than nodes.
         let reserve = if pools.left(state, network) > all { 0 } else { self.reserve(state, network) };
@@ -218,7 +230,7 @@ impl NodeReserve {
         Some(address)
     }
 
-    fn release(&mut self, pools: &mut Pools, network: &str, address: u32) {
+    fn release(&mut self, pools: &mut Pools, network: &NetworkId, address: u32) {
         pools.release(network, address);
         if let Some(given) = self.given.get_mut(network) {
             *given -= 1;
@@ -226,26 +238,22 @@ impl NodeReserve {
     }
 
     /// The number of addresses to reserve for nodes when one more task gets an address.
-    fn reserve(&mut self, state: &State, network: &str) -> u32 {
+    fn reserve(&mut self, state: &State, network: &NetworkId) -> u32 {
         let given = self.given.get(network).copied().unwrap_or_default();
-        let (tasks, nodes) = *self.unassigned.entry(network.to_owned()).or_insert_with(|| {
+        let Unassigned { tasks, nodes } = *self.unassigned.entry(network.to_owned()).or_insert_with(|| {
             let is_unassigned = |task: &&Arc<Task>| {
                 task.node_id.is_empty()
                     && !task.observed().is_terminal()
-                    && task.networks.iter().any(|n| n.network_id == network)
+                    && task.networks.iter().any(|n| n.network_id() == network)
             };
-            let has_no_address = |node: &&Arc<Node>| node.attachments.iter().all(|a| a.network_id != network);
-            (
-                count(state.waiting_tasks().filter(is_unassigned).count()),
-                count(state.nodes().filter(has_no_address).count()),
-            )
+            let has_no_address = |node: &&Arc<Node>| node.attachments.iter().all(|a| a.network_id() != network);
+            Unassigned {
+                tasks: count(state.waiting_tasks().filter(is_unassigned).count()),
+                nodes: count(state.nodes().filter(has_no_address).count()),
+            }
         });
         nodes.min(tasks.saturating_add(given).saturating_add(1))
     }
-}
-
-fn count(number: usize) -> u32 {
-    u32::try_from(number).unwrap_or(u32::MAX)
 }
 
 /// Allocates an address on each network of a task. Fails with a message for users.
@@ -259,7 +267,7 @@ fn addresses(
     let mut given: Vec<(TaskNetwork, u32)> = Vec::new();
     let mut configured_by_nodes = Vec::new();
     for network in networks_of(state, service, spec) {
-        if let Some(config) = config_of(state, &network.target) {
+        if let Some(config) = config_of(state, network.target()) {
             let (network_id, aliases) = (network.target, network.aliases);
             configured_by_nodes.push(TaskNetwork {
                 network_id,
@@ -271,19 +279,19 @@ fn addresses(
         }
         let wanted = parse_address(&network.address);
         let held = held_address(state, &network).filter(|held| Some(*held) != wanted);
-        let is_free = held.is_none_or(|held| pools.take_address(state, &network.target, held));
-        let Some(address) = is_free.then(|| nodes.take(state, pools, &network.target, wanted)).flatten() else {
-            held.filter(|_| is_free).into_iter().for_each(|held| pools.release(&network.target, held));
+        let is_free = held.is_none_or(|held| pools.take_address(state, network.target(), held));
+        let Some(address) = is_free.then(|| nodes.take(state, pools, network.target(), wanted)).flatten() else {
+            held.filter(|_| is_free).into_iter().for_each(|held| pools.release(network.target(), held));
             for (network, address) in given {
-                nodes.release(pools, &network.network_id, address);
+                nodes.release(pools, network.network_id(), address);
                 parse_address(&network.held_address)
                     .into_iter()
-                    .for_each(|held| pools.release(&network.network_id, held));
+                    .for_each(|held| pools.release(network.network_id(), held));
             }
             return Err(match wanted {
                 _ if !is_free => format!("waits until the address {} is free", network.ipv6_address).into(),
                 Some(_) => format!("waits until the address {} is free", network.address).into(),
-                None => pools.exhausted(state, &network.target),
+                None => pools.exhausted(state, network.target()),
             });
         };
         let attached = TaskNetwork {
@@ -304,37 +312,38 @@ fn held_address(state: &State, attachment: &NetworkAttachmentConfig) -> Option<u
     if attachment.ipv6_address.is_empty() {
         return None;
     }
-    let network = state.network(&attachment.target)?;
+    let network = state.network(attachment.target())?;
     let address = derived_from(&network, &attachment.ipv6_address)?;
     reserved_addresses(&network).all(|reserved| reserved != address).then_some(address)
 }
 
 /// Allocates an address for each node on the ingress network and on the networks of its tasks. Releases the other ones.
-pub(crate) fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects, pools: &mut Pools) {
+pub(crate) fn nodes(draft: &mut Draft<'_>, nodes: &mut DirtyObjects<Node>, pools: &mut Pools) {
     let view = draft.state.clone();
     let changed = |difference: &Difference| {
-        let tasks = difference.tasks.iter().flat_map(|(old, new)| [old, new]).flatten().map(|t| &t.node_id);
-        tasks.chain(difference.nodes.iter().filter_map(|(_, new)| Some(&new.as_ref()?.id))).cloned().collect()
+        let tasks = difference.tasks.iter().flat_map(|(old, new)| [old, new]).flatten().filter_map(|t| t.node_id());
+        let nodes = difference.nodes.iter().filter_map(|(_, new)| Some(new.as_ref()?.id()));
+        tasks.chain(nodes).map(NodeId::to_owned).collect()
     };
-    let dirty = nodes.take(&view, changed, || view.nodes().map(|n| n.id.clone()).collect());
-    let ingress = view.ingress().map(|n| n.id.as_str());
+    let dirty = nodes.take(&view, changed, || view.nodes().map(|n| n.id().to_owned()).collect());
+    let ingress = view.ingress().map(|n| n.id());
     for node in dirty.iter().filter_map(|id| view.node(id)) {
-        let needed = view.tasks_of_node(&node.id).filter(|t| t.occupies_node()).flat_map(|t| &t.networks);
+        let needed = view.tasks_of_node(node.id()).filter(|t| t.occupies_node()).flat_map(|t| &t.networks);
         let needed = needed.filter(|network| network.config.is_none());
-        let mut wanted: BTreeSet<&str> = needed.map(|n| n.network_id.as_str()).collect();
+        let mut wanted: BTreeSet<&NetworkId> = needed.map(|n| n.network_id()).collect();
         wanted.extend(ingress);
-        let has: BTreeSet<&str> = node.attachments.iter().map(|a| a.network_id.as_str()).collect();
+        let has: BTreeSet<&NetworkId> = node.attachments.iter().map(|a| a.network_id()).collect();
         let attachments: Vec<NodeAttachment> = wanted
             .difference(&has)
             .filter_map(|network| {
                 let address = pools.take(&view, network).map(format_address)?;
-                Some(NodeAttachment { network_id: (*network).to_owned(), address })
+                Some(NodeAttachment { network_id: network.to_string(), address })
             })
             .collect();
-        let detach_network_ids: Vec<String> = has.difference(&wanted).map(|n| (*n).to_owned()).collect();
+        let detach_network_ids: Vec<String> = has.difference(&wanted).map(ToString::to_string).collect();
         if wanted.difference(&has).next().is_some() || !detach_network_ids.is_empty() {
             // Try again: the managers' log may refuse the change, or an address may become free.
-            nodes.keep(node.id.clone());
+            nodes.keep(node.id().to_owned());
         }
         if !attachments.is_empty() || !detach_network_ids.is_empty() {
             draft.change_node(NodeChange {

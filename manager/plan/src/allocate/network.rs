@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use skep_common::Subnet;
+use skep_common::{Hinted, Subnet};
 use skep_proto::v1::{IpamConfig, Network, Node};
 use skep_state::State;
 use skep_state::subnet::{format_address, parse_address, parse_subnet, subnets_of};
@@ -30,39 +30,51 @@ pub(crate) struct FixedProperties {
 /// Why the network can't be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("subnet {wanted} overlaps with {other} of network {network}{}", if *removing { "" } else { "\nHint: choose another subnet" })]
+    #[error("subnet {wanted} overlaps with {other} of network {network}")]
     Overlap { wanted: Ipv4Net, other: Ipv4Net, network: String, removing: bool },
     #[error(
-        "subnet {wanted} holds {address}, the address of node {node}: the network would cut that node off from the others\n\
-         Hint: choose a subnet without addresses of hosts"
+        "subnet {wanted} holds {address}, the address of node {node}: the network would cut that node off from the others"
     )]
     NodeInside { wanted: Ipv4Net, address: String, node: String },
-    #[error(
-        "subnet {wanted} overlaps with {other}, through which the containers of node {node} reach the outside\nHint: choose \
-         another subnet, or give that node another gateway-subnet"
-    )]
+    #[error("subnet {wanted} overlaps with {other}, through which the containers of node {node} reach the outside")]
     Gateway { wanted: Ipv4Net, other: Ipv4Net, node: String },
     #[error(
         "subnet {wanted} overlaps with {other}, a network of node {node}'s machine, which its containers could not reach any \
-         more\nHint: choose another subnet"
+         more"
     )]
     Machine { wanted: Ipv4Net, other: Ipv4Net, node: String },
     #[error(
         "this machine is on {machine}, which overlaps with {other} of network {network}: containers on both could not reach \
-         the machines there\nHint: remove that network, or create it with another subnet, before this machine joins"
+         the machines there"
     )]
     Joining { machine: Ipv4Net, other: Ipv4Net, network: String },
-    #[error("subnets {wanted} and {other} of the network overlap\nHint: choose others")]
+    #[error("subnets {wanted} and {other} of the network overlap")]
     Twice { wanted: Ipv4Net, other: Ipv4Net },
-    #[error("no subnet is left in the default address pools\nHint: name one, or remove networks")]
+    #[error("no subnet is left in the default address pools")]
     NoSubnet,
     #[error(
-        "no subnet is left in the default address pools: {pool} overlaps with {other}, a network of node {node}'s machine\n\
-         Hint: found the swarm with another pool, or name a subnet"
+        "no subnet is left in the default address pools: {pool} overlaps with {other}, a network of node {node}'s machine"
     )]
     CoveredPool { pool: Ipv4Net, other: Ipv4Net, node: String },
     #[error("all {} VXLAN network identifiers are in use", LAST_VNI - FIRST_VNI + 1)]
     NoVni,
+}
+
+impl Error {
+    /// The message for users, with what they can do about it.
+    pub(crate) fn with_hint(&self) -> String {
+        let hint = match self {
+            Self::Overlap { removing: true, .. } | Self::NoVni => return self.to_string(),
+            Self::Overlap { .. } | Self::Machine { .. } => "choose another subnet",
+            Self::NodeInside { .. } => "choose a subnet without addresses of hosts",
+            Self::Gateway { .. } => "choose another subnet, or give that node another gateway-subnet",
+            Self::Joining { .. } => "remove that network, or create it with another subnet, before this machine joins",
+            Self::Twice { .. } => "choose others",
+            Self::NoSubnet => "name one, or remove networks",
+            Self::CoveredPool { .. } => "found the swarm with another pool, or name a subnet",
+        };
+        Hinted::new(self.to_string(), hint).into()
+    }
 }
 
 /// Chooses the properties that `config` does not set. `more`: the configurations of further subnets. The caller has validated

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_proto::v1::{IpamConfig, Network};
 use skep_state::State;
 use skep_state::subnet::{format_address, parse_address, parse_subnet, subnets_of};
 
-use super::count;
 use crate::draft::Draft;
 
 /// The address pools of the networks that were used in this round.
 #[derive(Debug, Default)]
 pub(crate) struct Pools {
     /// Pools by network, one for each subnet.
-    open: BTreeMap<String, Vec<Pool>>,
+    open: BTreeMap<OwnedNetworkId, Vec<Pool>>,
     /// Messages about networks without a free address.
-    exhausted: BTreeMap<String, Arc<str>>,
+    exhausted: BTreeMap<OwnedNetworkId, Arc<str>>,
 }
 
 /// Number of addresses that a search looks up in the state one by one. After that it reads all used addresses at once.
@@ -25,7 +25,7 @@ const MAX_LOOKUPS: usize = 32;
 
 #[derive(Debug)]
 struct Pool {
-    network_id: String,
+    network_id: OwnedNetworkId,
     first: u32,
     last: u32,
     /// The last allocated address. The search starts after it, so that released addresses are not reused at once.
@@ -42,12 +42,12 @@ struct Pool {
 
 impl Pools {
     /// Allocates an address. `None`: no address is free, or the network does not exist.
-    pub(crate) fn take(&mut self, state: &State, network_id: &str) -> Option<u32> {
+    pub(crate) fn take(&mut self, state: &State, network_id: &NetworkId) -> Option<u32> {
         self.pools(state, network_id).iter_mut().find_map(Pool::take)
     }
 
     /// Allocates this address, which may be outside of the allocation range. Returns false if it is in use.
-    pub(crate) fn take_address(&mut self, state: &State, network_id: &str, address: u32) -> bool {
+    pub(crate) fn take_address(&mut self, state: &State, network_id: &NetworkId, address: u32) -> bool {
         let pools = self.pools(state, network_id);
         if state.address_owner(network_id, address).is_some() || pools.iter().any(|pool| pool.used.contains(&address)) {
             return false;
@@ -60,12 +60,12 @@ impl Pools {
     }
 
     /// The number of free addresses.
-    pub(crate) fn left(&mut self, state: &State, network_id: &str) -> u32 {
+    pub(crate) fn left(&mut self, state: &State, network_id: &NetworkId) -> u32 {
         left(self.pools(state, network_id))
     }
 
     /// Allocates an address if at least `reserve` others remain free.
-    pub(crate) fn take_with_reserve(&mut self, state: &State, network_id: &str, reserve: u32) -> Option<u32> {
+    pub(crate) fn take_with_reserve(&mut self, state: &State, network_id: &NetworkId, reserve: u32) -> Option<u32> {
         let pools = self.pools(state, network_id);
         if left(pools) <= reserve {
             pools.iter_mut().for_each(Pool::read);
@@ -74,7 +74,7 @@ impl Pools {
     }
 
     /// Releases an address that no action uses.
-    pub(crate) fn release(&mut self, network_id: &str, address: u32) {
+    pub(crate) fn release(&mut self, network_id: &NetworkId, address: u32) {
         for pool in self.open.get_mut(network_id).into_iter().flatten().filter(|pool| pool.used.contains(&address)) {
             pool.left += u32::from((pool.first..=pool.last).contains(&address));
             pool.used.remove(&address);
@@ -83,7 +83,7 @@ impl Pools {
     }
 
     /// The message for users if no address is free.
-    pub(crate) fn exhausted(&mut self, state: &State, network_id: &str) -> Arc<str> {
+    pub(crate) fn exhausted(&mut self, state: &State, network_id: &NetworkId) -> Arc<str> {
         if let Some(known) = self.exhausted.get(network_id) {
             return Arc::clone(known);
         }
@@ -93,7 +93,7 @@ impl Pools {
     }
 
     /// Whether an address is free.
-    pub(crate) fn has_free(&mut self, state: &State, network_id: &str) -> bool {
+    pub(crate) fn has_free(&mut self, state: &State, network_id: &NetworkId) -> bool {
         self.pools(state, network_id).iter_mut().any(|pool| pool.free().is_some())
     }
 
@@ -108,7 +108,7 @@ impl Pools {
         }
     }
 
-    fn pools(&mut self, state: &State, network_id: &str) -> &mut [Pool] {
+    fn pools(&mut self, state: &State, network_id: &NetworkId) -> &mut [Pool] {
         if !self.open.contains_key(network_id)
             && let Some(network) = state.network(network_id)
         {
@@ -138,9 +138,9 @@ impl Pool {
         let last = range_last.min(subnet_last.saturating_sub(1));
         let used: HashSet<u32> = reserved(network).collect();
         let size = last.saturating_add(1).saturating_sub(first);
-        let taken = state.used_addresses(&network.id).saturating_add(count(used.len()));
+        let taken = state.used_addresses(network.id()).saturating_add(count(used.len()));
         let mut pool = Self {
-            network_id: network.id.clone(),
+            network_id: network.id().to_owned(),
             first,
             last,
             cursor: parse_address(&network.last_address).unwrap_or(0),
@@ -217,11 +217,15 @@ pub(crate) fn derived_from(network: &Network, ipv6_address: &str) -> Option<u32>
     range.ipv4(address).map(u32::from)
 }
 
+pub(super) fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
 fn left(pools: &[Pool]) -> u32 {
     pools.iter().fold(0, |sum, pool| sum.saturating_add(pool.left))
 }
 
-fn exhausted(state: &State, network_id: &str) -> String {
+fn exhausted(state: &State, network_id: &NetworkId) -> String {
     match state.network(network_id) {
         Some(network) => {
             let name = network.name();
@@ -249,17 +253,27 @@ mod tests {
         let command = Command { actions: vec![Action { kind: Some(put) }], ..Command::default() };
         assert_eq!(state.apply(1, &command).0.refusal, None);
         let mut pools = Pools::default();
-        let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, "net")).collect();
-        assert_eq!((taken.len(), pools.left(&state, "net")), (6, 0));
-        assert!(pools.open["net"][0].full && !pools.has_free(&state, "net"));
-        pools.release("net", taken[2]);
-        assert!(pools.has_free(&state, "net"));
-        assert_eq!((pools.left(&state, "net"), pools.take_with_reserve(&state, "net", 1)), (1, None), "one stays free");
-        assert!(!pools.take_address(&state, "net", taken[0]) && pools.take_address(&state, "net", taken[2]));
-        assert_eq!((pools.left(&state, "net"), pools.take(&state, "net")), (0, None));
-        pools.release("net", taken[2]);
-        assert_eq!((pools.take(&state, "net"), pools.take(&state, "net")), (Some(taken[2]), None));
-        assert!(pools.exhausted(&state, "net").contains("10.9.0.0/29"));
+        let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NetworkId::new("net"))).collect();
+        assert_eq!((taken.len(), pools.left(&state, NetworkId::new("net"))), (6, 0));
+        assert!(pools.open[NetworkId::new("net")][0].full && !pools.has_free(&state, NetworkId::new("net")));
+        pools.release(NetworkId::new("net"), taken[2]);
+        assert!(pools.has_free(&state, NetworkId::new("net")));
+        assert_eq!(
+            (pools.left(&state, NetworkId::new("net")), pools.take_with_reserve(&state, NetworkId::new("net"), 1)),
+            (1, None),
+            "one stays free"
+        );
+        assert!(
+            !pools.take_address(&state, NetworkId::new("net"), taken[0])
+                && pools.take_address(&state, NetworkId::new("net"), taken[2])
+        );
+        assert_eq!((pools.left(&state, NetworkId::new("net")), pools.take(&state, NetworkId::new("net"))), (0, None));
+        pools.release(NetworkId::new("net"), taken[2]);
+        assert_eq!(
+            (pools.take(&state, NetworkId::new("net")), pools.take(&state, NetworkId::new("net"))),
+            (Some(taken[2]), None)
+        );
+        assert!(pools.exhausted(&state, NetworkId::new("net")).contains("10.9.0.0/29"));
     }
 
     #[test]
@@ -277,12 +291,13 @@ mod tests {
         let command = Command { actions: vec![Action { kind: Some(put) }], ..Command::default() };
         assert_eq!(state.apply(1, &command).0.refusal, None);
         let mut pools = Pools::default();
-        let taken: Vec<String> =
-            std::iter::from_fn(|| pools.take_with_reserve(&state, "net", 2)).map(format_address).collect();
+        let taken: Vec<String> = std::iter::from_fn(|| pools.take_with_reserve(&state, NetworkId::new("net"), 2))
+            .map(format_address)
+            .collect();
         assert_eq!(taken.iter().filter(|address| address.starts_with("10.9.")).count(), 6, "{taken:?}");
         assert_eq!(taken.iter().filter(|address| address.starts_with("10.8.")).count(), 3, "{taken:?}");
-        assert_eq!(std::iter::from_fn(|| pools.take(&state, "net")).count(), 2, "the reserve");
-        assert!(pools.exhausted(&state, "net").contains("10.9.0.0/29 and 10.8.0.0/29"));
+        assert_eq!(std::iter::from_fn(|| pools.take(&state, NetworkId::new("net"))).count(), 2, "the reserve");
+        assert!(pools.exhausted(&state, NetworkId::new("net")).contains("10.9.0.0/29 and 10.8.0.0/29"));
     }
 
     #[test]

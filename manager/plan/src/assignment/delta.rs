@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::bytes::Bytes;
+use skep_proto::id::{Id, NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, Task, assignment::Kind};
 use skep_state::{Difference, State};
 
@@ -14,9 +15,9 @@ use crate::nodes::is_unreachable;
 #[derive(Debug, Default)]
 pub struct Delta {
     /// Encoded `NetworkChange` messages by network id.
-    networks: BTreeMap<String, Vec<Bytes>>,
+    networks: BTreeMap<OwnedNetworkId, Vec<Bytes>>,
     /// Ids of nodes whose own assignments may have changed.
-    nodes: BTreeSet<String>,
+    nodes: BTreeSet<OwnedNodeId>,
     /// The assignments of all nodes may have changed.
     all_nodes: bool,
 }
@@ -37,12 +38,12 @@ impl Delta {
     }
 
     /// The changed networks, with the encoded changes.
-    pub fn networks(&self) -> impl Iterator<Item = (&String, &Vec<Bytes>)> {
+    pub fn networks(&self) -> impl Iterator<Item = (&OwnedNetworkId, &Vec<Bytes>)> {
         self.networks.iter()
     }
 
     /// Whether the node's own assignments or the list of its networks may have changed.
-    pub fn affects(&self, node_id: &str) -> bool {
+    pub fn affects(&self, node_id: &NodeId) -> bool {
         self.all_nodes || self.nodes.contains(node_id)
     }
 }
@@ -50,7 +51,7 @@ impl Delta {
 /// The changed assignments of one network. `None`: the assignment is removed.
 type Items = BTreeMap<(AssignmentKind, String), Option<Kind>>;
 
-fn encode(id: String, items: Items) -> (String, Vec<Bytes>) {
+fn encode(id: OwnedNetworkId, items: Items) -> (OwnedNetworkId, Vec<Bytes>) {
     let (mut put, mut remove) = (Vec::new(), Vec::new());
     for ((kind, id), item) in items {
         match item {
@@ -65,75 +66,75 @@ fn encode(id: String, items: Items) -> (String, Vec<Bytes>) {
 struct Changes<'a> {
     old: &'a State,
     new: &'a State,
-    networks: BTreeMap<String, Items>,
+    networks: BTreeMap<OwnedNetworkId, Items>,
 }
 
 impl Changes<'_> {
     /// Adds all changes. Returns the ids of nodes whose own assignments may have changed.
-    fn collect(&mut self, difference: &Difference) -> BTreeSet<String> {
+    fn collect(&mut self, difference: &Difference) -> BTreeSet<OwnedNodeId> {
         let mut nodes = BTreeSet::new();
         for (old, new) in &difference.tasks {
             self.task(old.as_deref(), new.as_deref());
-            let given = [old, new].into_iter().flatten().filter(|t| !t.node_id.is_empty());
-            nodes.extend(given.map(|t| t.node_id.clone()));
+            let given = [old, new].into_iter().flatten().filter_map(|t| t.node_id());
+            nodes.extend(given.map(NodeId::to_owned));
         }
         for (old, new) in &difference.services {
             self.service(old.as_deref(), new.as_deref(), &mut nodes);
         }
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
-            nodes.extend(new.iter().map(|n| n.id.clone()));
+            nodes.extend(new.iter().map(|n| n.id().to_owned()));
         }
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {
                 let (before, after) = (network::network(old), network::network(new));
-                self.item(&new.id, AssignmentKind::Network, &new.id, Some(before), Some(after));
+                self.item(new.id(), AssignmentKind::Network, new.id(), Some(before), Some(after));
             }
         }
         nodes
     }
 
-    fn item(&mut self, network: &str, kind: AssignmentKind, id: &str, old: Option<Kind>, new: Option<Kind>) {
+    fn item<T>(&mut self, network: &NetworkId, kind: AssignmentKind, id: &Id<T>, old: Option<Kind>, new: Option<Kind>) {
         if old != new {
-            self.networks.entry(network.to_owned()).or_default().insert((kind, id.to_owned()), new);
+            self.networks.entry(network.to_owned()).or_default().insert((kind, id.to_string()), new);
         }
     }
 
     fn task(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        let Some(id) = new.or(old).map(|t| t.id.as_str()) else { return };
+        let Some(id) = new.or(old).map(|t| t.id()) else { return };
         let attached = [old, new].into_iter().flatten().flat_map(|t| &t.networks);
-        for network in attached.map(|n| n.network_id.as_str()).collect::<BTreeSet<_>>() {
+        for network in attached.map(|n| n.network_id()).collect::<BTreeSet<_>>() {
             let before = old.and_then(|t| network::endpoint(self.old, t, network));
             let after = new.and_then(|t| network::endpoint(self.new, t, network));
             self.item(network, AssignmentKind::Endpoint, id, before, after);
         }
     }
 
-    fn service(&mut self, old: Option<&Service>, new: Option<&Service>, nodes: &mut BTreeSet<String>) {
-        let Some(id) = new.or(old).map(|s| s.id.as_str()) else { return };
+    fn service(&mut self, old: Option<&Service>, new: Option<&Service>, nodes: &mut BTreeSet<OwnedNodeId>) {
+        let Some(id) = new.or(old).map(|s| s.id()) else { return };
         let reached = [old, new].into_iter().flatten().flat_map(|s| &s.endpoint().virtual_ips);
-        for network in reached.map(|v| v.network_id.as_str()).collect::<BTreeSet<_>>() {
+        for network in reached.map(|v| v.network_id()).collect::<BTreeSet<_>>() {
             let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
             self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
         // Assignments of tasks include the name and the labels of the service.
         if old.map(|s| s.spec().annotations()) != new.map(|s| s.spec().annotations()) {
-            let given = self.new.tasks_of_service(id).filter(|t| !t.node_id.is_empty());
-            nodes.extend(given.map(|t| t.node_id.clone()));
+            let given = self.new.tasks_of_service(id).filter_map(|t| t.node_id());
+            nodes.extend(given.map(NodeId::to_owned));
         }
     }
 
     fn node(&mut self, old: Option<&Node>, new: Option<&Node>) {
-        let Some(id) = new.or(old).map(|n| n.id.as_str()) else { return };
+        let Some(id) = new.or(old).map(|n| n.id()) else { return };
         let attachments = [old, new].into_iter().flatten().flat_map(|n| &n.attachments);
-        for network in attachments.map(|a| a.network_id.as_str()).collect::<BTreeSet<_>>() {
+        for network in attachments.map(|a| a.network_id()).collect::<BTreeSet<_>>() {
             let item = |n: Option<&Node>| n.and_then(|n| network::peer(n, network));
             self.item(network, AssignmentKind::Peer, id, item(old), item(new));
         }
         let path = |node: &Node| (network::data_path_address(node).to_owned(), is_unreachable(node));
         if old.map(path) != new.map(path) {
             let (before, after) = (self.old, self.new);
-            after.tasks_of_node(id).for_each(|task| self.task(before.task(&task.id).as_deref(), Some(task.as_ref())));
+            after.tasks_of_node(id).for_each(|task| self.task(before.task(task.id()).as_deref(), Some(task.as_ref())));
         }
     }
 }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_common::labels::ports;
+use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId};
 use skep_proto::v1::{
     Assignment, AssignmentKey, AssignmentKind, Node, NodeAssignment, PortConfig, Service, Task, TaskAssignment,
     TaskSpec, TaskState, assignment::Kind,
@@ -30,18 +31,18 @@ pub use node::NodeAssignments;
 pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
 
 /// The assignments of a node's own tasks and of itself. Empty for an unknown node.
-pub fn for_node(state: &State, node_id: &str) -> AssignmentSet {
+pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
     state.node(node_id).map(|node| own(state, &node).1).unwrap_or_default()
 }
 
 /// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
 /// node has an address on it.
-pub fn networks_of(state: &State, node_id: &str) -> BTreeSet<String> {
+pub fn networks_of(state: &State, node_id: &NodeId) -> BTreeSet<OwnedNetworkId> {
     state.node(node_id).map(|node| own(state, &node).0).unwrap_or_default()
 }
 
 /// The networks that a node receives, and the assignments that only this node receives.
-fn own(state: &State, node: &Node) -> (BTreeSet<String>, AssignmentSet) {
+fn own(state: &State, node: &Node) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
     let mut set = AssignmentSet::new();
     let outdated = state.cluster().filter(|cluster| rotation::is_outdated(cluster, node));
     let itself = NodeAssignment {
@@ -50,18 +51,19 @@ fn own(state: &State, node: &Node) -> (BTreeSet<String>, AssignmentSet) {
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
-    let mut wanted: BTreeSet<String> = state.ingress().iter().map(|n| n.id.clone()).collect();
-    for task in state.tasks_of_node(&node.id).filter(|t| is_assigned(t)) {
-        let spec = state.task_spec(&task.service_id, task.spec_version);
+    let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();
+    for task in state.tasks_of_node(node.id()).filter(|t| is_assigned(t)) {
+        debug_assert_eq!(task.node_id(), Some(node.id()), "a node would receive the secrets of another node's task");
+        let spec = state.spec_of(task);
         if !task.observed().is_terminal() {
             if let Some(spec) = &spec {
                 put_files(state, &mut set, spec);
             }
-            wanted.extend(task.networks.iter().map(|n| n.network_id.clone()));
+            wanted.extend(task.networks.iter().map(|n| n.network_id().to_owned()));
         }
         put(&mut set, AssignmentKind::Task, &task.id, Kind::Task(task_assignment(state, task, spec.as_deref())));
     }
-    let attached = |network: &String| node.attachments.iter().any(|a| a.network_id == *network);
+    let attached = |network: &NetworkId| node.attachments.iter().any(|a| a.network_id() == network);
     wanted.retain(|network| attached(network) && state.network(network).is_some());
     (wanted, set)
 }
@@ -107,7 +109,7 @@ fn is_assigned(task: &Task) -> bool {
 }
 
 fn task_assignment(state: &State, task: &Task, spec: Option<&TaskSpec>) -> TaskAssignment {
-    let service = state.service(&task.service_id);
+    let service = state.service(task.service_id());
 
     let (bound_ports, host_ports) = task.host_ports.iter().cloned().partition(PortConfig::is_bound);
     TaskAssignment {
@@ -130,12 +132,12 @@ fn labels_for_nodes(service: &Service) -> BTreeMap<String, String> {
 fn put_files(state: &State, set: &mut AssignmentSet, spec: &TaskSpec) {
     let Some(container) = &spec.container else { return };
     for reference in &container.secrets {
-        if let Some(secret) = state.secret(&reference.secret_id) {
+        if let Some(secret) = state.secret(reference.secret_id()) {
             put(set, AssignmentKind::Secret, &secret.id, Kind::Secret(secret.as_ref().clone()));
         }
     }
     for reference in &container.configs {
-        if let Some(config) = state.config(&reference.config_id) {
+        if let Some(config) = state.config(reference.config_id()) {
             put(set, AssignmentKind::Config, &config.id, Kind::Config(config.as_ref().clone()));
         }
     }

@@ -3,6 +3,7 @@
 use prost::Message;
 use prost::bytes::Bytes;
 use skep_common::template;
+use skep_proto::id::NetworkId;
 use skep_proto::v1::{
     Assignment, AssignmentKey, Network, NetworkAssignment, NetworkChange, NetworkPeer, Node, PortConfig, Service,
     ServiceAssignment, ServiceEndpoint, Task, assignment::Kind,
@@ -16,13 +17,17 @@ use crate::nodes::is_unreachable;
 const PART_SIZE: usize = 1 << 20;
 
 /// All assignments of a network. The network itself comes first. Empty if the network does not exist.
-pub fn items(state: &State, network_id: &str) -> Vec<Assignment> {
+pub fn items(state: &State, network_id: &NetworkId) -> Vec<Assignment> {
     let Some(found) = state.network(network_id) else { return Vec::new() };
     let services = state.services().filter_map(|s| service(state, s, network_id));
     // All nodes and running tasks on the network own an address there.
     let holders = state.addresses_of(network_id).filter_map(|(_, owner)| match owner {
         Owner::Node(id) => peer(state.node(id)?.as_ref(), network_id),
-        Owner::Task(id) => endpoint(state, state.task(id)?.as_ref(), network_id),
+        Owner::Task(id) => {
+            let task = state.task(id)?;
+            debug_assert!(!task.observed().is_terminal(), "task {id} has ended, and still owns an address");
+            endpoint(state, &task, network_id)
+        }
         Owner::Service(_) => None,
     });
     let kinds = std::iter::once(network(&found)).chain(services).chain(holders);
@@ -30,13 +35,18 @@ pub fn items(state: &State, network_id: &str) -> Vec<Assignment> {
 }
 
 /// All assignments of a network as encoded `NetworkChange` messages.
-pub fn encoded(state: &State, network_id: &str) -> Vec<Bytes> {
+pub fn encoded(state: &State, network_id: &NetworkId) -> Vec<Bytes> {
     encode(network_id, true, items(state, network_id), Vec::new())
 }
 
 /// Encodes a change of a network. Large changes are split into several messages.
-pub(super) fn encode(network_id: &str, complete: bool, put: Vec<Assignment>, remove: Vec<AssignmentKey>) -> Vec<Bytes> {
-    let next = || NetworkChange { network_id: network_id.to_owned(), ..NetworkChange::default() };
+pub(super) fn encode(
+    network_id: &NetworkId,
+    complete: bool,
+    put: Vec<Assignment>,
+    remove: Vec<AssignmentKey>,
+) -> Vec<Bytes> {
+    let next = || NetworkChange { network_id: network_id.to_string(), ..NetworkChange::default() };
     let mut pieces = Vec::new();
     let mut piece = NetworkChange { complete, remove, ..next() };
     let mut size = 0;
@@ -76,8 +86,8 @@ fn subnets_with_gateways(network: &Network) -> Vec<String> {
 }
 
 /// The assignment for a node, if it is on the network.
-pub(super) fn peer(node: &Node, network_id: &str) -> Option<Kind> {
-    let attachment = node.attachments.iter().find(|a| a.network_id == network_id)?;
+pub(super) fn peer(node: &Node, network_id: &NetworkId) -> Option<Kind> {
+    let attachment = node.attachments.iter().find(|a| a.network_id() == network_id)?;
     Some(Kind::Peer(NetworkPeer {
         node_id: node.id.clone(),
         data_path_address: data_path_address(node).to_owned(),
@@ -92,13 +102,13 @@ pub(super) fn data_path_address(node: &Node) -> &str {
 }
 
 /// The assignment for a service, if it is on the network.
-pub(super) fn service(state: &State, service: &Service, network_id: &str) -> Option<Kind> {
+pub(super) fn service(state: &State, service: &Service, network_id: &NetworkId) -> Option<Kind> {
     let endpoint = service.endpoint();
-    let virtual_ip = endpoint.virtual_ips.iter().find(|v| v.network_id == network_id)?;
+    let virtual_ip = endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id)?;
 
     // Another service may already have the name and the ports of a service that is being removed. Open connections continue.
     let named = !service.removing;
-    let attached = service.spec().task().networks.iter().find(|n| n.target == network_id).filter(|_| named);
+    let attached = service.spec().task().networks.iter().find(|n| n.target() == network_id).filter(|_| named);
     let ports = endpoint.ports.iter().filter(|p| named && is_mesh(p)).cloned();
     let (bound_ports, ports) = ports.partition(PortConfig::is_bound);
     Some(Kind::Service(ServiceAssignment {
@@ -113,26 +123,28 @@ pub(super) fn service(state: &State, service: &Service, network_id: &str) -> Opt
 }
 
 /// The assignment for the endpoint of a task, if the task is on a node and on the network.
-pub(super) fn endpoint(state: &State, task: &Task, network_id: &str) -> Option<Kind> {
-    let attached = task.networks.iter().find(|n| n.network_id == network_id).filter(|_| task.occupies_node())?;
+pub(super) fn endpoint(state: &State, task: &Task, network_id: &NetworkId) -> Option<Kind> {
+    let attached = task.networks.iter().find(|n| n.network_id() == network_id).filter(|_| task.occupies_node())?;
+    let ready = task.is_ready() && !state.node_of(task).is_some_and(|node| is_unreachable(&node));
+    debug_assert!(!ready || task.drain_version == 0, "task {} drains, and would still get traffic", task.id);
     Some(Kind::Endpoint(ServiceEndpoint {
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
         name: task.name.clone(),
         node_id: task.node_id.clone(),
-        data_path_address: state.node(&task.node_id).map(|n| data_path_address(&n).to_owned()).unwrap_or_default(),
+        data_path_address: state.node_of(task).map(|n| data_path_address(&n).to_owned()).unwrap_or_default(),
         address: attached.address.clone(),
         ipv6_address: attached.ipv6_address.clone(),
-        ready: task.is_ready() && !state.node(&task.node_id).is_some_and(|node| is_unreachable(&node)),
+        ready,
         hostname: hostname(state, task).unwrap_or_default(),
     }))
 }
 
 /// The host name that a service gives its task. Other containers find the task by it, such as members of a cluster.
 fn hostname(state: &State, task: &Task) -> Option<String> {
-    let spec = state.task_spec(&task.service_id, task.spec_version)?;
+    let spec = state.spec_of(task)?;
     let text = spec.container.as_ref().map(|container| &container.hostname).filter(|text| !text.is_empty())?;
-    let (service, node) = (state.service(&task.service_id)?, state.node(&task.node_id)?);
+    let (service, node) = (state.service(task.service_id())?, state.node_of(task)?);
     let of_service = (service.name(), service.labels());
     let value = |field: &_| skep_proto::placeholder(field, task, of_service, node.description());
     template::expand(text, value).ok().map(std::borrow::Cow::into_owned)
@@ -150,7 +162,7 @@ mod tests {
         };
         let put: Vec<_> = (0..3000).map(endpoint).collect();
         let remove = vec![AssignmentKey { kind: 7, id: "gone".into() }];
-        let pieces = encode("n", true, put.clone(), remove.clone());
+        let pieces = encode(NetworkId::new("n"), true, put.clone(), remove.clone());
         assert_eq!(pieces.len(), 3);
         assert!(pieces.iter().all(|piece| piece.len() < PART_SIZE + PART_SIZE / 10));
         let decoded: Vec<_> = pieces.into_iter().filter_map(|piece| NetworkChange::decode(piece).ok()).collect();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::bytes::Bytes;
+use skep_proto::id::{NetworkId, NodeId, OwnedNetworkId, OwnedNodeId};
 use skep_proto::v1::{AssignmentChange, AssignmentKey, AssignmentKind};
 use skep_state::State;
 
@@ -12,22 +13,22 @@ use super::{AssignmentSet, Delta, diff, own};
 /// The assignments that a node has when it has processed all messages of its session.
 #[derive(Debug)]
 pub struct NodeAssignments {
-    node_id: String,
+    node_id: OwnedNodeId,
     /// Ids of the networks that the node receives.
-    networks: BTreeSet<String>,
+    networks: BTreeSet<OwnedNetworkId>,
     /// Assignments that only this node receives.
     set: AssignmentSet,
 }
 
 impl NodeAssignments {
     /// The assignments of a node that has received none yet.
-    pub fn new(node_id: impl Into<String>) -> Self {
-        Self { node_id: node_id.into(), networks: BTreeSet::new(), set: AssignmentSet::new() }
+    pub fn new(node_id: &NodeId) -> Self {
+        Self { node_id: node_id.to_owned(), networks: BTreeSet::new(), set: AssignmentSet::new() }
     }
 
     /// All assignments of the node, as a complete change. `encoded` returns the assignments of a network, see
     /// [`super::encoded_network`]. The caller sets the generation.
-    pub fn complete(&mut self, state: &State, mut encoded: impl FnMut(&str) -> Vec<Bytes>) -> AssignmentChange {
+    pub fn complete(&mut self, state: &State, mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>) -> AssignmentChange {
         (self.networks, self.set) = state.node(&self.node_id).map(|node| own(state, &node)).unwrap_or_default();
         AssignmentChange {
             complete: true,
@@ -42,7 +43,7 @@ impl NodeAssignments {
         &mut self,
         state: &State,
         delta: &Delta,
-        mut encoded: impl FnMut(&str) -> Vec<Bytes>,
+        mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>,
     ) -> Option<AssignmentChange> {
         let mut change = AssignmentChange::default();
         let mut joined = Vec::new();
@@ -50,7 +51,8 @@ impl NodeAssignments {
             let (networks, set) = state.node(&self.node_id).map(|node| own(state, &node)).unwrap_or_default();
             let (put, remove) = diff(&self.set, &set);
             change.put = put.into_iter().map(Arc::unwrap_or_clone).collect();
-            let network = |id: &String| AssignmentKey { kind: AssignmentKind::Network.into(), id: id.clone() };
+            let network =
+                |id: &OwnedNetworkId| AssignmentKey { kind: AssignmentKind::Network.into(), id: id.to_string() };
             change.remove = self.networks.difference(&networks).map(network).chain(remove).collect();
             joined.extend(networks.difference(&self.networks).cloned());
             self.networks.retain(|id| networks.contains(id));

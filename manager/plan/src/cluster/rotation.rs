@@ -34,6 +34,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use skep_proto::time::UnixTime;
     use skep_proto::v1::{
         Action, CertificateIssuer, Command, JoinTokens, NodeDescription, Object, RootCa, RootRotation, action, object,
     };
@@ -87,7 +88,7 @@ mod tests {
             let put = |kind| Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) };
             let mut state = State::default();
             let _ = state.apply(1, &Command { actions: objects.map(put).collect(), ..Command::default() });
-            let mut draft = Draft::new(&state, 0);
+            let mut draft = Draft::new(&state, UnixTime::EPOCH);
             run(&mut draft);
             let plan = draft.finish();
             let _ = state.apply(2, &Command { actions: plan.actions.clone(), ..Command::default() });

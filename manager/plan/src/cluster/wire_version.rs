@@ -20,6 +20,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     let managers = draft.state.nodes().filter(|node| node.manager.is_some());
     let versions = managers.map(|node| node.description().wire_version);
     if let Some(wire_version) = agreed(cluster.wire_version, versions) {
+        debug_assert!(wire_version > cluster.wire_version, "fields that are in use would count as unknown");
         draft.put_cluster(Cluster { wire_version, ..cluster.as_ref().clone() });
     }
 }
@@ -27,6 +28,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 /// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
 /// fields of this version may be used.
 pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {
+    debug_assert!(version <= formats::WIRE, "this program would lose the fields of version {version}");
     // The version of a node that has never had a session is unknown, like that of a node that joins later.
     let described = state.nodes().map(|node| node.description()).filter(|node| !node.engine_version.is_empty());
     let older: Vec<String> =

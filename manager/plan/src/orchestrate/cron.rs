@@ -1,46 +1,47 @@
 //! Computes when the runs of a job with a schedule are due.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use skep_common::labels::{Missed, Schedule};
+use skep_proto::time::UnixTime;
 
-use crate::defaults::SECOND;
+/// Time after which a run that did not start counts as missed. An election takes less.
+const MISSED_AFTER: Duration = Duration::from_secs(60);
 
-/// Nanoseconds after which a run that did not start counts as missed. An election takes less.
-const MISSED_AFTER: i64 = 60 * SECOND;
-
-/// The runs that are due. Times are those of the schedule, in Unix nanoseconds.
+/// The runs that are due. Times are those of the schedule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Due {
     /// A run that starts now.
-    pub(crate) run: Option<i64>,
+    pub(crate) run: Option<UnixTime>,
     /// The latest run that was missed and does not start any more.
-    pub(crate) missed: Option<i64>,
+    pub(crate) missed: Option<UnixTime>,
 }
 
 /// The first due time after a moment.
-pub(crate) fn next(schedule: &Schedule, after_ns: i64) -> Option<i64> {
-    nanoseconds(schedule.times.next(timestamp(after_ns)?)?)
+pub(crate) fn next(schedule: &Schedule, after: UnixTime) -> Option<UnixTime> {
+    unix_time(schedule.times.next(timestamp(after)?)?)
 }
 
-/// The runs that are due. `next_ns`: the first due time that has not been decided, which is not after `now_ns`.
-pub(crate) fn due(schedule: &Schedule, next_ns: i64, now_ns: i64) -> Due {
-    let before = |ns: i64| nanoseconds(schedule.times.latest(timestamp(ns)?)?);
-    let latest = before(now_ns).unwrap_or(next_ns).max(next_ns);
-    let on_time = now_ns.saturating_sub(latest) <= MISSED_AFTER;
+/// The runs that are due. `next`: the first due time that has not been decided, which is not after `now`.
+pub(crate) fn due(schedule: &Schedule, next: UnixTime, now: UnixTime) -> Due {
+    let before = |at: UnixTime| unix_time(schedule.times.latest(timestamp(at)?)?);
+    let latest = before(now).unwrap_or(next).max(next);
+    let on_time = now.since(latest) <= MISSED_AFTER;
     let runs_missed = schedule.missed == Missed::Run;
     if on_time || runs_missed {
-        let earlier = before(latest - SECOND).filter(|earlier| *earlier >= next_ns && !runs_missed);
+        let earlier = before(latest - Duration::from_secs(1)).filter(|earlier| *earlier >= next && !runs_missed);
         return Due { run: Some(latest), missed: earlier };
     }
     Due { run: None, missed: Some(latest) }
 }
 
-fn timestamp(ns: i64) -> Option<Timestamp> {
-    Timestamp::from_nanosecond(ns.into()).ok()
+fn timestamp(at: UnixTime) -> Option<Timestamp> {
+    Timestamp::from_nanosecond(at.as_ns().into()).ok()
 }
 
-fn nanoseconds(time: Timestamp) -> Option<i64> {
-    time.as_nanosecond().try_into().ok()
+fn unix_time(time: Timestamp) -> Option<UnixTime> {
+    time.as_nanosecond().try_into().ok().map(UnixTime::from_ns)
 }
 
 #[cfg(test)]
@@ -54,12 +55,12 @@ mod tests {
         Schedule::read(&labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
     }
 
-    fn ns(time: &str) -> i64 {
-        time.parse::<Timestamp>().unwrap().as_second() * SECOND
+    fn moment(time: &str) -> UnixTime {
+        unix_time(time.parse().unwrap()).unwrap()
     }
 
-    fn text(ns: i64) -> String {
-        Timestamp::from_second(ns / SECOND).unwrap().to_string()
+    fn text(at: UnixTime) -> String {
+        timestamp(at).unwrap().to_string()
     }
 
     #[test]
@@ -77,11 +78,11 @@ mod tests {
             ("@monthly", "2026-01-01T00:00:05Z", ["2026-01-31T23:00:00Z", "2026-02-28T23:00:00Z"]),
         ] {
             let schedule = schedule(&[(SCHEDULE.name, cron), (TIME_ZONE.name, "Europe/Berlin")]).unwrap();
-            let first = next(&schedule, ns(after)).unwrap();
+            let first = next(&schedule, moment(after)).unwrap();
             let found = [first, next(&schedule, first).unwrap()];
             assert_eq!(found.map(text), expected, "{cron} after {after}");
             // The search backwards finds the same times.
-            for (due, now) in [(first, first), (first, found[1] - 1), (found[1], found[1])] {
+            for (due, now) in [(first, first), (first, found[1] - Duration::from_nanos(1)), (found[1], found[1])] {
                 assert_eq!(
                     super::due(&schedule, first, now),
                     Due { run: Some(due), missed: None },
@@ -94,7 +95,7 @@ mod tests {
 
     #[test]
     fn missed_runs_are_made_up_for_once_or_not_at_all() {
-        let at = |time: &str| Some(ns(&format!("2026-05-01T{time}Z")));
+        let at = |time: &str| Some(moment(&format!("2026-05-01T{time}Z")));
         for (missed, now, run, skipped) in [
             ("run", "03:00:00", at("03:00:00"), None),
             ("skip", "03:00:00", at("03:00:00"), None),

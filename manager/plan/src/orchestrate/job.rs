@@ -6,7 +6,8 @@ use skep_proto::v1::{ReplicatedJob, Service, Task};
 
 use crate::draft::Draft;
 use crate::drain::stop;
-use crate::orchestrate::slots::{Ids, Slot, SlotKey, SlotState, Slots, create_task};
+use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, create_task};
+use crate::slot_key::SlotKey;
 
 /// Stops tasks of earlier runs and surplus tasks, and removes them from `tasks`.
 pub(crate) fn stop_outdated(draft: &mut Draft<'_>, service: &Service, tasks: &mut Vec<&Arc<Task>>) {
@@ -31,8 +32,8 @@ pub(crate) fn run(
         |slot: &&Slot<'_>| matches!(slot.state, SlotState::Live | SlotState::Restart { .. } | SlotState::Stopping);
     let busy = slots.values().filter(is_busy).count() as u64;
     for slot in slots.values_mut() {
-        if let SlotState::Restart { not_before_ns } = slot.state {
-            create_task(draft, service, slot, not_before_ns, ids);
+        if let SlotState::Restart { not_before } = slot.state {
+            create_task(draft, service, slot, Some(not_before), ids);
         }
     }
     let mut to_start = spec.max_concurrent.saturating_sub(busy);
@@ -43,7 +44,7 @@ pub(crate) fn run(
         let key = SlotKey::Number(number);
         let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
         if slot.state == SlotState::Empty {
-            create_task(draft, service, slot, 0, ids);
+            create_task(draft, service, slot, None, ids);
             to_start -= 1;
         }
     }

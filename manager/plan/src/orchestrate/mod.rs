@@ -8,24 +8,26 @@
 
 pub(crate) mod cron;
 pub(crate) mod job;
+mod reconcile;
 pub(crate) mod restart;
 pub mod runs;
 pub(crate) mod slots;
 pub mod update;
+pub(crate) mod update_config;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState, UpdateState, service_spec};
+use skep_proto::v1::{Service, Task, UpdateState, service_spec};
 use skep_state::State;
 
 use crate::constraint::Class;
-use crate::defaults;
-use crate::dirty::{Dirty, DirtyServices, Outcome, SlotId};
+use crate::dirty::{Dirty, DirtyServices, Outcome};
 use crate::draft::Draft;
 use crate::drain::stop;
-use crate::nodes::{is_lost, is_tied, node_state};
-use crate::orchestrate::slots::{Ids, Slot, SlotKey, SlotState, Slots, back_off, create_task};
+use crate::orchestrate::reconcile::{leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state};
+use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
+use crate::slot_key::{OwnedSlotKey, SlotKey};
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
 /// not delay the others.
@@ -42,7 +44,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices, ids: &mut
         let before = draft.activity();
         let mut coupled = false;
         if service.removing {
-            for task in view.tasks_of_service(&service.id).filter(|t| !t.observed().is_terminal()) {
+            for task in view.tasks_of_service(service.id()).filter(|t| !t.observed().is_terminal()) {
                 stop(draft, task);
             }
         } else if service.is_job()
@@ -65,7 +67,7 @@ fn reconcile_slots(
     draft: &mut Draft<'_>,
     view: &State,
     service: &Arc<Service>,
-    dirty: &BTreeSet<SlotId>,
+    dirty: &BTreeSet<OwnedSlotKey>,
     ids: &mut Ids<'_>,
 ) -> bool {
     let class = class_of(service);
@@ -89,8 +91,8 @@ fn reconcile_slots(
                     reconcile_node(draft, service, &class, &node, slot, ids);
                 }
             }
-            (SlotKey::Number(_), SlotState::Restart { not_before_ns }) => {
-                create_task(draft, service, slot, not_before_ns, ids);
+            (SlotKey::Number(_), SlotState::Restart { not_before }) => {
+                create_task(draft, service, slot, Some(not_before), ids);
             }
             (SlotKey::Number(_), _) => {}
         }
@@ -99,10 +101,12 @@ fn reconcile_slots(
 }
 
 /// The tasks in one slot of a service.
-pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, (number, node): &SlotId) -> Vec<&'a Arc<Task>> {
-    match number {
-        0 => view.tasks_of_node(node).filter(|t| t.service_id == service.id && t.slot == 0).collect(),
-        number => view.tasks_of_slot(&service.id, *number).collect(),
+pub(crate) fn tasks_in<'a>(view: &'a State, service: &Service, slot: &OwnedSlotKey) -> Vec<&'a Arc<Task>> {
+    match slot {
+        OwnedSlotKey::Node(node) => {
+            view.tasks_of_node(node).filter(|t| t.service_id == service.id && t.slot == 0).collect()
+        }
+        OwnedSlotKey::Number(number) => view.tasks_of_slot(service.id(), *number).collect(),
     }
 }
 
@@ -118,7 +122,7 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
         runs::forget(draft, service);
         return false;
     }
-    let mut tasks: Vec<&Arc<Task>> = view.tasks_of_service(&service.id).collect();
+    let mut tasks: Vec<&Arc<Task>> = view.tasks_of_service(service.id()).collect();
     if service.is_job() {
         job::stop_outdated(draft, service, &mut tasks);
     }
@@ -154,106 +158,6 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
         }
 }
 
-/// Stops tasks whose node is lost, drained or no longer matches the constraints, and those that move to spread the service again.
-///
-/// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
-/// order start-first, a task on a reachable node is stopped only when its successor runs.
-pub(crate) fn leave_unsuitable_nodes<'a>(
-    draft: &mut Draft<'_>,
-    view: &State,
-    service: &Service,
-    class: &Class,
-    slot: &mut Slot<'a>,
-) {
-    let start_first = update::moves_start_first(service);
-    let is_unplaced = |task: &&Arc<Task>| task.observed() == TaskState::Pending && !task.status().error.is_empty();
-    let has_no_other_node = slot.live.last().is_some_and(is_unplaced);
-    let mut kept = Vec::with_capacity(slot.live.len());
-    for task in std::mem::take(&mut slot.live) {
-        let node = view.node(&task.node_id);
-        let moves = service.moving.contains(&task.id);
-        let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class));
-        let waits = node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
-        if is_lost(view, task) && !waits {
-            stop(draft, task);
-            slot.lost = true;
-        } else if leaves {
-            let global = matches!(slot.key, SlotKey::Node(_));
-            let by_node = !has_no_other_node && node.as_ref().is_some_and(|node| drains_start_first(node, service));
-            if (start_first || moves || by_node) && !global && task.observed() == TaskState::Running {
-                slot.leaving = true;
-                kept.push(task);
-            } else {
-                stop(draft, task);
-                slot.stopping.push(task);
-            }
-        } else {
-            kept.push(task);
-        }
-    }
-    slot.live = kept;
-}
-
-/// Whether the node is drained start-first, and two tasks of a slot of the service may run at the same time.
-fn drains_start_first(node: &Node, service: &Service) -> bool {
-    let container = service.spec().task().container();
-    node.spec().availability() == Availability::Drain
-        && node.spec().drains_start_first()
-        && !service.is_job()
-        && service.attached_container().is_none()
-        && !container.stays_on_node()
-        && container.exclusive_mounts().next().is_none()
-}
-
-/// Whether tasks of the class have to leave the node.
-fn is_unsuitable(node: &Node, class: &Class) -> bool {
-    node.spec().availability() == Availability::Drain || class.check(node).is_err()
-}
-
-/// Stops surplus tasks of a slot and determines its state.
-pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &mut Slot<'_>) {
-    for task in slot.ended.iter().filter(|t| t.desired_state() <= TaskState::Running) {
-        let shutdown = TaskState::Shutdown.into();
-        draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(shutdown), ..TaskChange::default() });
-    }
-    // Once the newest of several tasks runs, the others are stopped.
-    if slot.live.len() > 1 && slot.live.last().is_some_and(|newest| newest.is_ready()) {
-        let newest = slot.live.pop();
-        for older in std::mem::take(&mut slot.live) {
-            stop(draft, older);
-            slot.stopping.push(older);
-        }
-        slot.live.extend(newest);
-        slot.leaving = false;
-    }
-    slot.state = state_of(draft, view, service, slot);
-}
-
-fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<'_>) -> SlotState {
-    if !slot.live.is_empty() {
-        return SlotState::Live;
-    }
-    // The next task of a slot starts after the last one has ended, or after a timeout.
-    let timeout = slots::STOP_TIMEOUT.saturating_add(defaults::stop_grace_ns(service));
-    for task in slot.stopping.iter().filter(|t| !is_lost(view, t)) {
-        let since = if task.drain_version == 0 { draft.now_ns } else { task.drain_ns };
-        if draft.now_ns < since.saturating_add(timeout) {
-            draft.wake_at(since.saturating_add(timeout));
-            return SlotState::Stopping;
-        }
-    }
-    match slot.newest {
-        // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
-        Some(newest) if newest.drain_version == 0 && newest.observed().is_terminal() && !slot.lost => {
-            match restart::delay_if_allowed(service.spec().task().restart(), newest) {
-                Some(delay) => SlotState::Restart { not_before_ns: draft.now_ns.saturating_add(delay) },
-                None => SlotState::Done,
-            }
-        }
-        _ => SlotState::Empty,
-    }
-}
-
 /// Brings a replicated service to `replicas` slots.
 fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
     let filled = |slots: &Slots<'_>| slots.values().filter(|s| s.is_filled()).count() as u64;
@@ -268,17 +172,17 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
     }
     // The parallelism of updates also limits how many tasks move at the same time.
     let moving = slots.values().filter(|slot| slot.leaving && slot.live.len() > 1).count() as u64;
-    let mut room = match update::config_of(service, false).parallelism {
+    let mut room = match update_config::config_of(service, false).parallelism {
         0 => u64::MAX,
         limit => limit.saturating_sub(moving),
     };
     for slot in slots.values_mut() {
         match slot.state {
-            SlotState::Restart { not_before_ns } => create_task(draft, service, slot, not_before_ns, ids),
+            SlotState::Restart { not_before } => create_task(draft, service, slot, Some(not_before), ids),
             SlotState::Live if slot.leaving && slot.live.len() == 1 && room > 0 => {
                 room -= 1;
-                let not_before_ns = back_off(draft, service, slot);
-                create_task(draft, service, slot, not_before_ns, ids);
+                let not_before = back_off(draft, service, slot);
+                create_task(draft, service, slot, not_before, ids);
             }
             _ => {}
         }
@@ -289,50 +193,10 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
         number += 1;
         let slot = slots.entry(SlotKey::Number(number)).or_insert_with(|| Slot::empty(SlotKey::Number(number)));
         match slot.state {
-            SlotState::Empty => create_task(draft, service, slot, 0, ids),
+            SlotState::Empty => create_task(draft, service, slot, None, ids),
             SlotState::Stopping => slot.refill = true,
             SlotState::Removed | SlotState::Live | SlotState::Done | SlotState::Restart { .. } => continue,
         }
         missing -= 1;
-    }
-}
-
-/// Brings a global service to one task on each suitable node.
-pub(crate) fn reconcile_nodes<'a>(
-    draft: &mut Draft<'_>,
-    view: &'a State,
-    service: &Service,
-    class: &Class,
-    slots: &mut Slots<'a>,
-    ids: &mut Ids<'_>,
-) {
-    for node in view.nodes().filter(|node| is_suitable(node, class)) {
-        let key = SlotKey::Node(node.id.as_str());
-        let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
-        reconcile_node(draft, service, class, node, slot, ids);
-    }
-}
-
-/// Whether a global service should have a task on the node.
-pub(crate) fn is_suitable(node: &Node, class: &Class) -> bool {
-    node_state(node) == NodeState::Ready && !is_unsuitable(node, class)
-}
-
-/// Creates the task of a global service on one node if it is missing.
-fn reconcile_node(
-    draft: &mut Draft<'_>,
-    service: &Service,
-    class: &Class,
-    node: &Node,
-    slot: &mut Slot<'_>,
-    ids: &mut Ids<'_>,
-) {
-    let active = node.spec().availability() == Availability::Active;
-    match slot.state {
-        _ if !is_suitable(node, class) => {}
-        SlotState::Empty if active => create_task(draft, service, slot, 0, ids),
-        SlotState::Restart { not_before_ns } if active => create_task(draft, service, slot, not_before_ns, ids),
-        SlotState::Stopping => slot.refill = true,
-        _ => {}
     }
 }

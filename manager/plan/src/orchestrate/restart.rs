@@ -3,23 +3,26 @@
 //! Each task stores the restart history of its slot, so that decisions do not depend on the number of ended tasks that
 //! are kept.
 
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{RestartCondition, RestartHistory, RestartPolicy, Service, Task, TaskState, UpdateState};
 
-use crate::defaults::{self, SECOND};
-use crate::orchestrate::update;
+use crate::defaults;
+use crate::orchestrate::update_config;
 
 /// Number of consecutive short runs without a back-off: a dependency may not have been ready yet.
 const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
 /// Back-off after the next short run. Doubles with each further one.
-const BACK_OFF_MIN: i64 = SECOND / 2;
-const BACK_OFF_MAX: i64 = 30 * SECOND;
+const BACK_OFF_MIN: Duration = Duration::from_millis(500);
+const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 /// A task that ran for less than this was a short run.
-const SHORT_RUN: i64 = 60 * SECOND;
+const SHORT_RUN: Duration = Duration::from_secs(60);
 /// Maximum number of restart times in a task. More restarts than this are rare in one window, because of the back-off.
 const MAX_TIMES: u64 = 1000;
 
 /// The delay before the restart of a task that ended by itself, or `None` if the policy allows none.
-pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<i64> {
+pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<Duration> {
     let allowed = match policy.condition() {
         RestartCondition::Any => true,
         RestartCondition::OnFailure => ended.observed() != TaskState::Complete,
@@ -34,12 +37,12 @@ pub(crate) fn delay_if_allowed(policy: &RestartPolicy, ended: &Task) -> Option<i
 /// The delay of the policy, or the back-off if that is longer. The back-off starts after the third consecutive short run with
 /// half a second, and doubles up to 30 s. It ends with a run of a minute, with a new specification, and with a task that was
 /// told to stop.
-pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> i64 {
-    defaults::restart_delay_ns(policy).max(back_off(short_runs(ended)))
+pub(crate) fn delay_with_back_off(policy: &RestartPolicy, ended: &Task) -> Duration {
+    defaults::restart_delay(policy).max(back_off(short_runs(ended)))
 }
 
 /// The history of the task that replaces `last` in its slot. `None` if that is no restart.
-pub(crate) fn history(service: &Service, last: &Task, now_ns: i64) -> Option<RestartHistory> {
+pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<RestartHistory> {
     if !last.observed().is_terminal() || last.drain_version != 0 || last.spec_version != service.spec_version {
         return None;
     }
@@ -47,7 +50,7 @@ pub(crate) fn history(service: &Service, last: &Task, now_ns: i64) -> Option<Res
     let mut at_ns = Vec::new();
     if policy.max_attempts != 0 && has_sliding_window(policy) {
         at_ns.extend(within_window(policy, last));
-        at_ns.push(now_ns);
+        at_ns.push(now.as_ns());
         let kept = usize::try_from(policy.max_attempts.min(MAX_TIMES)).unwrap_or(usize::MAX);
         at_ns.drain(..at_ns.len().saturating_sub(kept));
     }
@@ -55,42 +58,42 @@ pub(crate) fn history(service: &Service, last: &Task, now_ns: i64) -> Option<Res
         restarts: attempts(policy, last).saturating_add(1),
         at_ns,
         short_runs: short_runs(last),
-        failed_ns: failed_ns(service, last).unwrap_or(0),
+        failed_ns: failed_at(service, last).map_or(0, UnixTime::as_ns),
     })
 }
 
 /// When the first task of a slot failed in the current update, or ended by itself within the monitoring period. `newest`: the newest
 /// task of the slot.
-pub(crate) fn failed_ns(service: &Service, newest: &Task) -> Option<i64> {
+pub(crate) fn failed_at(service: &Service, newest: &Task) -> Option<UnixTime> {
     let status = service.update_status.as_ref()?;
-    let started_ns = status.started_ns;
-    if newest.spec_version != service.spec_version || newest.meta().created_ns < started_ns {
+    let started = status.started_at();
+    if newest.spec_version != service.spec_version || newest.meta().created_at() < started {
         return None;
     }
-    let earlier = Some(newest.history().failed_ns).filter(|at| *at != 0 && *at >= started_ns);
-    let monitor_ns = || update::config_of(service, status.state() == UpdateState::RollbackStarted).monitor_ns;
-    let ended_early = || newest.observed() == TaskState::Complete && run_ns(newest) < monitor_ns();
+    let earlier = Some(newest.history().failed_at()).filter(|at| *at != UnixTime::EPOCH && *at >= started);
+    let monitor = || update_config::config_of(service, status.state() == UpdateState::RollbackStarted).monitor();
+    let ended_early = || newest.observed() == TaskState::Complete && run_time(newest) < monitor();
     let failed = newest.drain_version == 0 && (newest.has_failed() || ended_early());
-    earlier.or_else(|| failed.then_some(newest.meta().updated_ns))
+    earlier.or_else(|| failed.then_some(newest.meta().updated_at()))
 }
 
 /// The back-off after this number of consecutive short runs.
-fn back_off(short_runs: u32) -> i64 {
+fn back_off(short_runs: u32) -> Duration {
     match short_runs.checked_sub(SHORT_RUNS_WITHOUT_BACK_OFF + 1) {
         Some(doublings) => BACK_OFF_MIN.saturating_mul(1 << doublings.min(16)).min(BACK_OFF_MAX),
-        None => 0,
+        None => Duration::ZERO,
     }
 }
 
 /// How long a task that ended was running or being started.
-fn run_ns(ended: &Task) -> i64 {
-    ended.meta().updated_ns.saturating_sub(ended.meta().created_ns.max(ended.not_before_ns))
+fn run_time(ended: &Task) -> Duration {
+    ended.meta().updated_at().since(ended.meta().created_at().max(ended.not_before()))
 }
 
 /// The number of consecutive short runs up to this one.
 fn short_runs(ended: &Task) -> u32 {
     let by_itself = ended.observed() == TaskState::Complete || ended.has_failed();
-    if by_itself && run_ns(ended) < SHORT_RUN { ended.history().short_runs.saturating_add(1) } else { 0 }
+    if by_itself && run_time(ended) < SHORT_RUN { ended.history().short_runs.saturating_add(1) } else { 0 }
 }
 
 /// The number of restarts that count against the policy when this task has ended.
@@ -99,24 +102,26 @@ fn attempts(policy: &RestartPolicy, ended: &Task) -> u64 {
         return within_window(policy, ended).count() as u64;
     }
     // A window that is not longer than the delay never contains two restarts. It then limits the length of a failed run.
-    let succeeded = policy.window_ns() > 0 && run_ns(ended) > policy.window_ns();
+    let succeeded = !policy.window().is_zero() && run_time(ended) > policy.window();
     if succeeded { 0 } else { ended.history().restarts }
 }
 
 /// Whether only restarts within a window before the end of a task count.
 fn has_sliding_window(policy: &RestartPolicy) -> bool {
-    policy.window_ns() > defaults::restart_delay_ns(policy)
+    policy.window() > defaults::restart_delay(policy)
 }
 
 fn within_window(policy: &RestartPolicy, ended: &Task) -> impl Iterator<Item = i64> {
-    let since = ended.meta().updated_ns.saturating_sub(policy.window_ns());
-    ended.history().at_ns.iter().copied().filter(move |at| *at >= since)
+    let since = ended.meta().updated_at() - policy.window();
+    ended.history().at_ns.iter().copied().filter(move |at| UnixTime::from_ns(*at) >= since)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use skep_proto::v1::{Meta, ServiceSpec, TaskSpec, TaskStatus};
+
+    const SECOND: i64 = 1_000_000_000;
 
     /// Created, not before, ended, state, version of the specification.
     type Row = (i64, i64, i64, TaskState, u64);
@@ -133,7 +138,7 @@ mod tests {
                 not_before_ns,
                 meta: Some(Meta { created_ns, updated_ns, ..Meta::default() }),
                 status: Some(TaskStatus { state: state.into(), ..TaskStatus::default() }),
-                history: last.and_then(|last| history(&service, &last, created_ns)),
+                history: last.and_then(|last| history(&service, &last, UnixTime::from_ns(created_ns))),
                 ..Task::default()
             });
         }
@@ -158,14 +163,14 @@ mod tests {
             let policy = policy(condition, 0, 0);
             assert_eq!(
                 delay_if_allowed(&policy, &ended(policy, &[(0, 0, 10, state, 1)])),
-                expected,
+                expected.map(Duration::from_nanos),
                 "{condition:?} {state:?}"
             );
         }
         let policy = RestartPolicy::default();
         assert_eq!(
             delay_if_allowed(&policy, &ended(policy, &[(0, 0, 10, TaskState::Failed, 1)])),
-            Some(5 * defaults::SECOND)
+            Some(Duration::from_secs(5))
         );
     }
 
@@ -233,7 +238,7 @@ mod tests {
         for (what, rows, expected) in table {
             let pause = |delay_ns| {
                 let policy = RestartPolicy { delay_ns: Some(delay_ns), ..RestartPolicy::default() };
-                delay_if_allowed(&policy, &ended(policy, &rows))
+                delay_if_allowed(&policy, &ended(policy, &rows)).map(skep_proto::time::duration_ns)
             };
             assert_eq!(pause(0), Some(expected), "{what}");
             assert_eq!(pause(3 * S), Some(expected.max(3 * S)), "{what}, with a longer policy");

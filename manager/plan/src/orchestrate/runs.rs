@@ -5,20 +5,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skep_common::labels::{Overlap, Schedule};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{JobRun, JobRunState, JobRuns, Service, Task, TaskState, service_spec::Mode};
 use skep_state::State;
 
 use crate::constraint::Class;
-use crate::defaults::SECOND;
 use crate::draft::Draft;
 use crate::drain::stop;
 use crate::nodes::is_lost;
 use crate::orchestrate::cron;
 use crate::orchestrate::job;
-use crate::orchestrate::slots::{self, Ids, SlotKey, SlotState, Slots};
-use crate::orchestrate::{is_suitable, leave_unsuitable_nodes, reconcile_nodes, update_state};
+use crate::orchestrate::reconcile::{is_suitable, leave_unsuitable_nodes, reconcile_nodes, update_state};
+use crate::orchestrate::slots::{self, Ids, SlotState, Slots};
+use crate::slot_key::SlotKey;
 
 /// Number of runs that are kept after their end.
 const MAX_ENDED: usize = 20;
@@ -29,7 +31,7 @@ const MAX_MESSAGE: usize = 300;
 /// Restarts of a task in one run, if the restart policy has no limit: otherwise the run would never end.
 const MAX_RESTARTS: u64 = 5;
 /// A decision that is this far in the future was made with a wrong clock.
-const WRONG_CLOCK: i64 = 3600 * SECOND;
+const WRONG_CLOCK: Duration = Duration::from_secs(3600);
 
 /// Whether the job is scaled to 0, so that no run starts.
 pub fn is_paused(service: &Service) -> bool {
@@ -39,9 +41,9 @@ pub fn is_paused(service: &Service) -> bool {
 /// The input of the decision about new runs.
 #[derive(Debug, Clone, Copy)]
 struct RunInput {
-    now_ns: i64,
+    now: UnixTime,
     /// When the service was changed last. A new schedule counts from then on.
-    changed_ns: i64,
+    changed_at: UnixTime,
     /// `TaskSpec.force_update` of the service.
     forced: u64,
     revision: u64,
@@ -58,10 +60,10 @@ pub(crate) fn reconcile(
     class: &Class,
     ids: &mut Ids<'_>,
 ) {
-    if let Some(runs) = service.runs.as_ref().filter(|runs| is_idle(view, service, schedule, runs, draft.now_ns)) {
-        return draft.wake_at(runs.next_ns);
+    if let Some(runs) = service.runs.as_ref().filter(|runs| is_idle(view, service, schedule, runs, draft.now)) {
+        return draft.wake_at(runs.next_at());
     }
-    let tasks: Vec<&Arc<Task>> = view.tasks_of_service(&service.id).collect();
+    let tasks: Vec<&Arc<Task>> = view.tasks_of_service(service.id()).collect();
     let mut runs = service.runs.clone().unwrap_or_else(|| first(service, &tasks));
     let running: BTreeSet<u64> = runs.running().map(|run| run.number).collect();
     let slots = match service.spec().mode {
@@ -84,32 +86,32 @@ pub(crate) fn reconcile(
                 update_state(draft, view, &service, slot);
             }
             match service.spec().mode {
-                _ if end(view, &service, class, &slots, run, draft.now_ns) || waits => {}
+                _ if end(view, &service, class, &slots, run, draft.now) || waits => {}
                 Some(Mode::ReplicatedJob(spec)) => job::run(draft, &service, spec, &mut slots, ids),
                 _ => reconcile_nodes(draft, view, &service, class, &mut slots, ids),
             }
         }
     }
     let request = RunInput {
-        now_ns: draft.now_ns,
-        changed_ns: service.meta().updated_ns.min(draft.now_ns),
+        now: draft.now,
+        changed_at: service.meta().updated_at().min(draft.now),
         forced: service.spec().task().force_update,
         revision: service.revision,
         paused: is_paused(service),
     };
     decide(&mut runs, schedule, request);
-    draft.wake_at(runs.next_ns);
+    draft.wake_at(runs.next_at());
     put(draft, service, Some(runs));
 }
 
 /// Whether there is nothing to do before the next run is due.
-fn is_idle(view: &State, service: &Service, schedule: &Schedule, runs: &JobRuns, now_ns: i64) -> bool {
-    runs.next_ns > now_ns
-        && runs.decided_ns <= now_ns.saturating_add(WRONG_CLOCK)
+fn is_idle(view: &State, service: &Service, schedule: &Schedule, runs: &JobRuns, now: UnixTime) -> bool {
+    runs.next_at() > now
+        && runs.decided_at() <= now + WRONG_CLOCK
         && runs.requested == service.spec().task().force_update
         && runs.running().next().is_none()
         && runs.schedule == schedule.text
-        && view.tasks_of_service(&service.id).all(|task| task.observed().is_terminal())
+        && view.tasks_of_service(service.id()).all(|task| task.observed().is_terminal())
 }
 
 /// Removes the runs of a service whose schedule was removed.
@@ -119,7 +121,7 @@ pub(crate) fn forget(draft: &mut Draft<'_>, service: &Service) {
 
 fn put(draft: &mut Draft<'_>, service: &Service, runs: Option<JobRuns>) {
     // An earlier step of this round may have changed the service.
-    let Some(current) = draft.state.service(&service.id).filter(|current| current.runs != runs) else { return };
+    let Some(current) = draft.state.service(service.id()).filter(|current| current.runs != runs) else { return };
     draft.put_service(Service { runs, ..current.as_ref().clone() });
 }
 
@@ -148,14 +150,14 @@ fn of_run(service: &Service, number: u64) -> Service {
 }
 
 /// Records the end of a run when all its slots have ended. Returns whether the run has ended.
-fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &mut JobRun, now_ns: i64) -> bool {
+fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &mut JobRun, now: UnixTime) -> bool {
     let is_done = |key: SlotKey<'_>| slots.get(&key).is_some_and(|slot| slot.state == SlotState::Done);
     let ended = match service.spec().mode {
         Some(Mode::ReplicatedJob(job)) => (1..=job.total_completions).all(|slot| is_done(SlotKey::Number(slot))),
         _ => {
             let is_idle = |state: SlotState| matches!(state, SlotState::Done | SlotState::Empty);
             slots.values().all(|slot| is_idle(slot.state))
-                && view.nodes().filter(|node| is_suitable(node, class)).all(|node| is_done(SlotKey::Node(&node.id)))
+                && view.nodes().filter(|node| is_suitable(node, class)).all(|node| is_done(SlotKey::Node(node.id())))
         }
     };
     if !ended {
@@ -164,7 +166,7 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
     let mut last: Vec<&Arc<Task>> = slots.values().filter_map(|slot| slot.newest).collect();
     last.sort_by_key(|task| (task.observed() != TaskState::Complete, task.meta().updated_ns));
     let Some(task) = last.last() else {
-        (run.state, run.ended_ns) = (JobRunState::Succeeded.into(), now_ns);
+        (run.state, run.ended_ns) = (JobRunState::Succeeded.into(), now.as_ns());
         return true;
     };
     let has_failed = task.observed() != TaskState::Complete;
@@ -172,7 +174,7 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
     let status = task.status();
     *run = JobRun {
         state: state.into(),
-        ended_ns: if status.at_ns == 0 { now_ns } else { status.at_ns.max(run.started_ns) },
+        ended_ns: if status.at_ns == 0 { now.as_ns() } else { status.at_ns.max(run.started_ns) },
         exit_code: status.container.as_ref().map_or(0, |container| container.exit_code),
         message: status.error.chars().take(MAX_MESSAGE).collect(),
         task_id: task.id.clone(),
@@ -183,25 +185,25 @@ fn end(view: &State, service: &Service, class: &Class, slots: &Slots<'_>, run: &
 
 /// Adds the runs that are due, and computes when the next one is.
 fn decide(runs: &mut JobRuns, schedule: &Schedule, request: RunInput) {
-    let now_ns = request.now_ns;
-    if runs.schedule != schedule.text || runs.decided_ns > now_ns.saturating_add(WRONG_CLOCK) {
-        let since_ns = if runs.schedule == schedule.text { now_ns } else { request.changed_ns };
+    let now = request.now;
+    if runs.schedule != schedule.text || runs.decided_at() > now + WRONG_CLOCK {
+        let since = if runs.schedule == schedule.text { now } else { request.changed_at };
         runs.schedule.clone_from(&schedule.text);
-        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, since_ns).unwrap_or(0), now_ns);
+        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, since).map_or(0, UnixTime::as_ns), now.as_ns());
     }
     if runs.requested != request.forced {
         runs.requested = request.forced;
-        start(runs, schedule.overlap, 0, request);
+        start(runs, schedule.overlap, None, request);
     }
-    if runs.next_ns != 0 && runs.next_ns <= now_ns {
-        let due = cron::due(schedule, runs.next_ns, now_ns);
-        if let Some(due_ns) = due.missed.filter(|_| !request.paused) {
-            leave_out(runs, JobRunState::Missed, due_ns, "there was no leader at that time", request);
+    if runs.next_ns != 0 && runs.next_at() <= now {
+        let due = cron::due(schedule, runs.next_at(), now);
+        if let Some(at) = due.missed.filter(|_| !request.paused) {
+            leave_out(runs, JobRunState::Missed, Some(at), "there was no leader at that time", request);
         }
-        if let Some(due_ns) = due.run {
-            start(runs, schedule.overlap, due_ns, request);
+        if let Some(at) = due.run {
+            start(runs, schedule.overlap, Some(at), request);
         }
-        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, now_ns).unwrap_or(0), now_ns);
+        (runs.next_ns, runs.decided_ns) = (cron::next(schedule, now).map_or(0, UnixTime::as_ns), now.as_ns());
     }
     let mut ended = 0;
     runs.runs.retain(|run| {
@@ -210,23 +212,23 @@ fn decide(runs: &mut JobRuns, schedule: &Schedule, request: RunInput) {
     });
 }
 
-/// Starts a run, unless another one prevents it. `due_ns`: 0 if a user requested it.
-fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: RunInput) {
+/// Starts a run, unless another one prevents it. `due`: `None` if a user requested it.
+fn start(runs: &mut JobRuns, overlap: Overlap, due: Option<UnixTime>, request: RunInput) {
     if request.paused {
         return;
     }
     let running = runs.running().count();
     match overlap {
         Overlap::Skip if running > 0 => {
-            return leave_out(runs, JobRunState::Skipped, due_ns, "the run before it had not ended", request);
+            return leave_out(runs, JobRunState::Skipped, due, "the run before it had not ended", request);
         }
         Overlap::Allow if running >= MAX_RUNNING => {
             let why = format!("{MAX_RUNNING} other runs had not ended");
-            return leave_out(runs, JobRunState::Skipped, due_ns, &why, request);
+            return leave_out(runs, JobRunState::Skipped, due, &why, request);
         }
         Overlap::Replace => {
             for run in runs.runs.iter_mut().filter(|run| run.state() == JobRunState::Running) {
-                (run.state, run.ended_ns) = (JobRunState::Replaced.into(), request.now_ns);
+                (run.state, run.ended_ns) = (JobRunState::Replaced.into(), request.now.as_ns());
                 "the next run replaced it".clone_into(&mut run.message);
             }
         }
@@ -235,8 +237,8 @@ fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: RunInput) {
     runs.number += 1;
     let run = JobRun {
         number: runs.number,
-        due_ns,
-        started_ns: request.now_ns,
+        due_ns: due.map_or(0, UnixTime::as_ns),
+        started_ns: request.now.as_ns(),
         revision: request.revision,
         ..JobRun::default()
     };
@@ -244,17 +246,17 @@ fn start(runs: &mut JobRuns, overlap: Overlap, due_ns: i64, request: RunInput) {
 }
 
 /// Records a run that does not start. Consecutive ones share an entry.
-fn leave_out(runs: &mut JobRuns, state: JobRunState, due_ns: i64, why: &str, request: RunInput) {
-    let same = runs.runs.first().filter(|last| last.state() == state && last.due_ns != 0 && due_ns != 0);
+fn leave_out(runs: &mut JobRuns, state: JobRunState, due: Option<UnixTime>, why: &str, request: RunInput) {
+    let same = runs.runs.first().filter(|last| last.state() == state && last.due_ns != 0 && due.is_some());
     let count = same.map_or(0, |last| last.count) + 1;
     if count > 1 {
         runs.runs.remove(0);
     }
     let run = JobRun {
-        due_ns,
+        due_ns: due.map_or(0, UnixTime::as_ns),
         state: state.into(),
-        started_ns: request.now_ns,
-        ended_ns: request.now_ns,
+        started_ns: request.now.as_ns(),
+        ended_ns: request.now.as_ns(),
         message: why.to_owned(),
         revision: request.revision,
         count,
@@ -270,6 +272,7 @@ mod tests {
 
     use super::*;
 
+    const SECOND: i64 = 1_000_000_000;
     const MINUTE: i64 = 60 * SECOND;
 
     fn schedule(overlap: &str) -> Schedule {
@@ -278,7 +281,7 @@ mod tests {
     }
 
     fn request(now_ns: i64, forced: u64) -> RunInput {
-        RunInput { now_ns, changed_ns: 0, forced, revision: 1, paused: false }
+        RunInput { now: UnixTime::from_ns(now_ns), changed_at: UnixTime::EPOCH, forced, revision: 1, paused: false }
     }
 
     /// The runs, the newest first: number, due minute, state.
@@ -335,7 +338,11 @@ mod tests {
     #[test]
     fn a_wrong_clock_has_no_lasting_effect() {
         let (mut runs, schedule) = (JobRuns::default(), schedule("skip"));
-        decide(&mut runs, &schedule, RunInput { changed_ns: i64::MAX / 2, ..request(i64::MAX / 2, 0) });
+        decide(
+            &mut runs,
+            &schedule,
+            RunInput { changed_at: UnixTime::from_ns(i64::MAX / 2), ..request(i64::MAX / 2, 0) },
+        );
         decide(&mut runs, &schedule, request(MINUTE, 0));
         assert_eq!(runs.next_ns, 2 * MINUTE);
         // The next leader's clock may be behind.

@@ -3,28 +3,22 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
+use std::time::Duration;
 
+use skep_proto::id::{NodeId, OwnedTaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskState, TaskStatus};
 
 use crate::allocate::host_ports;
-use crate::defaults::SECOND;
 use crate::draft::{Draft, PROVISIONAL};
 use crate::orchestrate::restart;
+use crate::slot_key::SlotKey;
 
 /// Generates unique ids.
-pub(crate) type Ids<'a> = dyn FnMut() -> String + 'a;
+pub(crate) type Ids<'a> = dyn FnMut() -> OwnedTaskId + 'a;
 
 /// How long after the stop grace period of its specification a stopping task keeps its slot.
-pub(crate) const STOP_TIMEOUT: i64 = 60 * SECOND;
-
-/// Identifies a slot of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SlotKey<'a> {
-    /// In a replicated service.
-    Number(u64),
-    /// The node id, in a global service.
-    Node(&'a str),
-}
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +28,7 @@ pub(crate) enum SlotState {
     /// The task ended by itself, and the restart policy allows no other one.
     Done,
     /// The task ended by itself, and another one has to start.
-    Restart { not_before_ns: i64 },
+    Restart { not_before: UnixTime },
     /// The last task was told to stop and has not ended yet.
     Stopping,
     /// No task is in the slot.
@@ -110,7 +104,7 @@ pub(crate) fn group<'a>(tasks: &[&'a Arc<Task>]) -> Slots<'a> {
     let mut sorted: Vec<&'a Arc<Task>> = tasks.to_vec();
     sorted.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
     for task in sorted {
-        let key = if task.slot == 0 { SlotKey::Node(task.node_id.as_str()) } else { SlotKey::Number(task.slot) };
+        let key = SlotKey::of(task);
         let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
         match (task.observed().is_terminal(), task.drain_version == 0) {
             (false, true) if task.desired_state() <= TaskState::Running => slot.live.push(task),
@@ -130,11 +124,11 @@ pub(crate) fn to_remove<'a>(slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>>
         return Vec::new();
     }
     let mut removed: Vec<SlotKey<'a>> = Vec::new();
-    let mut on_node: BTreeMap<&str, Vec<SlotKey<'a>>> = BTreeMap::new();
+    let mut on_node: BTreeMap<Option<&NodeId>, Vec<SlotKey<'a>>> = BTreeMap::new();
     for (key, slot) in slots.iter().filter(|(_, s)| s.is_filled()) {
-        match slot.live.last().filter(|_| slot.live.iter().any(|t| crate::progress::counts_as_running(t))) {
+        match slot.live.last().filter(|_| slot.live.iter().any(|t| t.counts_as_running())) {
             // The keys of each node are in ascending order, as in the map.
-            Some(task) => on_node.entry(task.node_id.as_str()).or_default().push(*key),
+            Some(task) => on_node.entry(task.node_id()).or_default().push(*key),
             None => removed.push(*key),
         }
     }
@@ -155,12 +149,10 @@ pub(crate) fn to_remove<'a>(slots: &Slots<'a>, surplus: u64) -> Vec<SlotKey<'a>>
 }
 
 /// When the successor of a task that is still in service may start: later if the last attempt failed.
-pub(crate) fn back_off(draft: &Draft<'_>, service: &Service, slot: &Slot<'_>) -> i64 {
+pub(crate) fn back_off(draft: &Draft<'_>, service: &Service, slot: &Slot<'_>) -> Option<UnixTime> {
     let policy = service.spec().task().restart();
-    match slot.newest.filter(|n| n.observed().is_terminal() && n.drain_version == 0) {
-        Some(failed) => draft.now_ns.saturating_add(restart::delay_with_back_off(policy, failed)),
-        None => 0,
-    }
+    let failed = slot.newest.filter(|n| n.observed().is_terminal() && n.drain_version == 0)?;
+    Some(draft.now + restart::delay_with_back_off(policy, failed))
 }
 
 /// Creates the next task of a slot.
@@ -168,7 +160,7 @@ pub(crate) fn create_task(
     draft: &mut Draft<'_>,
     service: &Service,
     slot: &mut Slot<'_>,
-    not_before_ns: i64,
+    not_before: Option<UnixTime>,
     ids: &mut Ids<'_>,
 ) {
     // The version of a specification that changed in this round is its log index, which is not known yet.
@@ -178,19 +170,19 @@ pub(crate) fn create_task(
     let id = ids();
     let (number, node_id) = match slot.key {
         SlotKey::Number(number) => (number, String::new()),
-        SlotKey::Node(node) => (0, node.to_owned()),
+        SlotKey::Node(node) => (0, node.to_string()),
     };
     let suffix = if node_id.is_empty() { number.to_string() } else { node_id.clone() };
     let host_ports = host_ports::allocate(&draft.state, service, &id);
     let status = TaskStatus {
-        at_ns: draft.now_ns,
+        at_ns: draft.now.as_ns(),
         state: TaskState::New.into(),
         message: "created".into(),
         ..TaskStatus::default()
     };
     draft.create_task(Task {
         name: format!("{}.{suffix}.{id}", service.name()),
-        id,
+        id: id.to_string(),
         service_id: service.id.clone(),
         spec_version: service.spec_version,
         slot: number,
@@ -198,10 +190,10 @@ pub(crate) fn create_task(
         status: Some(status),
         desired_state: TaskState::Running.into(),
         host_ports,
-        not_before_ns,
+        not_before_ns: not_before.map_or(0, UnixTime::as_ns),
         job: service.is_job(),
         run: service.runs().number,
-        history: slot.newest.and_then(|last| restart::history(service, last, draft.now_ns)),
+        history: slot.newest.and_then(|last| restart::history(service, last, draft.now)),
         ..Task::default()
     });
     slot.created = true;

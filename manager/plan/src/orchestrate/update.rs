@@ -7,7 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedTaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     FailureAction, ResourceRequirements, Service, Task, TaskSpec, TaskState, UpdateConfig, UpdateOrder, UpdateState,
     UpdateStatus,
@@ -16,30 +19,13 @@ use skep_state::State;
 
 use crate::allocate::host_ports;
 use crate::allocate::{is_mesh, networks_of};
-use crate::defaults;
 use crate::draft::{Draft, PROVISIONAL};
 use crate::drain::stop;
 use crate::orchestrate::restart;
-use crate::orchestrate::slots::{Ids, Slot, SlotKey, SlotState, Slots, back_off, create_task};
+use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
+use crate::orchestrate::update_config::config_of;
+use crate::slot_key::SlotKey;
 use crate::validate;
-
-/// The configuration of updates, or of rollbacks. The order is always stop-first for tasks with data of their node, because two
-/// tasks must not write to it.
-pub(crate) fn config_of(service: &Service, rollback: bool) -> UpdateConfig {
-    let spec = service.spec();
-    let mut config = defaults::update(if rollback { spec.rollback.as_ref() } else { spec.update.as_ref() });
-    if spec.task().container().exclusive_mounts().next().is_some() {
-        config.order = UpdateOrder::StopFirst.into();
-    }
-    config
-}
-
-/// Whether a task leaves its node only when its successor runs on another one.
-pub(crate) fn moves_start_first(service: &Service) -> bool {
-    let spec = service.spec();
-    defaults::update(spec.update.as_ref()).order() == UpdateOrder::StartFirst
-        && !spec.task().container().stays_on_node()
-}
 
 /// The progress of an update.
 #[derive(Debug, Default)]
@@ -54,13 +40,13 @@ struct UpdateProgress {
     unsettled: u64,
     /// Number of slots in which a task with the new specification failed.
     failed: u64,
-    failed_task: String,
+    failed_task: OwnedTaskId,
     /// Indexes of slots whose new task failed while the old one still runs, because of the order start-first.
     to_restart: Vec<usize>,
     /// When the latest new task became ready or failed.
-    last_ready_ns: i64,
+    last_ready: UnixTime,
     /// When the next unsettled slot is settled.
-    next_settled_ns: Option<i64>,
+    next_settled: Option<UnixTime>,
 }
 
 /// Continues the update of a service, or starts one if tasks are outdated.
@@ -74,7 +60,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slo
     let config = config_of(service, rollback);
     let mut list: Vec<&mut Slot<'_>> = slots.values_mut().filter(|s| s.is_replica()).collect();
     let progress = progress(draft, service, &config, &list);
-    if let Some(settled) = progress.next_settled_ns.filter(|_| active || !progress.outdated.is_empty()) {
+    if let Some(settled) = progress.next_settled.filter(|_| active || !progress.outdated.is_empty()) {
         draft.wake_at(settled);
     }
     if active && has_failed(&progress, &config) && handle_failure(draft, service, &progress, &config, rollback) {
@@ -112,23 +98,23 @@ fn progress(draft: &Draft<'_>, service: &Service, config: &UpdateConfig, list: &
     let mut target = Target::new(&view, service);
     let (mut idle, mut busy) = (Vec::new(), Vec::new());
     for (at, slot) in list.iter().enumerate() {
-        let failed_ns = slot.newest.and_then(|newest| restart::failed_ns(service, newest));
-        if failed_ns.is_some() {
+        let failed_at = slot.newest.and_then(|newest| restart::failed_at(service, newest));
+        if failed_at.is_some() {
             let failed = slot.ended.iter().rfind(|t| t.has_failed() && t.spec_version == service.spec_version);
             progress.failed += 1;
-            progress.failed_task = failed.or(slot.newest.as_ref()).map_or_else(String::new, |task| task.id.clone());
+            progress.failed_task = failed.or(slot.newest.as_ref()).map(|task| task.id().to_owned()).unwrap_or_default();
         }
         let current = current_task(slot);
         let is_outdated = current.is_some_and(|task| target.is_outdated(task));
         let since = match current {
-            _ if failed_ns.is_some() => failed_ns,
+            _ if failed_at.is_some() => failed_at,
             Some(task) if slot.state == SlotState::Done || (task.is_ready() && slot.live.len() == 1) => {
-                Some(task.meta().updated_ns)
+                Some(task.meta().updated_at())
             }
             _ => None,
         };
         match since {
-            _ if is_outdated && failed_ns.is_none() => {
+            _ if is_outdated && failed_at.is_none() => {
                 let ready = slot.live.iter().any(|t| t.is_ready());
                 if ready { busy.push(at) } else { idle.push(at) }
             }
@@ -136,12 +122,12 @@ fn progress(draft: &Draft<'_>, service: &Service, config: &UpdateConfig, list: &
                 if is_outdated {
                     progress.to_restart.push(at);
                 }
-                progress.last_ready_ns = progress.last_ready_ns.max(since);
-                let settled = since.saturating_add(config.delay_ns.max(0));
-                if settled > draft.now_ns {
+                progress.last_ready = progress.last_ready.max(since);
+                let settled = since + config.delay();
+                if settled > draft.now {
                     progress.unsettled += 1;
-                    let next = progress.next_settled_ns.map_or(settled, |earlier| earlier.min(settled));
-                    progress.next_settled_ns = Some(next);
+                    let next = progress.next_settled.map_or(settled, |earlier| earlier.min(settled));
+                    progress.next_settled = Some(next);
                 }
             }
             None => {
@@ -195,7 +181,7 @@ fn handle_failure(
             let message = format!("update rolled back due to failure or early termination of task {task}");
             let status = UpdateStatus {
                 state: UpdateState::RollbackStarted.into(),
-                started_ns: draft.now_ns,
+                started_ns: draft.now.as_ns(),
                 completed_ns: 0,
                 message,
             };
@@ -238,9 +224,9 @@ fn complete(
     config: &UpdateConfig,
     rollback: bool,
 ) {
-    let period = if config.failure_action() == FailureAction::Continue { 0 } else { config.monitor_ns };
-    let end = progress.last_ready_ns.saturating_add(period);
-    if end > draft.now_ns {
+    let period = if config.failure_action() == FailureAction::Continue { Duration::ZERO } else { config.monitor() };
+    let end = progress.last_ready + period;
+    if end > draft.now {
         draft.wake_at(end);
     } else if rollback {
         set_status(draft, service, UpdateState::RollbackCompleted, "rollback completed");
@@ -251,12 +237,12 @@ fn complete(
 
 fn set_status(draft: &mut Draft<'_>, service: &Service, state: UpdateState, message: &str) {
     // An earlier step of this round may have changed the service.
-    let Some(current) = draft.state.service(&service.id) else { return };
+    let Some(current) = draft.state.service(service.id()) else { return };
     let mut next = current.as_ref().clone();
     let mut status = next.update_status.take().unwrap_or_default();
     match state {
-        UpdateState::Updating => status = UpdateStatus { started_ns: draft.now_ns, ..UpdateStatus::default() },
-        UpdateState::Completed | UpdateState::RollbackCompleted => status.completed_ns = draft.now_ns,
+        UpdateState::Updating => status = UpdateStatus { started_ns: draft.now.as_ns(), ..UpdateStatus::default() },
+        UpdateState::Completed | UpdateState::RollbackCompleted => status.completed_ns = draft.now.as_ns(),
         _ => {}
     }
     status.state = state.into();
@@ -271,15 +257,15 @@ fn replace(draft: &mut Draft<'_>, service: &Service, config: &UpdateConfig, slot
     let ready = slot.live.iter().any(|t| t.is_ready());
     let numbered = matches!(slot.key, SlotKey::Number(_));
     if slot.state == SlotState::Done {
-        create_task(draft, service, slot, 0, ids);
+        create_task(draft, service, slot, None, ids);
     } else if config.order() == UpdateOrder::StartFirst && ready && numbered {
         // Of several old tasks, the newest ready one stays until its successor is ready.
         let keep = slot.live.iter().rposition(|t| t.is_ready());
         for (at, task) in std::mem::take(&mut slot.live).into_iter().enumerate() {
             if Some(at) == keep { slot.live.push(task) } else { stop(draft, task) }
         }
-        let not_before_ns = back_off(draft, service, slot);
-        create_task(draft, service, slot, not_before_ns, ids);
+        let not_before = back_off(draft, service, slot);
+        create_task(draft, service, slot, not_before, ids);
     } else {
         for task in slot.live.drain(..) {
             stop(draft, task);
@@ -293,8 +279,8 @@ fn restart_beside(draft: &mut Draft<'_>, service: &Service, slot: &mut Slot<'_>,
     let failed = slot.newest.filter(|newest| newest.observed().is_terminal());
     let delay = failed.and_then(|failed| restart::delay_if_allowed(service.spec().task().restart(), failed));
     if let Some(delay) = delay {
-        let not_before_ns = draft.now_ns.saturating_add(delay);
-        create_task(draft, service, slot, not_before_ns, ids);
+        let not_before = draft.now + delay;
+        create_task(draft, service, slot, Some(not_before), ids);
     }
 }
 
@@ -303,9 +289,9 @@ struct Target<'a> {
     state: &'a State,
     service: &'a Service,
     /// Ids of networks to which each task has to be attached.
-    networks: Vec<String>,
+    networks: Vec<OwnedNetworkId>,
     /// Id of the ingress network, if the service publishes no port there.
-    unused_ingress: Option<String>,
+    unused_ingress: Option<OwnedNetworkId>,
     /// Whether tasks with this version of the specification are outdated.
     versions: BTreeMap<u64, bool>,
 }
@@ -315,9 +301,9 @@ impl<'a> Target<'a> {
         let spec = service.spec();
         // Only the ingress network is not part of the task's specification: it follows from the published ports.
         let (networks, unused_ingress) = if spec.endpoint().ports.iter().any(is_mesh) {
-            (networks_of(state, service, spec.task()).into_iter().map(|n| n.target).collect(), None)
+            (networks_of(state, service, spec.task()).into_iter().map(|n| n.target.into()).collect(), None)
         } else {
-            (Vec::new(), state.ingress().map(|network| network.id.clone()))
+            (Vec::new(), state.ingress().map(|network| network.id().to_owned()))
         };
         Self { state, service, networks, unused_ingress, versions: BTreeMap::new() }
     }
@@ -331,7 +317,7 @@ impl<'a> Target<'a> {
             return false;
         }
         *self.versions.entry(task.spec_version).or_insert_with(|| {
-            let old = self.state.task_spec(&self.service.id, task.spec_version);
+            let old = self.state.task_spec(self.service.id(), task.spec_version);
             old.is_none_or(|old| needs_new_task(&old, self.service.spec().task()))
         })
     }
@@ -340,9 +326,14 @@ impl<'a> Target<'a> {
 /// Whether a task has the host ports of its service and addresses on these networks. It must not be on an ingress
 /// network that its service does not use, because that would block the network's removal. A task gets its addresses
 /// before its node.
-fn has_ports_and_networks(task: &Task, service: &Service, networks: &[String], unused_ingress: Option<&str>) -> bool {
-    let attached = |network: &String| task.networks.iter().any(|n| n.network_id == *network);
-    let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(&*n.network_id) == unused_ingress);
+fn has_ports_and_networks(
+    task: &Task,
+    service: &Service,
+    networks: &[OwnedNetworkId],
+    unused_ingress: Option<&NetworkId>,
+) -> bool {
+    let attached = |network: &OwnedNetworkId| task.networks.iter().any(|n| *network == n.network_id());
+    let leaves = !task.observed().is_terminal() && task.networks.iter().any(|n| Some(n.network_id()) == unused_ingress);
     !leaves
         && host_ports::match_spec(&task.host_ports, host_ports::in_spec(service))
         && (task.observed() < TaskState::Pending || networks.iter().all(attached))
@@ -350,10 +341,10 @@ fn has_ports_and_networks(task: &Task, service: &Service, networks: &[String], u
 
 /// Whether a task matches the specification of its service, so that an update does not replace it. `task_spec`: the
 /// specification of the task. `ingress`: the id of the ingress network.
-pub fn is_current(service: &Service, task: &Task, task_spec: Option<&TaskSpec>, ingress: Option<&str>) -> bool {
+pub fn is_current(service: &Service, task: &Task, task_spec: Option<&TaskSpec>, ingress: Option<&NetworkId>) -> bool {
     let spec = service.spec();
     let on_ingress = spec.endpoint().ports.iter().any(is_mesh);
-    let networks: Vec<String> = ingress.filter(|_| on_ingress).map(str::to_owned).into_iter().collect();
+    let networks: Vec<OwnedNetworkId> = ingress.filter(|_| on_ingress).map(NetworkId::to_owned).into_iter().collect();
     has_ports_and_networks(task, service, &networks, ingress.filter(|_| !on_ingress))
         && (task.spec_version == service.spec_version || task_spec.is_some_and(|old| !needs_new_task(old, spec.task())))
 }
@@ -447,7 +438,7 @@ mod tests {
             ("without its node's port", &hosted, running(9, &[]), None, false),
         ];
         for (what, service, task, made_from, current) in table {
-            assert_eq!(is_current(service, &task, made_from, Some("mesh")), current, "{what}");
+            assert_eq!(is_current(service, &task, made_from, Some(NetworkId::new("mesh"))), current, "{what}");
         }
     }
 }

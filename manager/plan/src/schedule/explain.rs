@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_proto::id::NetworkId;
 use skep_proto::v1::Task;
 
-use super::Group;
+use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
-use crate::defaults::{SECOND, TASKS_PER_NODE};
+use crate::defaults::TASKS_PER_NODE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
@@ -28,7 +29,7 @@ pub(super) fn bound(
     table: &NodeTable<'_>,
     node: Option<usize>,
     group: &Group<'_>,
-    full: &[&str],
+    full: &[&NetworkId],
     task: &Task,
     before: Option<&Arc<Task>>,
 ) -> String {
@@ -58,7 +59,7 @@ pub(super) fn bound(
 }
 
 /// Why no node is suitable for the tasks of a group.
-pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&str]) -> String {
+pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&NetworkId]) -> String {
     let mut counts: BTreeMap<Reason, usize> = BTreeMap::new();
     for at in 0..table.len() {
         *counts.entry(reason(table, at, group, full)).or_default() += 1;
@@ -69,7 +70,7 @@ pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&str]) -
 /// Names the nodes that were avoided because the service fails there repeatedly.
 pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String> {
     let nodes = failing.iter().map(|at| hostname(table, *at)).collect::<Vec<_>>().join(", ");
-    let minutes = FAILURE_WINDOW / (60 * SECOND);
+    let minutes = FAILURE_WINDOW.as_secs() / 60;
     (!failing.is_empty()).then(|| {
         format!("avoided {nodes}: {FAILURES} or more tasks of the service failed there within {minutes} minutes")
     })
@@ -83,7 +84,7 @@ fn hostname(table: &NodeTable<'_>, at: usize) -> String {
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
-fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&str]) -> Reason {
+fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Reason {
     let refusal = table.refusal(at, group, full);
     if refusal == Some(Refusal::NotReady) {
         return Reason::NotReady;

@@ -5,6 +5,7 @@
 //! with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
 
 mod explain;
+mod group;
 mod place;
 mod rebalance;
 mod spread;
@@ -14,41 +15,20 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use skep_proto::v1::{
-    Node, PortConfig, Resources, Service, ServiceSpec, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode,
-};
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, ServiceId};
+use skep_proto::v1::{Node, Service, ServiceSpec, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode};
 use skep_state::State;
 
 use crate::allocate::Pools;
 use crate::constraint::Class;
 use crate::draft::Draft;
 use crate::drain::stop;
+use group::{Group, group_of};
 pub(crate) use rebalance::moves;
 use table::NodeTable;
 
 /// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
 const MAX_VOLUMES: usize = 10_000;
-
-/// Pending tasks with the same requirements.
-struct Group<'a> {
-    service_id: &'a str,
-    class: Class,
-    spread: Vec<String>,
-    reserved: Resources,
-    /// The tasks reserve generic resources, which no node has.
-    generic: bool,
-    /// The tasks need a volume driver that no node has.
-    missing_plugin: bool,
-    host_ports: &'a [PortConfig],
-    max_replicas: u64,
-    networks: Vec<&'a str>,
-    /// Tasks that can run on any suitable node.
-    unbound: Vec<&'a Arc<Task>>,
-    /// Tasks that have to run on this node: tasks of global services, and tasks with volumes on the node.
-    bound: Vec<(&'a Arc<Task>, String)>,
-    /// Names of the volumes that are on one node only. The next task in the same slot has to run there.
-    volumes: Vec<String>,
-}
 
 /// The nodes and their load in this round.
 struct Round<'v> {
@@ -66,13 +46,19 @@ pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
     let mut round = Round { table: NodeTable::of(&view), classes: BTreeMap::new() };
     for group in groups.into_values() {
         // On a network without a free address, only nodes that already have an address are suitable.
-        let full: Vec<&str> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
+        let full: Vec<&NetworkId> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
         round.place_group(draft, &view, &group, &full);
     }
 }
 
-/// Service id, version of the specification, and host ports, which may differ between tasks.
-type GroupKey<'a> = (&'a str, u64, Vec<u32>);
+/// What the tasks of a group have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    service_id: &'a ServiceId,
+    spec_version: u64,
+    /// Allocated ports differ between the tasks of one specification.
+    host_ports: Vec<u32>,
+}
 
 /// The groups of tasks that may start now. Requests another round when the next task may start.
 fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>, Group<'a>> {
@@ -81,12 +67,13 @@ fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>,
         if task.observed() != TaskState::Pending || !task.in_service() {
             continue;
         }
-        if task.not_before_ns > draft.now_ns {
-            draft.wake_at(task.not_before_ns);
+        if task.not_before() > draft.now {
+            draft.wake_at(task.not_before());
             continue;
         }
-        let ports = task.host_ports.iter().map(|port| port.published_port).collect();
-        let group = match groups.entry((task.service_id.as_str(), task.spec_version, ports)) {
+        let host_ports = task.host_ports.iter().map(|port| port.published_port).collect();
+        let key = GroupKey { service_id: task.service_id(), spec_version: task.spec_version, host_ports };
+        let group = match groups.entry(key) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match group_of(view, task) {
                 Some(group) => entry.insert(group),
@@ -102,13 +89,13 @@ fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>,
 }
 
 /// The node on which a task has to run. Volumes on removed nodes are lost.
-fn required_node(view: &State, group: &Group<'_>, task: &Task) -> Option<String> {
-    if !task.node_id.is_empty() {
-        return Some(task.node_id.clone());
+fn required_node(view: &State, group: &Group<'_>, task: &Task) -> Option<OwnedNodeId> {
+    if let Some(node_id) = task.node_id() {
+        return Some(node_id.to_owned());
     }
-    let service = view.service(&task.service_id).filter(|_| !group.volumes.is_empty())?;
+    let service = view.service(task.service_id()).filter(|_| !group.volumes.is_empty())?;
     let nodes = group.volumes.iter().filter_map(|name| service.volume_nodes.get(&volume_key(task.slot, name)));
-    nodes.into_iter().find(|id| view.node(id).is_some()).cloned()
+    nodes.map(|id| NodeId::new(id)).find(|id| view.node(id).is_some()).map(NodeId::to_owned)
 }
 
 /// The key of a volume in `Service.volume_nodes`.
@@ -116,30 +103,8 @@ fn volume_key(slot: u64, name: &str) -> String {
     format!("{slot}/{name}")
 }
 
-/// The group for a task. `None`: the state has no specification for it, which does not happen.
-fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
-    let spec = view.task_spec(&task.service_id, task.spec_version)?;
-    // The current placement of the service applies, not the one that the task was created with.
-    let service = view.service(&task.service_id);
-    let placement = service.as_ref().map_or(spec.as_ref(), |service| service.spec().task()).placement();
-    Some(Group {
-        service_id: &task.service_id,
-        class: Class::of(placement),
-        spread: placement.spread.clone(),
-        reserved: table::reservation(&spec),
-        generic: !spec.generic_resources.is_empty(),
-        missing_plugin: spec.container().mounts.iter().any(|mount| mount.missing_driver().is_some()),
-        host_ports: &task.host_ports,
-        max_replicas: placement.max_replicas,
-        networks: task.networks.iter().filter(|n| n.config.is_none()).map(|n| n.network_id.as_str()).collect(),
-        unbound: Vec::new(),
-        bound: Vec::new(),
-        volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
-    })
-}
-
 impl<'v> Round<'v> {
-    fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'v>, full: &[&str]) {
+    fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'v>, full: &[&NetworkId]) {
         let mut assigned = Vec::new();
         for (task, bound_to) in &group.bound {
             let before = predecessor(view, task, bound_to);
@@ -151,7 +116,7 @@ impl<'v> Round<'v> {
                 {
                     self.table.occupy(node, group);
                     assign(draft, task, bound_to, ASSIGNED);
-                    assigned.push((task.slot, bound_to.clone()));
+                    assigned.push((task.slot, &**bound_to));
                 }
                 node => {
                     let why = explain::bound(&self.table, node, group, full, task, before);
@@ -165,20 +130,25 @@ impl<'v> Round<'v> {
         let heap =
             self.classes.entry(group.class.clone()).or_insert_with(|| place::ClassHeap::of(&self.table, &group.class));
         let chosen = if group.spread.is_empty() {
-            heap.place(&mut self.table, view, group, full, draft.now_ns)
+            heap.place(&mut self.table, view, group, full, draft.now)
         } else {
-            spread::place(&mut self.table, heap.members(), view, group, full, draft.now_ns)
+            spread::place(&mut self.table, heap.members(), view, group, full, draft.now)
         };
-        let mut failing = self.table.failing(view, group.service_id, draft.now_ns);
+        let mut failing = self.table.failing(view, group.service_id, draft.now);
         failing.retain(|at| !chosen.contains(at) && self.table.refusal(*at, group, full).is_none());
         let message = match explain::avoided(&self.table, &failing) {
             Some(avoided) => format!("{ASSIGNED}; {avoided}"),
             None => ASSIGNED.to_owned(),
         };
         for (task, node) in group.unbound.iter().zip(&chosen) {
-            let node = &self.table.node(*node).id;
+            debug_assert!(
+                required_node(view, group, task).is_none(),
+                "task {} would leave its volumes behind",
+                task.id
+            );
+            let node = self.table.node(*node).id();
             assign(draft, task, node, &message);
-            assigned.push((task.slot, node.clone()));
+            assigned.push((task.slot, node));
         }
         record_volume_nodes(draft, group, assigned);
         if chosen.len() < group.unbound.len() {
@@ -194,7 +164,7 @@ impl<'v> Round<'v> {
 impl Round<'_> {
     /// Stops the old task of a start-first update if only that task keeps its pending successor off its node. The
     /// update would wait for ever otherwise. A lack of resources does not count, because resources may become free.
-    fn make_way(&self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&str], task: &Task) {
+    fn make_way(&self, draft: &mut Draft<'_>, view: &State, group: &Group<'_>, full: &[&NetworkId], task: &Task) {
         let older = |other: &&Arc<Task>| {
             other.id != task.id && other.run == task.run && other.in_service() && other.occupies_node()
         };
@@ -208,29 +178,38 @@ impl Round<'_> {
 
 /// An earlier task of the same slot that may still run on the node. The new task has to wait for its end, because two tasks
 /// must not write to one volume.
-fn predecessor<'a>(view: &'a State, task: &Task, node_id: &str) -> Option<&'a Arc<Task>> {
+fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a Arc<Task>> {
     let in_same_slot = |other: &&Arc<Task>| {
         other.id != task.id && other.slot == task.slot && other.service_id == task.service_id && other.occupies_node()
     };
     view.tasks_of_node(node_id).find(in_same_slot)
 }
 
-/// The volumes of a service that are on nodes on which its tasks could not run with another specification: pairs of volume and host
-/// name. Such tasks would wait until the specification or the node changes.
-pub fn unreachable_volumes(service: &Service, spec: &ServiceSpec, nodes: &[Node]) -> Vec<(String, String)> {
+/// A volume on a node on which the tasks that use it can't run.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnreachableVolume {
+    /// The name of the volume.
+    pub volume: String,
+    /// The host name of its node.
+    pub hostname: String,
+}
+
+/// The volumes of a service that are on nodes on which its tasks could not run with another specification. Such tasks would
+/// wait until the specification or the node changes.
+pub fn unreachable_volumes(service: &Service, spec: &ServiceSpec, nodes: &[Node]) -> Vec<UnreachableVolume> {
     let class = Class::of(spec.task().placement());
     let replicas = match spec.mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
         _ => u64::MAX,
     };
     let used: Vec<&str> = spec.task().container().volumes_of_node().map(|mount| mount.source.as_str()).collect();
-    let mut found: Vec<(String, String)> = Vec::new();
+    let mut found: Vec<UnreachableVolume> = Vec::new();
     for (key, node_id) in &service.volume_nodes {
         let Some((slot, volume)) = key.split_once('/') else { continue };
         let is_needed = used.contains(&volume) && slot.parse().is_ok_and(|slot: u64| slot <= replicas);
         let node = nodes.iter().find(|node| node.id == *node_id);
         if let Some(node) = node.filter(|node| is_needed && class.check(node).is_err()) {
-            found.push((volume.to_owned(), node.description().hostname.clone()));
+            found.push(UnreachableVolume { volume: volume.to_owned(), hostname: node.description().hostname.clone() });
         }
     }
     found.sort();
@@ -239,7 +218,7 @@ pub fn unreachable_volumes(service: &Service, spec: &ServiceSpec, nodes: &[Node]
 }
 
 /// Stores the nodes of the volumes of a service. `assigned`: slots with their nodes.
-fn record_volume_nodes(draft: &mut Draft<'_>, group: &Group<'_>, assigned: Vec<(u64, String)>) {
+fn record_volume_nodes(draft: &mut Draft<'_>, group: &Group<'_>, assigned: Vec<(u64, &NodeId)>) {
     if group.volumes.is_empty() {
         return;
     }
@@ -250,7 +229,7 @@ fn record_volume_nodes(draft: &mut Draft<'_>, group: &Group<'_>, assigned: Vec<(
         known.retain(|key, _| group.volumes.iter().any(|name| key.split_once('/').is_some_and(|(_, of)| of == name)));
     }
     for (slot, node) in assigned.into_iter().filter(|(slot, _)| *slot != 0) {
-        known.extend(group.volumes.iter().map(|name| (volume_key(slot, name), node.clone())));
+        known.extend(group.volumes.iter().map(|name| (volume_key(slot, name), node.to_string())));
     }
     if known != service.volume_nodes {
         draft.put_service(Service { volume_nodes: known, ..service.as_ref().clone() });
@@ -260,16 +239,17 @@ fn record_volume_nodes(draft: &mut Draft<'_>, group: &Group<'_>, assigned: Vec<(
 /// Message in the status of an assigned task.
 const ASSIGNED: &str = "scheduler assigned task to node";
 
-fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &str, message: &str) {
+fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &NodeId, message: &str) {
+    debug_assert!(task.node_id().is_none_or(|own| own == node_id), "task {} would run on a second node", task.id);
     let status = TaskStatus {
-        at_ns: draft.now_ns,
+        at_ns: draft.now.as_ns(),
         state: TaskState::Assigned.into(),
         message: message.to_owned(),
         ..TaskStatus::default()
     };
     draft.change_task(TaskChange {
         id: task.id.clone(),
-        node_id: Some(node_id.to_owned()),
+        node_id: Some(node_id.to_string()),
         desired_state: Some(TaskState::Running.into()),
         status: Some(status),
         ..TaskChange::default()
@@ -283,7 +263,7 @@ fn set_reason(draft: &mut Draft<'_>, task: &Task, why: &str) {
         return;
     }
     let status = TaskStatus {
-        at_ns: draft.now_ns,
+        at_ns: draft.now.as_ns(),
         state: TaskState::Pending.into(),
         error: message.clone(),
         message,

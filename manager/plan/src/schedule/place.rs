@@ -7,10 +7,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use skep_proto::id::NetworkId;
+use skep_proto::time::UnixTime;
 use skep_state::State;
 
-use super::Group;
-use super::table::NodeTable;
+use super::group::Group;
+use super::table::{NodeTable, Rank};
 use crate::constraint::Class;
 
 /// The nodes of one class.
@@ -39,14 +41,14 @@ impl ClassHeap {
         table: &mut NodeTable<'_>,
         view: &State,
         group: &Group<'_>,
-        full: &[&str],
-        now_ns: i64,
+        full: &[&NetworkId],
+        now: UnixTime,
     ) -> Vec<usize> {
-        let mut ranked = table.count_service(view, group, now_ns);
+        let mut ranked = table.count_service(view, group, now);
         ranked.retain(|at, _| self.members.binary_search(at).is_ok());
-        // (fails repeatedly, tasks of the service, load, node)
-        let mut heap: BinaryHeap<Reverse<(bool, u32, u32, usize)>> =
-            ranked.iter().map(|(at, bad)| Reverse((*bad, table.of_service(*at), table.load(*at), *at))).collect();
+
+        let mut heap: BinaryHeap<Reverse<Rank>> =
+            ranked.iter().map(|(at, bad)| Reverse(table.rank(*at, *bad))).collect();
         let mut popped = Vec::new();
         let mut chosen = Vec::with_capacity(group.unbound.len());
         while chosen.len() < group.unbound.len() {
@@ -62,7 +64,7 @@ impl ClassHeap {
             };
             table.occupy(at, group);
             let bad = ranked.get(&at).copied().unwrap_or(false);
-            heap.push(Reverse((bad, table.of_service(at), table.load(at), at)));
+            heap.push(Reverse(table.rank(at, bad)));
             chosen.push(at);
         }
         self.heap.extend(popped.into_iter().map(|at| Reverse((table.load(at), at))));
@@ -74,7 +76,7 @@ impl ClassHeap {
         &mut self,
         table: &NodeTable<'_>,
         group: &Group<'_>,
-        full: &[&str],
+        full: &[&NetworkId],
         ranked: &BTreeMap<usize, bool>,
         popped: &mut Vec<usize>,
     ) -> Option<usize> {
@@ -95,12 +97,12 @@ impl ClassHeap {
 /// The best node that already has tasks of the service. Entries of this heap are never outdated, because only this group uses
 /// it.
 fn next_ranked(
-    heap: &mut BinaryHeap<Reverse<(bool, u32, u32, usize)>>,
+    heap: &mut BinaryHeap<Reverse<Rank>>,
     table: &NodeTable<'_>,
     group: &Group<'_>,
-    full: &[&str],
+    full: &[&NetworkId],
 ) -> Option<usize> {
-    while let Some(Reverse((_, _, _, at))) = heap.pop() {
+    while let Some(Reverse(Rank { at, .. })) = heap.pop() {
         if table.refusal(at, group, full).is_none() {
             return Some(at);
         }

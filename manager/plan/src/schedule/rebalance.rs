@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, Task, TaskMove};
 use skep_state::State;
 
+use super::group::{Group, group_of};
 use super::table::NodeTable;
-use super::{Group, group_of};
 use crate::constraint::spread_value;
 
 /// The nodes of a service with the number of its tasks on each.
@@ -22,15 +23,15 @@ struct Load<'a, 'v> {
 
 /// The moves after which the numbers of tasks differ by one at most: between the values of the first placement preference, then
 /// between those of the next one, and at last between nodes. `tasks`: the tasks of the service, one for each slot.
-pub(crate) fn moves(view: &State, service: &Service, tasks: &[&Arc<Task>], now_ns: i64) -> Vec<TaskMove> {
+pub(crate) fn moves(view: &State, service: &Service, tasks: &[&Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
     let Some(group) = tasks.first().and_then(|task| group_of(view, task)) else { return Vec::new() };
     let mut table = NodeTable::of(view);
-    table.count_service(view, &group, now_ns);
+    table.count_service(view, &group, now);
     let nodes: Vec<usize> = (0..table.len()).filter(|at| group.class.check(table.node(*at)).is_ok()).collect();
-    let failing = table.failing(view, &service.id, now_ns);
+    let failing = table.failing(view, service.id(), now);
     let mut on_node: BTreeMap<usize, Vec<&Arc<Task>>> = BTreeMap::new();
     for task in tasks {
-        if let Some(at) = table.index_of(&task.node_id) {
+        if let Some(at) = table.index_of_task(task) {
             on_node.entry(at).or_default().push(task);
         }
     }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use skep_proto::id::NetworkId;
+use skep_proto::time::UnixTime;
 use skep_state::State;
 
-use super::Group;
+use super::group::Group;
 use super::table::NodeTable;
 use crate::constraint::spread_value;
 
@@ -28,10 +30,10 @@ pub(super) fn place(
     members: &[usize],
     view: &State,
     group: &Group<'_>,
-    full: &[&str],
-    now_ns: i64,
+    full: &[&NetworkId],
+    now: UnixTime,
 ) -> Vec<usize> {
-    let bad: BTreeMap<usize, bool> = table.count_service(view, group, now_ns);
+    let bad: BTreeMap<usize, bool> = table.count_service(view, group, now);
     let mut root = build(table, members.to_vec(), &group.spread);
     let mut chosen = Vec::with_capacity(group.unbound.len());
     while chosen.len() < group.unbound.len() {
@@ -64,13 +66,12 @@ impl Branch {
         &mut self,
         table: &mut NodeTable<'_>,
         group: &Group<'_>,
-        full: &[&str],
+        full: &[&NetworkId],
         bad: &BTreeMap<usize, bool>,
     ) -> Option<usize> {
         let taken = match &mut self.children {
             Children::Nodes(nodes) => {
-                let rank =
-                    |at: usize| (bad.get(&at).copied().unwrap_or(false), table.of_service(at), table.load(at), at);
+                let rank = |at: usize| table.rank(at, bad.get(&at).copied().unwrap_or(false));
                 let best = nodes
                     .iter()
                     .copied()

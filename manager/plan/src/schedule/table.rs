@@ -2,17 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task, TaskSpec};
+use skep_proto::PublishedPort;
+use skep_proto::id::{NetworkId, NodeId, OwnedServiceId, ServiceId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Availability, Node, NodeState, PortConfig, Resources, Task};
 use skep_state::State;
 
-use super::Group;
-use crate::defaults::{SECOND, TASKS_PER_NODE};
+use super::group::{Group, reservation};
+use crate::defaults::TASKS_PER_NODE;
 use crate::nodes::{machine_answers, node_state};
 
 /// Number of failures of a service on a node within [`FAILURE_WINDOW`] after which the scheduler avoids the node.
 pub(super) const FAILURES: usize = 5;
-pub(super) const FAILURE_WINDOW: i64 = 300 * SECOND;
+pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 
 /// Why a node of the right class is not suitable at the moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,26 +37,32 @@ struct Row<'v> {
     available: bool,
     free: Resources,
     tasks: u32,
-    host_ports: BTreeSet<(u32, i32)>,
+    host_ports: BTreeSet<PublishedPort>,
     /// Number of tasks of the current service, without tasks that are about to be replaced.
     of_service: u32,
     /// Number of all tasks of the current service.
     replicas: u32,
 }
 
+/// How well a node suits another task of a service. The lowest rank is the best; the fields are in the order of their weight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    fails_repeatedly: bool,
+    tasks_of_service: u32,
+    load: u32,
+    /// The index of the node.
+    pub(super) at: usize,
+}
+
 /// All nodes by index, in the order of their ids.
 #[derive(Debug)]
 pub(super) struct NodeTable<'v> {
     rows: Vec<Row<'v>>,
-    index: BTreeMap<&'v str, usize>,
+    index: BTreeMap<&'v NodeId, usize>,
     /// Rows in which `replicas` is not zero.
     touched: Vec<usize>,
     /// Id of the current service: the one whose tasks are placed.
-    service: String,
-}
-
-pub(super) fn reservation(spec: &TaskSpec) -> Resources {
-    spec.resources.as_ref().and_then(|r| r.reservations).unwrap_or_default()
+    service: OwnedServiceId,
 }
 
 impl<'v> NodeTable<'v> {
@@ -61,7 +71,7 @@ impl<'v> NodeTable<'v> {
         let mut index = BTreeMap::new();
         for node in view.nodes() {
             let active = node.spec().availability() == Availability::Active;
-            index.insert(node.id.as_str(), rows.len());
+            index.insert(node.id(), rows.len());
             let mut row = Row {
                 node,
                 // A slow node may take long to start a task.
@@ -72,22 +82,31 @@ impl<'v> NodeTable<'v> {
                 of_service: 0,
                 replicas: 0,
             };
-            if let Some(usage) = view.usage(&node.id) {
+            if let Some(usage) = view.usage(node.id()) {
                 row.reserve(usage.reserved);
                 row.tasks = usage.tasks;
                 row.host_ports.extend(usage.host_ports.keys());
             }
             rows.push(row);
         }
-        Self { rows, index, touched: Vec::new(), service: String::new() }
+        Self { rows, index, touched: Vec::new(), service: OwnedServiceId::default() }
     }
 
     pub(super) fn len(&self) -> usize {
         self.rows.len()
     }
 
-    pub(super) fn index_of(&self, node_id: &str) -> Option<usize> {
+    pub(super) fn index_of(&self, node_id: &NodeId) -> Option<usize> {
         self.index.get(node_id).copied()
+    }
+
+    /// The index of the node of a task.
+    pub(super) fn index_of_task(&self, task: &Task) -> Option<usize> {
+        self.index_of(task.node_id()?)
+    }
+
+    pub(super) fn rank(&self, at: usize, fails_repeatedly: bool) -> Rank {
+        Rank { fails_repeatedly, tasks_of_service: self.of_service(at), load: self.load(at), at }
     }
 
     pub(super) fn node(&self, at: usize) -> &'v Node {
@@ -106,7 +125,7 @@ impl<'v> NodeTable<'v> {
 
     /// Counts the tasks of the group's service on each node. Returns the nodes with such tasks, and the nodes on which the
     /// service fails repeatedly, marked with `true`.
-    pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>, now_ns: i64) -> BTreeMap<usize, bool> {
+    pub(super) fn count_service(&mut self, view: &State, group: &Group<'_>, now: UnixTime) -> BTreeMap<usize, bool> {
         let mut ranked: BTreeMap<usize, bool> = BTreeMap::new();
         if self.service != group.service_id {
             for at in std::mem::take(&mut self.touched) {
@@ -120,22 +139,22 @@ impl<'v> NodeTable<'v> {
                 }
             }
             for task in view.crowded_slots(group.service_id).flat_map(|slot| replaced(view, group.service_id, slot)) {
-                if let Some(at) = self.index_of(&task.node_id) {
+                if let Some(at) = self.index_of_task(task) {
                     self.rows[at].of_service -= 1;
                 }
             }
         }
         ranked.extend(self.touched.iter().filter(|at| self.rows[**at].of_service > 0).map(|at| (*at, false)));
-        ranked.extend(self.failing(view, group.service_id, now_ns).into_iter().map(|at| (at, true)));
+        ranked.extend(self.failing(view, group.service_id, now).into_iter().map(|at| (at, true)));
         ranked
     }
 
     /// The nodes on which the service fails repeatedly.
-    pub(super) fn failing(&self, view: &State, service_id: &str, now_ns: i64) -> Vec<usize> {
+    pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
         // Tasks that were replaced or told to stop are not among them, even if their node reports a failure later.
-        for task in view.failed_tasks(service_id).filter(|t| is_recent(t, now_ns)) {
-            if let Some(at) = self.index_of(&task.node_id) {
+        for task in view.failed_tasks(service_id).filter(|t| is_recent(t, now)) {
+            if let Some(at) = self.index_of_task(task) {
                 *failures.entry(at).or_default() += 1;
             }
         }
@@ -150,19 +169,19 @@ impl<'v> NodeTable<'v> {
     }
 
     /// Why the node is not suitable for another task of the group. `full`: networks without a free address.
-    pub(super) fn refusal(&self, at: usize, group: &Group<'_>, full: &[&str]) -> Option<Refusal> {
+    pub(super) fn refusal(&self, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
         self.rows[at].refusal(group, full)
     }
 
     /// Whether this task of the group's service is the only reason why another one can't run on its node: both publish the same
     /// port there, or the service may have no more replicas on it.
-    pub(super) fn is_in_the_way(&self, view: &State, task: &Task, group: &Group<'_>, full: &[&str]) -> bool {
-        let Some(at) = self.index_of(&task.node_id) else { return false };
+    pub(super) fn is_in_the_way(&self, view: &State, task: &Task, group: &Group<'_>, full: &[&NetworkId]) -> bool {
+        let Some(at) = self.index_of_task(task) else { return false };
         let mut row = self.rows[at].clone();
         if !matches!(row.refusal(group, full), Some(Refusal::HostPort | Refusal::MaxReplicas)) {
             return false;
         }
-        let reserved = view.task_spec(&task.service_id, task.spec_version).map(|spec| reservation(&spec));
+        let reserved = view.spec_of(task).map(|spec| reservation(&spec));
         row.release(reserved.unwrap_or_default(), &task.host_ports);
         row.refusal(group, full).is_none() && group.class.check(row.node).is_ok()
     }
@@ -178,8 +197,8 @@ impl<'v> NodeTable<'v> {
 }
 
 impl Row<'_> {
-    fn refusal(&self, group: &Group<'_>, full: &[&str]) -> Option<Refusal> {
-        let attached = |network: &&str| self.node.attachments.iter().any(|a| a.network_id == **network);
+    fn refusal(&self, group: &Group<'_>, full: &[&NetworkId]) -> Option<Refusal> {
+        let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
         if !self.available {
             Some(Refusal::NotReady)
         } else if self.tasks >= TASKS_PER_NODE {
@@ -205,6 +224,11 @@ impl Row<'_> {
     }
 
     fn take(&mut self, reserved: Resources, host_ports: &[PortConfig]) {
+        debug_assert!(
+            ports(host_ports).all(|port| !self.host_ports.contains(&port)),
+            "two tasks would publish the same port of node {}",
+            self.node.id
+        );
         self.reserve(reserved);
         self.tasks += 1;
         self.host_ports.extend(ports(host_ports));
@@ -226,12 +250,12 @@ impl Row<'_> {
     }
 }
 
-fn ports(host_ports: &[PortConfig]) -> impl Iterator<Item = (u32, i32)> {
-    host_ports.iter().filter(|p| p.published_port != 0).map(|p| (p.published_port, p.protocol))
+fn ports(host_ports: &[PortConfig]) -> impl Iterator<Item = PublishedPort> {
+    host_ports.iter().filter_map(PortConfig::published)
 }
 
 /// The tasks of a slot that a newer task replaces and that still use resources of a node.
-fn replaced<'v>(view: &'v State, service_id: &str, slot: u64) -> Vec<&'v Arc<Task>> {
+fn replaced<'v>(view: &'v State, service_id: &ServiceId, slot: u64) -> Vec<&'v Arc<Task>> {
     let in_service = |task: &&Arc<Task>| task.in_service() && !task.observed().is_terminal();
     let mut tasks: Vec<_> = view.tasks_of_slot(service_id, slot).filter(in_service).collect();
     tasks.sort_by(|a, b| (a.meta().created_ns, &a.id).cmp(&(b.meta().created_ns, &b.id)));
@@ -240,6 +264,6 @@ fn replaced<'v>(view: &'v State, service_id: &str, slot: u64) -> Vec<&'v Arc<Tas
     tasks
 }
 
-fn is_recent(task: &Task, now_ns: i64) -> bool {
-    task.status().at_ns > now_ns.saturating_sub(FAILURE_WINDOW)
+fn is_recent(task: &Task, now: UnixTime) -> bool {
+    task.status().at() > now - FAILURE_WINDOW
 }

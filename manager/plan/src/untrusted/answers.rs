@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use skep_common::text;
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::{
     AnnounceLeaderResponse, CurrentManagerResponse, FindPortOwnersResponse, GetRootCaResponse, LogBatch, LogFailure,
     LogLine, PortConfig, PortOwner, PublishLogsRequest,
@@ -24,7 +25,7 @@ pub struct WorkerFacts {
     /// The manager with which it has a session.
     pub manager: Option<SocketAddr>,
     /// The nodes of the caller's state that it knows to be removed.
-    pub removed: BTreeSet<String>,
+    pub removed: BTreeSet<OwnedNodeId>,
     /// As in [`super::Registration`].
     pub instance_id: Option<String>,
 }
@@ -34,7 +35,7 @@ pub fn worker_facts(answer: CurrentManagerResponse, state: &State) -> Checked<Wo
     let CurrentManagerResponse { address, removed_node_ids, instance_id } = answer;
     Checked(WorkerFacts {
         manager: address.parse().ok(),
-        removed: removed_node_ids.into_iter().filter(|id| state.node(id).is_some()).collect(),
+        removed: removed_node_ids.into_iter().map(OwnedNodeId::from).filter(|id| state.node(id).is_some()).collect(),
         instance_id: optional_id(instance_id).unwrap_or_default(),
     })
 }
@@ -67,8 +68,8 @@ pub fn clock(answer: GetRootCaResponse) -> Checked<SystemTime> {
 /// The batch is too large.
 pub fn log_batch(
     message: PublishLogsRequest,
-    node_id: &str,
-    asked: &mut BTreeSet<String>,
+    node_id: &NodeId,
+    asked: &mut BTreeSet<OwnedTaskId>,
 ) -> Result<Checked<LogBatch>, Error> {
     // The caller has found `asked` by the id of the subscription.
     let PublishLogsRequest { subscription_id: _, batch } = message;
@@ -83,12 +84,18 @@ pub fn log_batch(
         }
         // Readers continue one nanosecond after the last line.
         let at_ns = at_ns.clamp(0, i64::MAX - 1);
-        asked.contains(&task_id).then(|| LogLine { task_id, node_id: node_id.to_owned(), at_ns, stderr, data })
+        asked.contains(TaskId::new(&task_id)).then(|| LogLine {
+            task_id,
+            node_id: node_id.to_string(),
+            at_ns,
+            stderr,
+            data,
+        })
     });
     let lines = lines.collect();
     let failures = failures.into_iter().filter_map(|LogFailure { task_id, node_id: _, message }| {
         let message = text::line(&message, MAX_ERROR_CHARS);
-        asked.remove(&task_id).then(|| LogFailure { task_id, node_id: node_id.to_owned(), message })
+        asked.remove(TaskId::new(&task_id)).then(|| LogFailure { task_id, node_id: node_id.to_string(), message })
     });
     Ok(Checked(LogBatch { lines, failures: failures.collect(), covered_task_ids: Vec::new() }))
 }

@@ -188,7 +188,7 @@ impl Claimant<'_> {
             return Ok(address);
         }
         match self.rival(has_it) {
-            Some(owner) => Err(Error::AddressInUse { address, owner: owner.id.clone() }),
+            Some(owner) => Err(Error::AddressInUse { address, owner: owner.id().to_owned() }),
             None if canonical.is_loopback() => Err(invalid()),
             None => Ok(address),
         }

@@ -17,6 +17,8 @@ use std::ops::Deref;
 use prost::Message;
 use skep_common::{labels, text};
 use skep_proto::id;
+use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, IssueCertificateRequest,
     LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState, TaskStatus, TaskStatusReport,
@@ -70,7 +72,7 @@ pub enum Error {
         /// The address that the node reported.
         address: IpAddr,
         /// The id of the other node.
-        owner: String,
+        owner: OwnedNodeId,
     },
 }
 
@@ -99,11 +101,11 @@ pub struct Reporter<'a> {
     /// The manager's state.
     pub state: &'a State,
     /// The id in the sender's certificate.
-    pub node_id: &'a str,
+    pub node_id: &'a NodeId,
     /// The source address of the connection.
     pub address: Option<IpAddr>,
-    /// The manager's clock, Unix nanoseconds.
-    pub now_ns: i64,
+    /// The manager's clock.
+    pub now: UnixTime,
 }
 
 /// A message of a node.
@@ -144,18 +146,19 @@ impl Untrusted for ReportRequest {
         let Self { session_id, statuses, applied_generation, leaving } = self;
         at_most(statuses.len(), MAX_STATUSES, "task statuses in one report")?;
         let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status }| {
-            let task = source.state.task(&task_id).filter(|task| task.node_id == source.node_id)?;
-            Some((task_id, task_status(status?, &task, source.now_ns)?))
+            let task =
+                source.state.task(TaskId::new(&task_id)).filter(|task| task.node_id() == Some(source.node_id))?;
+            Some((task_id, task_status(status?, &task, source.now)?))
         });
         let report =
-            |(task_id, status)| TaskStatusReport { node_id: source.node_id.to_owned(), task_id, status: Some(status) };
+            |(task_id, status)| TaskStatusReport { node_id: source.node_id.to_string(), task_id, status: Some(status) };
         let statuses = own.collect::<BTreeMap<_, _>>().into_iter().map(report).collect();
         Ok(Checked(Self { session_id: checked_id(session_id, "session id")?, statuses, applied_generation, leaving }))
     }
 }
 
 /// `None`: only managers give a task this state.
-fn task_status(status: TaskStatus, task: &Task, now_ns: i64) -> Option<TaskStatus> {
+fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskStatus> {
     let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy } = status;
     let known = TaskState::try_from(state).ok()?;
     let container = container.map(|ContainerStatus { container_id: _, pid, exit_code, oom_killed }| ContainerStatus {
@@ -166,7 +169,7 @@ fn task_status(status: TaskStatus, task: &Task, now_ns: i64) -> Option<TaskStatu
     });
     (TaskState::Assigned..TaskState::Orphaned).contains(&known).then(|| TaskStatus {
         // The newest status decides which error a service shows.
-        at_ns: at_ns.min(now_ns).max(0),
+        at_ns: at_ns.min(now.as_ns()).max(0),
         state,
         message: text::line(&message, MAX_NAME_CHARS),
         error: text::message(&error, MAX_ERROR_CHARS),
@@ -183,8 +186,9 @@ impl Untrusted for LocateImageRequest {
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, failed_node_ids, node_id: _, not_in_registry } = self;
         at_most(failed_node_ids.len(), MAX_FAILED_NODES, "nodes that failed to send an image")?;
-        let failed_node_ids = failed_node_ids.into_iter().filter(|id| source.state.node(id).is_some()).collect();
-        let (digest, node_id) = (checked_digest(digest)?, source.node_id.to_owned());
+        let failed_node_ids =
+            failed_node_ids.into_iter().filter(|id| source.state.node(NodeId::new(id)).is_some()).collect();
+        let (digest, node_id) = (checked_digest(digest)?, source.node_id.to_string());
         Ok(Checked(Self { digest, failed_node_ids, node_id, not_in_registry }))
     }
 }
@@ -194,7 +198,7 @@ impl Untrusted for ReportImageRequest {
 
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, present, node_id: _ } = self;
-        Ok(Checked(Self { digest: checked_digest(digest)?, present, node_id: source.node_id.to_owned() }))
+        Ok(Checked(Self { digest: checked_digest(digest)?, present, node_id: source.node_id.to_string() }))
     }
 }
 

@@ -41,7 +41,12 @@ fn cluster() -> State {
 /// Node `n` opens a session from the address of node `from`.
 fn register(n: u8, from: u8, description: NodeDescription) -> Result<NodeDescription, Error> {
     let (state, node_id) = (cluster(), format!("id{n}x"));
-    let source = Reporter { state: &state, node_id: &node_id, address: Some([192, 0, 2, from].into()), now_ns: 0 };
+    let source = Reporter {
+        state: &state,
+        node_id: NodeId::new(&node_id),
+        address: Some([192, 0, 2, from].into()),
+        now: UnixTime::EPOCH,
+    };
     let request = SessionRequest { description: Some(description), ..SessionRequest::default() };
     Ok(request.check(&source)?.into_inner().description)
 }
@@ -101,7 +106,7 @@ fn a_node_sends_only_lines_of_its_requested_tasks_and_one_failure_for_each() {
         failures: vec![failure("own", "n")],
         covered_task_ids: Vec::new(),
     };
-    assert_eq!(*log_batch(message, "n", &mut ["own".to_owned()].into()).unwrap(), expected);
+    assert_eq!(*log_batch(message, NodeId::new("n"), &mut ["own".into()].into()).unwrap(), expected);
 }
 
 #[test]

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use skep_common::container as rules;
 use skep_common::template;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
-use super::{Error, MAX_DURATION, files, host, invalid};
+use super::{Error, files, host, invalid, is_duration};
 
 /// Maximum size of an argument or environment variable in the kernel, including the terminating NUL.
 const ARGUMENT: usize = 128 << 10;
@@ -114,9 +115,7 @@ fn check_stop(container: &ContainerSpec) -> Result<(), Error> {
         return Err(invalid(field("StopSignal"), why));
     }
     match container.stop_grace_period_ns {
-        Some(grace) if !(0..=MAX_DURATION).contains(&grace) => {
-            Err(invalid(field("StopGracePeriod"), "must be between 0 and one year"))
-        }
+        Some(grace) if !is_duration(grace) => Err(invalid(field("StopGracePeriod"), "must be between 0 and one year")),
         _ => Ok(()),
     }
 }
@@ -176,15 +175,15 @@ pub(super) fn check_node_parameters(container: &ContainerSpec, on_host_network: 
 }
 
 /// Minimum interval and timeout of a health check, as in Docker.
-const MIN_HEALTH_DURATION: i64 = 1_000_000;
+const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
 fn check_health(health: &HealthConfig) -> Result<(), Error> {
     let durations = [health.interval_ns, health.timeout_ns, health.start_period_ns, health.start_interval_ns];
-    if durations.iter().any(|d| !(0..=MAX_DURATION).contains(d)) || health.retries < 0 {
+    if durations.iter().any(|d| !is_duration(*d)) || health.retries < 0 {
         let why = "durations must be between 0 and one year, and retries must not be negative";
         return Err(invalid(field("Healthcheck"), why));
     }
-    if durations.iter().any(|d| (1..MIN_HEALTH_DURATION).contains(d)) {
+    if durations.iter().any(|d| *d != 0 && skep_proto::time::duration(*d) < MIN_HEALTH_DURATION) {
         return Err(invalid(field("Healthcheck"), "a duration can't be less than 1ms; 0 means the default"));
     }
     match health.test.first().map(String::as_str) {
@@ -243,7 +242,6 @@ mod tests {
         type Change = fn(&mut ContainerSpec);
         let table: &[(&str, Change)] = &[
             ("Image: ", |c| c.image = "a b".into()),
-            ("Labels: ", |c| c.labels = [(String::new(), "x".to_owned())].into()),
             ("Args: ", |c| c.args = own(&["a\0b"])),
             ("Args: ", |c| c.args = vec!["x".repeat(ARGUMENT)]),
             ("Command: ", |c| c.command = own(&["", "x"])),

@@ -39,8 +39,8 @@ pub(super) fn check(state: &State, container: &mut ContainerSpec) -> Result<(), 
 }
 
 fn check_bytes(state: &State, container: &ContainerSpec) -> Result<(), Error> {
-    let secrets = container.secrets.iter().filter_map(|s| Some(state.secret(&s.secret_id)?.spec().data.len()));
-    let configs = container.configs.iter().filter_map(|c| Some(state.config(&c.config_id)?.spec().data.len()));
+    let secrets = container.secrets.iter().filter_map(|s| Some(state.secret(s.secret_id())?.spec().data.len()));
+    let configs = container.configs.iter().filter_map(|c| Some(state.config(c.config_id())?.spec().data.len()));
     let bytes: usize = secrets.chain(configs).sum();
     if bytes > MAX_FILES_SIZE {
         let why = format!(

@@ -24,8 +24,8 @@ const FIELD: &str = "TaskTemplate.Resources";
 /// Validates limits and reservations. A reservation can be larger than the limit, as in Docker.
 pub(super) fn check(resources: &ResourceRequirements) -> Result<(), Error> {
     let (limits, reserved) = (resources.limits.unwrap_or_default(), resources.reservations.unwrap_or_default());
-    check_part("Limits", limits, MIN_MEMORY_LIMIT)?;
-    check_part("Reservations", reserved, MIN_RESERVED_MEMORY)?;
+    check_part("Limits", "--limit-memory", limits, MIN_MEMORY_LIMIT)?;
+    check_part("Reservations", "--reserve-memory", reserved, MIN_RESERVED_MEMORY)?;
     if !(-1..=MAX_PIDS).contains(&resources.pids_limit) {
         let why = format!("must be between 1 and {MAX_PIDS}; 0 and -1 mean no limit");
         return Err(invalid(format!("{FIELD}.Limits.Pids"), why));
@@ -41,7 +41,7 @@ pub(super) fn check(resources: &ResourceRequirements) -> Result<(), Error> {
     }
 }
 
-fn check_part(part: &str, resources: Resources, min_memory: i64) -> Result<(), Error> {
+fn check_part(part: &str, memory_flag: &str, resources: Resources, min_memory: i64) -> Result<(), Error> {
     let (cpu, memory) = (resources.nano_cpus, resources.memory_bytes);
     if cpu != 0 && !(MIN_CPU..=MAX_CPU).contains(&cpu) {
         let cores = cpu as f64 / 1e9;
@@ -52,9 +52,8 @@ fn check_part(part: &str, resources: Resources, min_memory: i64) -> Result<(), E
         let why = if memory > MAX_MEMORY {
             format!("{memory} bytes are too large; the maximum is 1 PiB")
         } else {
-            let flag = if part == "Limits" { "--limit-memory" } else { "--reserve-memory" };
             let given = if memory % MIB == 0 { format!("{}M", memory / MIB) } else { format!("{memory}") };
-            format!("{flag} {given} is too small; the minimum is {}M", min_memory / MIB)
+            format!("{memory_flag} {given} is too small; the minimum is {}M", min_memory / MIB)
         };
         return Err(invalid(format!("{FIELD}.{part}.MemoryBytes"), why));
     }

@@ -16,10 +16,13 @@ mod valid;
 mod warnings;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use skep_common::labels::Object;
 use skep_common::{Hinted, Subnet};
+use skep_proto::id::{Id, NodeId};
+use skep_proto::time::duration;
 use skep_proto::v1::{
     Annotations, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
     Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
@@ -27,7 +30,6 @@ use skep_proto::v1::{
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
 
-use crate::defaults::SECOND;
 pub use network::{default_ingress, joining, network, network_removal, only_overlay};
 pub use ports::manager_address;
 pub use service::service;
@@ -46,9 +48,11 @@ const MAX_NAME: usize = 64;
 /// Maximum prefix length of subnets from a pool.
 const MAX_PREFIX_LENGTH: u32 = 29;
 /// Maximum duration in a specification: a year, so that adding it to the current time can't overflow.
-const MAX_DURATION: i64 = 366 * 24 * 3600 * SECOND;
+const MAX_DURATION: Duration = Duration::from_hours(366 * 24);
+/// Minimum period of heartbeats.
+const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a certificate.
-const MIN_CERTIFICATE_EXPIRY: i64 = 3600 * SECOND;
+const MIN_CERTIFICATE_EXPIRY: Duration = Duration::from_hours(1);
 /// The wire version from which managers store the order of a drain and the timeout for disconnected nodes as fields.
 const LABEL_FIELDS_VERSION: u32 = 2;
 
@@ -64,7 +68,7 @@ pub enum Error {
         why: String,
     },
     /// The request refers to an object that does not exist.
-    #[error("{field}: {what} not found\nHint: create it first, or correct the name")]
+    #[error("{}", Hinted::new(format!("{field}: {what} not found"), "create it first, or correct the name"))]
     NotFound {
         /// The field with the reference.
         field: String,
@@ -72,7 +76,7 @@ pub enum Error {
         what: String,
     },
     /// Another object has this name.
-    #[error("name conflicts with an existing object: {kind} {name} already exists\nHint: choose another name")]
+    #[error("{}", Hinted::new(format!("name conflicts with an existing object: {kind} {name} already exists"), "choose another name"))]
     NameInUse {
         /// The kind of the other object.
         kind: &'static str,
@@ -83,7 +87,7 @@ pub enum Error {
     #[error("{0}")]
     InUse(String),
     /// Only tasks of removed services use the object, and they will end soon.
-    #[error("{0}\nHint: it is being removed; try again when its tasks have ended")]
+    #[error("{}", Hinted::new(_0, "it is being removed; try again when its tasks have ended"))]
     Draining(String),
 }
 
@@ -119,6 +123,11 @@ fn check_upgraded(state: &State, version: u32, field: &str, setting: &str) -> Re
     };
     let why = format!("{setting} needs a newer version of Skep than {nodes}");
     Err(invalid(field, Hinted::new(why, "complete the upgrade with `skep upgrade`, or remove nodes that are gone")))
+}
+
+/// Whether the value of a field is a duration that a specification may have.
+fn is_duration(ns: i64) -> bool {
+    ns >= 0 && duration(ns) <= MAX_DURATION
 }
 
 /// Checks a name: letters, digits, and between them the characters in `inner`.
@@ -178,16 +187,17 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
     if cluster.wire_version >= LABEL_FIELDS_VERSION {
         spec.move_labels_to_fields();
     }
-    if spec.heartbeat_ns < 0 || (spec.heartbeat_ns > 0 && spec.heartbeat_ns < SECOND / 10) {
+    let (heartbeat, expiry) = (duration(spec.heartbeat_ns), duration(spec.certificate_expiry_ns));
+    if spec.heartbeat_ns != 0 && heartbeat < MIN_HEARTBEAT {
         return Err(invalid("Dispatcher.HeartbeatPeriod", "the shortest heartbeat period is 100 ms"));
     }
-    if spec.heartbeat_ns > MAX_DURATION || spec.certificate_expiry_ns > 100 * MAX_DURATION {
+    if heartbeat > MAX_DURATION || expiry > 100 * MAX_DURATION {
         return Err(invalid(
             "Dispatcher.HeartbeatPeriod",
             "a period is at most one year, and certificates are valid for at most 100 years",
         ));
     }
-    if spec.certificate_expiry_ns != 0 && spec.certificate_expiry_ns < MIN_CERTIFICATE_EXPIRY {
+    if spec.certificate_expiry_ns != 0 && expiry < MIN_CERTIFICATE_EXPIRY {
         return Err(invalid("CAConfig.NodeCertExpiry", "certificates must be valid for at least one hour"));
     }
     Ok(spec)
@@ -255,7 +265,7 @@ macro_rules! secrets_and_configs {
                 labels::check(Object::$kind, &annotations.labels, &[])?;
                 check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
                 check_size($word, spec.data.len(), $limit)?;
-                if spec.data.is_empty() && $word == "secret" {
+                if spec.data.is_empty() && ObjectKind::$kind == ObjectKind::Secret {
                     return Err(invalid("Data", "a secret can't be empty"));
                 }
                 if state.$find(&annotations.name).is_ok_and(|o| {
@@ -283,8 +293,8 @@ macro_rules! secrets_and_configs {
             }
 
             #[doc = concat!("Whether a task uses the ", $word, ", or a rollback of a service would.")]
-            pub(crate) fn $is_used(state: &State, id: &str) -> bool {
-                let uses: fn(&TaskSpec, &str) -> bool = $uses;
+            pub(crate) fn $is_used(state: &State, id: &Id<$kind>) -> bool {
+                let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
                 let previous = |service: &Arc<Service>| {
                     let last = service.history.first().and_then(|revision| revision.spec.as_ref());
                     service.previous_spec.iter().chain(last).any(|spec| uses(spec.task(), id))
@@ -294,9 +304,9 @@ macro_rules! secrets_and_configs {
 
             #[doc = concat!("Checks that no service uses the ", $word, ".")]
             pub fn $removal(state: &State, object: &$kind) -> Result<(), Error> {
-                let uses: fn(&TaskSpec, &str) -> bool = $uses;
+                let uses: fn(&TaskSpec, &Id<$kind>) -> bool = $uses;
                 // Running tasks have already received it.
-                let users = users(state, TaskState::Running, |spec| uses(spec, &object.id));
+                let users = users(state, TaskState::Running, |spec| uses(spec, object.id()));
                 let name = object.name();
                 let services = if users.len() == 1 { "service" } else { "services" };
                 check_unused(&users, |user| user.name.clone(), |users| {
@@ -310,11 +320,11 @@ macro_rules! secrets_and_configs {
 secrets_and_configs! {
     Secret, SecretSpec, "secret", SECRET_BYTES, find_secret;
     secret, secret_update, secret_removal, is_secret_used,
-    |spec, id| spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id == id);
+    |spec, id| spec.container.iter().flat_map(|c| &c.secrets).any(|s| s.secret_id() == id);
 
     Config, ConfigSpec, "config", CONFIG_BYTES, find_config;
     config, config_update, config_removal, is_config_used,
-    |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id == id);
+    |spec, id| spec.container.iter().flat_map(|c| &c.configs).any(|c| c.config_id() == id);
 }
 
 /// A service or a user's container that uses an object.
@@ -336,9 +346,9 @@ impl User {
         // The first alias is the container's name.
         let alias = service.spec().task().networks.iter().flat_map(|network| &network.aliases).next();
         let name = alias.map_or(id, String::as_str);
-        let node_id = service.attached_node().unwrap_or_default();
-        let node = state.node(node_id);
-        let node = node.as_ref().map_or(node_id, |node| &node.description().hostname);
+        let node_id = service.attached_node();
+        let node = node_id.and_then(|id| state.node(id));
+        let node = node.as_ref().map_or(node_id.map_or("", NodeId::as_str), |node| &node.description().hostname);
         Self { kind: "container", name: format!("{name} ({id:.12}) on node {node}"), removing }
     }
 
@@ -369,18 +379,18 @@ fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> V
         let current = !service.removing && uses(service.spec().task());
         let running = || {
             state
-                .tasks_of_service(&service.id)
+                .tasks_of_service(service.id())
                 .filter(|t| !t.observed().is_terminal() && (!service.removing || t.observed() < until))
-                .any(|t| state.task_spec(&t.service_id, t.spec_version).is_some_and(|s| uses(&s)))
+                .any(|t| state.spec_of(t).is_some_and(|s| uses(&s)))
         };
         if current || running() {
             users.push(User::of(state, service));
         }
     }
     // A service is removed before its tasks on nodes that are down.
-    let left = |task: &&Arc<Task>| state.service(&task.service_id).is_none() && task.observed() < until;
+    let left = |task: &&Arc<Task>| state.service(task.service_id()).is_none() && task.observed() < until;
     for task in state.tasks().filter(left) {
-        if state.task_spec(&task.service_id, task.spec_version).is_some_and(|spec| uses(&spec)) {
+        if state.spec_of(task).is_some_and(|spec| uses(&spec)) {
             let name = task.name.split('.').next().unwrap_or_default();
             users.push(User {
                 kind: "service",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ipnet::{Ipv4Net, Ipv6Net};
 use skep_common::labels::Object;
 use skep_common::{Hinted, Ipv6Range, Subnet};
+use skep_proto::id::{NetworkId, ServiceId};
 use skep_proto::v1::{Annotations, Driver, IpamConfig, Ipv6, Network, NetworkSpec, Service, TaskState};
 use skep_state::subnet::{parse_address, parse_subnet, subnets_of};
 use skep_state::{Owner, State};
@@ -21,9 +22,9 @@ const MAX_SUBNETS: usize = 16;
 const MAX_PREFIX: u8 = 29;
 
 /// The reason why services can't use a network that exists on each node. `None` for other names.
-pub fn only_overlay(name: &str) -> Option<&'static str> {
-    let why = "it exists on a single node, and services need overlay networks\nHint: create one, or omit the network";
-    RESERVED.contains(&name).then_some(why)
+pub fn only_overlay(name: &str) -> Option<Hinted> {
+    let why = "it exists on a single node, and services need overlay networks";
+    RESERVED.contains(&name).then(|| Hinted::new(why, "create one, or omit the network"))
 }
 
 /// Ranges that can't be used for networks (RFC 6890).
@@ -45,7 +46,7 @@ pub fn default_ingress() -> NetworkSpec {
 }
 
 /// Validates a new network and chooses its fixed properties.
-pub fn network(state: &State, mut spec: NetworkSpec, id: &str) -> Result<Network, Error> {
+pub fn network(state: &State, mut spec: NetworkSpec, id: &NetworkId) -> Result<Network, Error> {
     let name = annotations(spec.annotations.as_ref())?.name.clone();
     labels::check(Object::Network, &spec.annotations().labels, &[])?;
     check_name("Name", &name, MAX_NAME, "-_.")?;
@@ -86,11 +87,11 @@ pub fn network(state: &State, mut spec: NetworkSpec, id: &str) -> Result<Network
             return Err(invalid("Ingress", "an ingress network can't be attachable"));
         }
     }
-    skep_proto::network::mtu(&spec.driver().options).map_err(|why| invalid("Options", why))?;
+    skep_proto::network::mtu(&spec.driver().options).map_err(|why| invalid("Options", why.to_string()))?;
     let (config, more, ipv6_config) = ipam(&spec)?;
     let plan = allocate::plan_network(state, &config, &more).map_err(|error| match error {
         allocate::NetworkError::Overlap { removing: true, .. } => Error::Draining(error.to_string()),
-        error => invalid("IPAM.Config", error.to_string()),
+        error => invalid("IPAM.Config", error.with_hint()),
     })?;
     check_inside(&config, plan.subnet)?;
     more.iter().zip(&plan.more).try_for_each(|(config, subnet)| check_inside(config, subnet.trunc()))?;
@@ -100,11 +101,11 @@ pub fn network(state: &State, mut spec: NetworkSpec, id: &str) -> Result<Network
 
 /// Checks that a host with these networks can join the cluster.
 pub fn joining(state: &State, networks: &[String]) -> Result<(), Error> {
-    allocate::can_join(state, networks).map_err(|error| Error::InUse(error.to_string()))
+    allocate::can_join(state, networks).map_err(|error| Error::InUse(error.with_hint()))
 }
 
 /// Validates a network for which each node has a different subnet.
-fn configured_by_nodes(spec: NetworkSpec, id: &str) -> Result<Network, Error> {
+fn configured_by_nodes(spec: NetworkSpec, id: &NetworkId) -> Result<Network, Error> {
     let driver = spec.driver().name.as_str();
     if !["bridge", "macvlan", "ipvlan"].contains(&driver) {
         let why = format!("`{driver}` is not supported in a swarm: use overlay, bridge, macvlan or ipvlan");
@@ -121,28 +122,27 @@ fn configured_by_nodes(spec: NetworkSpec, id: &str) -> Result<Network, Error> {
         let why = "--ingress, --attachable, --ipv6 and subnets are not possible with --config-from: leave them out";
         return Err(invalid("ConfigFrom", why));
     }
-    Ok(Network { id: id.to_owned(), spec: Some(spec), ..Network::default() })
+    Ok(Network { id: id.to_string(), spec: Some(spec), ..Network::default() })
 }
 
 /// Chooses the IPv6 prefix of a new network.
 fn ipv6(
     state: &State,
-    id: &str,
+    id: &NetworkId,
     spec: &NetworkSpec,
     config: &IpamConfig,
     plan: &allocate::NetworkPlan,
 ) -> Result<Ipv6, Error> {
     let wrong = |text: String| invalid("IPAM.Config.Subnet", text);
-    let mut range = Ipv6Range::of_network(id, &config.subnet, plan.subnet).map_err(wrong)?;
+    let mut range = Ipv6Range::of_network(id.as_str(), &config.subnet, plan.subnet).map_err(wrong)?;
     let prefix = range.prefix();
     let others =
         state.networks().filter_map(|network| Some((network, network.ipv6.as_ref()?.prefix.parse::<Ipv6Net>().ok()?)));
     for (network, other) in others {
         if other.contains(&prefix) || prefix.contains(&other) {
             let name = network.name();
-            return Err(wrong(format!(
-                "{prefix} overlaps with {other} of network {name}\nHint: choose another prefix"
-            )));
+            let why = format!("{prefix} overlaps with {other} of network {name}");
+            return Err(wrong(Hinted::new(why, "choose another prefix").into()));
         }
     }
     let mut ipv6 = Ipv6 { prefix: prefix.to_string(), only: spec.ipv6_only, ..Ipv6::default() };
@@ -177,9 +177,9 @@ fn usable_ipv6(field: &str, text: &str, prefix: Ipv6Net) -> Result<Ipv6Addr, Err
     address.ok_or_else(|| invalid(field, format!("`{text}` is not a usable address in {prefix}")))
 }
 
-fn network_of(id: &str, spec: NetworkSpec, plan: allocate::NetworkPlan, ipv6: Option<Ipv6>) -> Network {
+fn network_of(id: &NetworkId, spec: NetworkSpec, plan: allocate::NetworkPlan, ipv6: Option<Ipv6>) -> Network {
     Network {
-        id: id.to_owned(),
+        id: id.to_string(),
         meta: None,
         spec: Some(spec),
         vni: plan.vni,
@@ -324,7 +324,7 @@ pub(super) fn check_ipv6_address(
             && networks.any(|other| other.target == network.id && other.ipv6_address.parse() == Ok(parsed))
     };
     match (state.services().find(has_it), derived_from) {
-        (Some(other), _) => Err(in_use(network, address, &user(state, &other.id))),
+        (Some(other), _) => Err(in_use(network, address, &user(state, other.id()))),
         (None, Some(ipv4)) => check_free(state, network, ipv4, address, container),
         (None, None) => Ok(()),
     }
@@ -332,12 +332,12 @@ pub(super) fn check_ipv6_address(
 
 /// Checks that only this container owns an IPv4 address. `address`: the address that the user chose.
 fn check_free(state: &State, network: &Network, ipv4: u32, address: &str, container: &str) -> Result<(), Error> {
-    let holder = match state.address_owner(&network.id, ipv4) {
+    let holder = match state.address_owner(network.id(), ipv4) {
         None => return Ok(()),
         Some(Owner::Node(id)) => format!("node {id}"),
         Some(Owner::Service(id)) => user(state, id),
         Some(Owner::Task(id)) => {
-            let service = state.task(id).map(|task| task.service_id.clone()).unwrap_or_default();
+            let service = state.task(id).map(|task| task.service_id().to_owned()).unwrap_or_default();
             if state.service(&service).is_some_and(|service| service.attached_container() == Some(container)) {
                 return Ok(());
             }
@@ -353,7 +353,7 @@ fn in_use(network: &Network, address: &str, holder: &str) -> Error {
 }
 
 /// The name of a service for messages, or of the container whose attachment it represents.
-fn user(state: &State, service_id: &str) -> String {
+fn user(state: &State, service_id: &ServiceId) -> String {
     let Some(service) = state.service(service_id) else { return format!("service {service_id}") };
     User::of(state, &service).described()
 }
@@ -365,7 +365,7 @@ pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
         let publishes = |s: &&Arc<Service>| !s.removing && s.spec().endpoint().ports.iter().any(is_mesh);
         users.extend(state.services().filter(publishes).map(|s| User::of(state, s)));
     }
-    users.extend(state.services().filter(|s| s.removing && has_address(s, &network.id)).map(|s| User::of(state, s)));
+    users.extend(state.services().filter(|s| s.removing && has_address(s, network.id())).map(|s| User::of(state, s)));
     users.sort();
     users.dedup();
     check_unused(&users, User::described, |users| format!("network {} is in use by {users}", network.name()))
@@ -373,6 +373,6 @@ pub fn network_removal(state: &State, network: &Network) -> Result<(), Error> {
 
 /// Whether the service has a virtual IP address on the network. A service that is being removed keeps it until the planner removes
 /// the service, one round after its last task has ended.
-fn has_address(service: &Service, network: &str) -> bool {
-    service.endpoint().virtual_ips.iter().any(|v| v.network_id == network && !v.address.is_empty())
+fn has_address(service: &Service, network: &NetworkId) -> bool {
+    service.endpoint().virtual_ips.iter().any(|v| v.network_id() == network && !v.address.is_empty())
 }

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use skep_common::Hinted;
+use skep_proto::PublishedPort;
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{EndpointSpec, PortConfig, Protocol, ResolutionMode, Service};
 use skep_state::State;
 
@@ -14,8 +16,13 @@ use crate::allocate::reserved::{self, Reserved};
 /// Maximum number of ports of a service.
 const MAX_PORTS: usize = 1000;
 
-/// Validates the ports of a service. `own_id`: its id; empty for a new one. `on_host`: its tasks use the network `host`.
-pub(super) fn check(state: &State, endpoint: &EndpointSpec, own_id: &str, on_host: bool) -> Result<(), Error> {
+/// Validates the ports of a service. `own_id`: its id; `None` for a new one. `on_host`: its tasks use the network `host`.
+pub(super) fn check(
+    state: &State,
+    endpoint: &EndpointSpec,
+    own_id: Option<&ServiceId>,
+    on_host: bool,
+) -> Result<(), Error> {
     if endpoint.ports.len() > MAX_PORTS {
         return Err(invalid("EndpointSpec.Ports", format!("a service can publish at most {MAX_PORTS} ports")));
     }
@@ -42,7 +49,7 @@ pub(super) fn check(state: &State, endpoint: &EndpointSpec, own_id: &str, on_hos
             Hinted::new("there is no ingress network", "create one, or publish with mode=host"),
         ));
     }
-    for service in state.services().filter(|s| s.id != own_id && !s.removing) {
+    for service in state.services().filter(|s| Some(s.id()) != own_id && !s.removing) {
         check_conflict(&endpoint.ports, service)?;
     }
     Ok(())
@@ -77,7 +84,7 @@ pub(super) fn set_addresses(
 
 /// Refuses an address of a manager (`host:port`) whose port a service publishes. Connections to it would go to the service.
 pub fn manager_address(state: &State, address: &str) -> Result<(), Error> {
-    let owner = |port| Some((port, state.port_owner(port, Protocol::Tcp.into())?));
+    let owner = |number| Some((number, state.port_owner(PublishedPort { number, protocol: Protocol::Tcp })?));
     let Some((port, owner)) = reserved::port(address).and_then(owner) else { return Ok(()) };
     let service = state.service(owner).unwrap_or_default();
     let why = format!("port {port}/tcp is published by service {}: no manager can listen there", service.name());

@@ -3,6 +3,7 @@
 use prost::Message;
 use skep_common::{log_driver, units};
 use skep_proto::HOST_NETWORK;
+use skep_proto::id::NetworkId;
 use skep_proto::v1::{
     Driver, EndpointSpec, FailureAction, ObjectKind, Placement, PublishMode, Replicated, RestartCondition, Service,
     ServiceSpec, TaskSpec, UpdateConfig, service_spec::Mode,
@@ -10,7 +11,7 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::{
-    Error, MAX_DURATION, MAX_SERVICE_NAME, Valid, annotations, check_name, container, described, invalid, labels,
+    Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, described, invalid, is_duration, labels,
     limits, network, ports,
 };
 use crate::constraint::Constraint;
@@ -35,8 +36,8 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         );
         return Err(invalid("TaskTemplate", why));
     }
-    let own_id = old.map_or("", |s| s.id.as_str());
-    let taken = |s: &Service| s.id != own_id && !s.removing && s.name() == name;
+    let own_id = old.map(Service::id);
+    let taken = |s: &Service| Some(s.id()) != own_id && !s.removing && s.name() == name;
     if state.find_service(&name).is_ok_and(|s| taken(&s)) {
         return Err(Error::NameInUse { kind: "service", name });
     }
@@ -114,7 +115,7 @@ fn check_job(spec: &mut ServiceSpec) -> Result<(), Error> {
 /// Checks that host ports can reach the tasks. They use the gateway bridge, to which tasks with only internal networks
 /// are not connected.
 fn check_host_ports(state: &State, endpoint: &EndpointSpec, task: &TaskSpec) -> Result<(), Error> {
-    let is_internal = |id: &str| state.network(id).is_some_and(|network| network.spec().internal);
+    let is_internal = |id: &str| state.network(NetworkId::new(id)).is_some_and(|network| network.spec().internal);
     if !task.networks.is_empty()
         && task.networks.iter().all(|network| is_internal(&network.target))
         && endpoint.ports.iter().any(|port| port.mode() == PublishMode::Host)
@@ -217,11 +218,8 @@ fn check_task(task: &TaskSpec, global: bool) -> Result<(), Error> {
     if let Some(placement) = &task.placement {
         check_placement(placement, global)?;
     }
-    if let Some(restart) = &task.restart {
-        let span = 0..=MAX_DURATION;
-        if [restart.delay_ns, restart.window_ns].iter().flatten().any(|time| !span.contains(time)) {
-            return Err(invalid("TaskTemplate.RestartPolicy", "delay and window lie between 0 and a year"));
-        }
+    if [task.restart().delay_ns, task.restart().window_ns].into_iter().flatten().any(|time| !is_duration(time)) {
+        return Err(invalid("TaskTemplate.RestartPolicy", "delay and window lie between 0 and a year"));
     }
     if let Some(driver) = &task.log_driver {
         check_log_driver(driver)?;
@@ -275,7 +273,7 @@ fn check_log_driver(driver: &Driver) -> Result<(), Error> {
 
 fn check_update(field: &str, config: &UpdateConfig) -> Result<(), Error> {
     for (name, span) in [("Delay", config.delay_ns), ("Monitor", config.monitor_ns)] {
-        if !(0..=MAX_DURATION).contains(&span) {
+        if !is_duration(span) {
             return Err(invalid(format!("{field}.{name}"), "must be between 0 and one year"));
         }
     }

@@ -5,6 +5,8 @@
 
 use std::ops::Deref;
 
+use skep_proto::id::ServiceId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
 
 /// Maximum number of earlier specifications that a service keeps.
@@ -63,8 +65,8 @@ fn continues_deployment(service: &Service, next: &ServiceSpec) -> bool {
 
 impl Valid<ServiceSpec> {
     /// A new service with this specification.
-    pub fn into_service(self, id: String, created_by: &str) -> Service {
-        Service { id, spec: Some(self.0), changed_by: created_by.to_owned(), ..Service::default() }
+    pub fn into_service(self, id: &ServiceId, created_by: &str) -> Service {
+        Service { id: id.to_string(), spec: Some(self.0), changed_by: created_by.to_owned(), ..Service::default() }
     }
 
     /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see [`Service`].
@@ -93,10 +95,10 @@ impl Valid<ServiceSpec> {
     }
 
     /// Like [`Self::update`], for a user who asked for the previous specification.
-    pub fn roll_back(self, service: &Service, changed_by: &str, now_ns: i64) -> Service {
+    pub fn roll_back(self, service: &Service, changed_by: &str, now: UnixTime) -> Service {
         let status = UpdateStatus {
             state: UpdateState::RollbackStarted.into(),
-            started_ns: now_ns,
+            started_ns: now.as_ns(),
             completed_ns: 0,
             message: "manually requested rollback".to_owned(),
         };

@@ -11,6 +11,8 @@ mod world;
 
 use std::collections::BTreeSet;
 
+use skep_proto::id::ServiceId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
 use world::{SECOND, World, spec};
 
@@ -52,7 +54,7 @@ fn a_new_service_is_running_after_one_round_and_one_report() {
     }
     let nodes: BTreeSet<_> = tasks.iter().map(|t| (t.node_id.clone(), 2)).collect();
     assert_eq!(nodes.len(), 3, "spread evenly");
-    let service = w.state.service("web").unwrap();
+    let service = w.state.service(ServiceId::new("web")).unwrap();
     let endpoint = service.endpoint.as_ref().unwrap();
     assert_eq!(endpoint.virtual_ips.len(), 2);
     assert_eq!(endpoint.ports[0].published_port, 8080);
@@ -78,10 +80,10 @@ fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
     w.work("node0", 1);
     w.work("node1", 1);
     w.settle();
-    assert_eq!(w.state.task(&draining[0].id).unwrap().desired_state(), TaskState::Running);
+    assert_eq!(w.state.task(draining[0].id()).unwrap().desired_state(), TaskState::Running);
     w.work("node2", 1);
     w.settle();
-    assert_eq!(w.state.task(&draining[0].id).unwrap().desired_state(), TaskState::Shutdown);
+    assert_eq!(w.state.task(draining[0].id()).unwrap().desired_state(), TaskState::Shutdown);
     w.rest(3);
     assert_eq!(w.tasks("web").len(), 2, "the slot is gone, and so is its history");
 }
@@ -94,14 +96,17 @@ fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
     w.update("web", |s| s.mode = Some(service_spec::Mode::Replicated(Replicated { replicas: 1 })));
     let plan = w.settle();
     let draining = w.tasks("web").into_iter().find(|t| t.drain_version != 0).unwrap();
-    assert_eq!(plan.next_wake_ns, Some(w.now + 3 * SECOND + 1).min(Some(draining.drain_ns + 5 * SECOND)));
+    assert_eq!(
+        plan.next_wake.map(UnixTime::as_ns),
+        Some(w.now + 3 * SECOND + 1).min(Some(draining.drain_ns + 5 * SECOND))
+    );
     w.now += 5 * SECOND;
     // Heartbeats went on, acknowledgements did not.
     for worker in w.workers.values_mut() {
         worker.last_beat = w.now;
     }
     w.settle();
-    assert_eq!(w.state.task(&draining.id).unwrap().desired_state(), TaskState::Shutdown);
+    assert_eq!(w.state.task(draining.id()).unwrap().desired_state(), TaskState::Shutdown);
 }
 
 #[test]
@@ -112,7 +117,7 @@ fn removal_drains_then_removes_everything_and_frees_name_and_port_at_once() {
     w.remove("web");
     w.create("web-2", web(1)).unwrap();
     w.rest(12);
-    assert!(w.state.service("web").is_none());
+    assert!(w.state.service(ServiceId::new("web")).is_none());
     assert_eq!(w.tasks("web").len(), 0);
     assert_eq!(w.ready("web-2").len(), 1);
     assert_eq!(w.state.find_service("web").unwrap().id, "web-2");

@@ -1,5 +1,7 @@
 //! Nodes that join, leave, fail or are drained.
 
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
+
 use super::*;
 
 #[test]
@@ -11,7 +13,7 @@ fn a_node_that_never_connects_is_down_after_its_timeout() {
     w.must(vec![Action { kind: Some(action::Kind::Node(change)) }]);
     w.workers.get_mut("node1").unwrap().connected = false;
     let begun = w.now;
-    let state = |w: &World| w.state.node("node1").unwrap().status.as_ref().unwrap().state();
+    let state = |w: &World| w.state.node(NodeId::new("node1")).unwrap().status.as_ref().unwrap().state();
     while w.now < begun + 14 * SECOND {
         w.turn(500, 5);
         assert_eq!(state(&w), NodeState::Unknown, "after {} ns", w.now - begun);
@@ -42,15 +44,15 @@ fn a_node_whose_join_was_cut_off_is_removed_after_an_hour() {
     let since = w.now;
     w.now += 16 * SECOND;
     w.settle();
-    assert_eq!(w.state.node("lost").unwrap().status.as_ref().unwrap().state(), NodeState::Down);
+    assert_eq!(w.state.node(NodeId::new("lost")).unwrap().status.as_ref().unwrap().state(), NodeState::Down);
     w.workers.get_mut("node0").unwrap().last_beat = since + 3600 * SECOND;
     w.now = since + 3600 * SECOND;
     w.settle();
-    assert!(w.state.node("lost").is_some());
+    assert!(w.state.node(NodeId::new("lost")).is_some());
     w.now += 20 * SECOND;
     w.settle();
-    assert!(w.state.node("lost").is_none());
-    assert!(w.state.node("node0").is_some(), "a node that was ready once stays");
+    assert!(w.state.node(NodeId::new("lost")).is_none());
+    assert!(w.state.node(NodeId::new("node0")).is_some(), "a node that was ready once stays");
 }
 
 #[test]
@@ -65,8 +67,8 @@ fn a_node_whose_join_was_cut_off_is_removed_when_its_machine_joins_again() {
     w.must(vec![Action { kind: Some(action::Kind::Node(change)) }]);
     w.now += 16 * SECOND;
     w.settle();
-    assert!(w.state.node("lost").is_none());
-    assert!(w.state.node("other").is_some(), "another machine behind the same address");
+    assert!(w.state.node(NodeId::new("lost")).is_none());
+    assert!(w.state.node(NodeId::new("other")).is_some(), "another machine behind the same address");
 }
 
 #[test]
@@ -74,7 +76,7 @@ fn a_node_that_left_is_down_at_once_and_stays_down() {
     let mut w = world(3);
     w.create("web", web(3)).unwrap();
     w.rest(3);
-    let status = |w: &World| w.state.node("node0").unwrap().status.as_ref().unwrap().clone();
+    let status = |w: &World| w.state.node(NodeId::new("node0")).unwrap().status.as_ref().unwrap().clone();
     assert_eq!(status(&w).state(), NodeState::Ready);
     let worker = w.workers.get_mut("node0").unwrap();
     (worker.connected, worker.left, worker.last_beat) = (false, true, w.now);
@@ -95,12 +97,12 @@ fn a_dead_nodes_tasks_run_elsewhere_and_keep_their_addresses_until_it_is_known()
     for _ in 0..8 {
         w.turn(500, 5);
     }
-    assert_eq!(w.state.node("node0").unwrap().status.as_ref().unwrap().state(), NodeState::Down);
+    assert_eq!(w.state.node(NodeId::new("node0")).unwrap().status.as_ref().unwrap().state(), NodeState::Down);
     let ready = w.ready("web");
     assert_eq!(ready.len(), 3);
     assert!(ready.iter().all(|t| t.node_id != "node0"));
     for task in on_dead {
-        let old = w.state.task(&task.id).unwrap();
+        let old = w.state.task(task.id()).unwrap();
         assert_eq!((old.observed(), old.desired_state()), (TaskState::Running, TaskState::Shutdown));
         assert!(ready.iter().all(|t| t.networks.iter().all(|n| old.networks.iter().all(|o| o.address != n.address))));
     }
@@ -122,7 +124,7 @@ fn a_dead_node_is_found_by_a_leader_whose_clock_is_behind() {
     w.workers.get_mut("node1").unwrap().last_beat = w.now - 4 * SECOND;
     w.change_leader();
     w.settle();
-    let state = |id: &str| w.state.node(id).unwrap().status.as_ref().unwrap().state();
+    let state = |id: &str| w.state.node(NodeId::new(id)).unwrap().status.as_ref().unwrap().state();
     assert_eq!((state("node0"), state("node1")), (NodeState::Ready, NodeState::Down));
 }
 
@@ -187,7 +189,7 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     let mut place = spec("container-place", 1);
     let task = place.task.as_mut().unwrap();
     task.attached_container_id = "c".repeat(64);
-    task.placement = Some(Placement::of_attachment("node0"));
+    task.placement = Some(Placement::of_attachment(NodeId::new("node0")));
     task.networks = vec![NetworkAttachmentConfig { target: "net-id".into(), ..NetworkAttachmentConfig::default() }];
     w.create("place", place.clone()).unwrap();
     w.rest(3);
@@ -198,17 +200,20 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
         w.now = since + hours * 3600 * SECOND;
         w.workers.get_mut("node1").unwrap().last_beat = w.now;
         w.settle();
-        w.state.service("place").is_some()
+        w.state.service(ServiceId::new("place")).is_some()
     };
     assert!(at(&mut w, 1) && at(&mut w, 24), "its node may come back");
     assert!(!at(&mut w, 25));
     assert_eq!(
-        w.state.addresses_of("net-id").filter(|(_, owner)| matches!(owner, skep_state::Owner::Task(_))).count(),
+        w.state
+            .addresses_of(NetworkId::new("net-id"))
+            .filter(|(_, owner)| matches!(owner, skep_state::Owner::Task(_)))
+            .count(),
         0
     );
     // An absent node must not get a task either.
     let spec = place.task.as_mut().unwrap();
-    spec.placement = Some(Placement::of_attachment("gone"));
+    spec.placement = Some(Placement::of_attachment(NodeId::new("gone")));
     let service = Service { id: "other".into(), spec: Some(place), ..Service::default() };
     let reply = w.apply(vec![world::put(object::Kind::Service(service))], false);
     assert_eq!(reply.refusal.map(|refusal| refusal.reason()), Some(RefusalReason::NotFound));

@@ -16,8 +16,8 @@ fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
     let plan = w.settle();
     let next = w.tasks("web").into_iter().find(|t| t.slot == victim.slot && t.id != victim.id).unwrap();
     assert_eq!((next.observed(), next.not_before_ns), (TaskState::Pending, w.now + 2 * SECOND));
-    assert!(plan.next_wake_ns.unwrap() <= next.not_before_ns);
-    assert_eq!(w.state.task(&victim.id).unwrap().desired_state(), TaskState::Shutdown);
+    assert!(plan.next_wake.unwrap() <= next.not_before());
+    assert_eq!(w.state.task(victim.id()).unwrap().desired_state(), TaskState::Shutdown);
     w.turn(1900, 5);
     assert_eq!(w.ready("web").len(), 1);
     w.turn(200, 5);
@@ -78,7 +78,7 @@ fn a_task_that_ends_stays_or_is_replaced_as_the_restart_condition_says() {
         let task = w.ready("job")[0].clone();
         w.end(&task.id, end);
         w.rest(4);
-        let ended = w.state.task(&task.id).unwrap();
+        let ended = w.state.task(task.id()).unwrap();
         assert_eq!((ended.observed(), ended.desired_state()), (end, TaskState::Shutdown), "{condition:?}");
         assert_eq!((w.tasks("job").len(), w.ready("job").len()), (1 + usize::from(replaced), usize::from(replaced)));
     }

@@ -1,5 +1,7 @@
 //! Nodes that send no heartbeats, and the volumes that are there.
 
+use skep_proto::id::{NetworkId, NodeId};
+
 use super::*;
 
 /// A database: one task whose volume is on one node.
@@ -12,7 +14,7 @@ fn database() -> ServiceSpec {
 }
 
 fn status(w: &World, node: &str) -> NodeStatus {
-    w.state.node(node).unwrap().status.clone().unwrap()
+    w.state.node(NodeId::new(node)).unwrap().status.clone().unwrap()
 }
 
 fn cut_off(w: &mut World, node: &str, answer: PortAnswer) {
@@ -22,7 +24,7 @@ fn cut_off(w: &mut World, node: &str, answer: PortAnswer) {
 
 /// Whether the nodes of a network are told to send requests to a task.
 fn gets_requests(w: &World, task: &str) -> bool {
-    skep_plan::assignment::network_items(&w.state, "net-id").into_iter().any(|item| match item.kind {
+    skep_plan::assignment::network_items(&w.state, NetworkId::new("net-id")).into_iter().any(|item| match item.kind {
         Some(assignment::Kind::Endpoint(endpoint)) => endpoint.task_id == task && endpoint.ready,
         _ => false,
     })
@@ -178,7 +180,8 @@ fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
         let reference = ObjectRef { kind: kind.into(), id: id.into(), version: 0 };
         Action { kind: Some(action::Kind::Remove(reference)) }
     };
-    let tasks: Vec<_> = w.state.tasks_of_node(&home).map(|task| remove(ObjectKind::Task, &task.id)).collect();
+    let tasks: Vec<_> =
+        w.state.tasks_of_node(NodeId::new(&home)).map(|task| remove(ObjectKind::Task, &task.id)).collect();
     w.must(tasks.into_iter().chain([remove(ObjectKind::Node, &home)]).collect());
     w.workers.remove(&home);
     w.rest(5);

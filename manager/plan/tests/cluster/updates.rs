@@ -1,5 +1,7 @@
 //! Rolling updates and rollbacks.
 
+use skep_proto::id::ServiceId;
+
 use super::*;
 
 fn image(spec: &mut ServiceSpec, image: &str) {
@@ -17,11 +19,16 @@ fn updated(replicas: u64, config: UpdateConfig) -> World {
 }
 
 fn state(w: &World) -> UpdateState {
-    w.state.service("web").unwrap().update_status.as_ref().map_or(UpdateState::Unknown, UpdateStatus::state)
+    w.state
+        .service(ServiceId::new("web"))
+        .unwrap()
+        .update_status
+        .as_ref()
+        .map_or(UpdateState::Unknown, UpdateStatus::state)
 }
 
 fn new_ones(w: &World) -> usize {
-    let version = w.state.service("web").unwrap().spec_version;
+    let version = w.state.service(ServiceId::new("web")).unwrap().spec_version;
     w.ready("web").iter().filter(|t| t.spec_version == version).count()
 }
 
@@ -75,7 +82,7 @@ fn a_failing_update_pauses_and_leaves_the_rest_alone() {
     w.rest(40);
     assert_eq!(state(&w), UpdateState::Paused);
     assert_eq!(w.ready("web").len(), 2);
-    let status = w.state.service("web").unwrap().update_status.clone().unwrap();
+    let status = w.state.service(ServiceId::new("web")).unwrap().update_status.clone().unwrap();
     assert!(
         status.message.starts_with("update paused due to failure or early termination of task t"),
         "{}",

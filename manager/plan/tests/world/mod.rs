@@ -5,7 +5,9 @@ pub mod random;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_plan::{Heartbeat, Inputs, Plan, Planner, assignment, plan, validate};
+use skep_plan::{Heartbeat, Inputs, LeaderTime, Plan, Planner, assignment, plan, validate};
+use skep_proto::id::{NetworkId, NodeId, OwnedTaskId, ServiceId, TaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::assignment::Kind as Assigned;
 use skep_proto::v1::*;
 use skep_state::State;
@@ -91,7 +93,8 @@ impl World {
             ..Cluster::default()
         };
         world.must(vec![put(object::Kind::Cluster(cluster))]);
-        let ingress = validate::network(&world.state, validate::default_ingress(), "ingress-id").unwrap();
+        let ingress =
+            validate::network(&world.state, validate::default_ingress(), NetworkId::new("ingress-id")).unwrap();
         world.must(vec![put(object::Kind::Network(ingress))]);
         for n in 0..nodes {
             world.add_node(&format!("node{n}"));
@@ -131,7 +134,7 @@ impl World {
 
     pub fn create(&mut self, id: &str, spec: ServiceSpec) -> Result<(), validate::Error> {
         let spec = validate::service(&self.state, spec, None)?;
-        self.must(vec![put(object::Kind::Service(spec.into_service(id.into(), "")))]);
+        self.must(vec![put(object::Kind::Service(spec.into_service(ServiceId::new(id), "")))]);
         Ok(())
     }
 
@@ -139,13 +142,13 @@ impl World {
         let ipam =
             Ipam { configs: vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }], ..Ipam::default() };
         let spec = NetworkSpec { annotations: annotations(name), ipam: Some(ipam), ..NetworkSpec::default() };
-        let network = validate::network(&self.state, spec, id).unwrap();
+        let network = validate::network(&self.state, spec, NetworkId::new(id)).unwrap();
         self.must(vec![put(object::Kind::Network(network))]);
     }
 
     /// Changes a service's spec as the API does.
     pub fn update(&mut self, id: &str, change: impl FnOnce(&mut ServiceSpec)) {
-        let Some(service) = self.state.service(id).filter(|s| !s.removing) else { return };
+        let Some(service) = self.state.service(ServiceId::new(id)).filter(|s| !s.removing) else { return };
         let mut spec = service.spec.clone().unwrap();
         change(&mut spec);
         let spec = validate::service(&self.state, spec, Some(&service)).unwrap();
@@ -153,26 +156,34 @@ impl World {
     }
 
     pub fn remove(&mut self, id: &str) {
-        let Some(service) = self.state.service(id).filter(|s| !s.removing) else { return };
+        let Some(service) = self.state.service(ServiceId::new(id)).filter(|s| !s.removing) else { return };
         self.must(vec![put(object::Kind::Service(Service { removing: true, ..service.as_ref().clone() }))]);
     }
 
     pub fn node(&mut self, id: &str, change: impl FnOnce(&mut NodeSpec)) {
-        let Some(node) = self.state.node(id) else { return };
+        let Some(node) = self.state.node(NodeId::new(id)) else { return };
         let mut next = node.as_ref().clone();
         change(next.spec.as_mut().unwrap());
         self.must(vec![put(object::Kind::Node(next))]);
     }
 
     pub fn inputs(&self) -> Inputs {
-        let heartbeat = |w: &Worker| Heartbeat { at_ns: w.last_beat, acknowledged: w.acknowledged, left: w.left };
+        let at = |ns| LeaderTime(skep_proto::time::duration(ns));
+        let heartbeat = |w: &Worker| Heartbeat { at: at(w.last_beat), acknowledged: w.acknowledged, left: w.left };
         let heard = self.workers.iter().filter(|(_, w)| w.last_beat >= self.elected_ns);
-        let heartbeats = heard.map(|(id, w)| (id.clone(), heartbeat(w))).collect();
+        let heartbeats = heard.map(|(id, w)| (NodeId::new(id).to_owned(), heartbeat(w))).collect();
         let disconnected = self.state.nodes().filter(|node| node.status().state() == NodeState::Disconnected);
-        let disconnected = disconnected.map(|node| (node.id.clone(), node.meta().updated_ns)).collect();
+        let disconnected = disconnected.map(|node| (node.id().to_owned(), at(node.meta().updated_ns))).collect();
         let silent = self.workers.iter().filter(|(_, w)| self.now - w.last_beat > 3 * SECOND / 2);
-        let answers = silent.map(|(id, w)| (id.clone(), w.answer)).collect();
-        Inputs { heartbeats, answers, disconnected, since_ns: self.elected_ns, clock_ns: self.now, ..Inputs::default() }
+        let answers = silent.map(|(id, w)| (NodeId::new(id).to_owned(), w.answer)).collect();
+        Inputs {
+            heartbeats,
+            answers,
+            disconnected,
+            elected_at: at(self.elected_ns),
+            now: at(self.now),
+            ..Inputs::default()
+        }
     }
 
     /// Another leader plans from now on: it remembers nothing.
@@ -182,13 +193,13 @@ impl World {
 
     /// Plans incrementally. The result must equal that of a new planner.
     pub fn plan(&mut self) -> Plan {
-        fn next(ids: &mut u64) -> String {
+        fn next(ids: &mut u64) -> OwnedTaskId {
             *ids += 1;
-            format!("t{ids:06}")
+            format!("t{ids:06}").into()
         }
-        let (inputs, mut ids) = (self.inputs(), self.ids);
-        let fresh = plan(&self.state, self.now, &inputs, &mut || next(&mut ids));
-        let planned = self.planner.plan(&self.state, self.now, &inputs, &mut || next(&mut self.ids));
+        let (now, inputs, mut ids) = (UnixTime::from_ns(self.now), self.inputs(), self.ids);
+        let fresh = plan(&self.state, now, &inputs, &mut || next(&mut ids));
+        let planned = self.planner.plan(&self.state, now, &inputs, &mut || next(&mut self.ids));
         assert_eq!(planned, fresh, "a new planner comes to other decisions");
         planned
     }
@@ -212,7 +223,7 @@ impl World {
 
     /// A worker's session: takes its assignment, acts, reports, acknowledges.
     pub fn work(&mut self, id: &str, steps: usize) {
-        let set = assignment::for_node(&self.state, id);
+        let set = assignment::for_node(&self.state, NodeId::new(id));
         let worker = self.workers.get_mut(id).unwrap();
         if !worker.connected {
             return;
@@ -309,7 +320,7 @@ impl World {
     }
 
     fn end_as(&mut self, task: &str, status: TaskStatus) {
-        let Some(found) = self.state.task(task) else { return };
+        let Some(found) = self.state.task(TaskId::new(task)) else { return };
         let Some(worker) = self.workers.get_mut(&found.node_id).filter(|w| w.connected) else { return };
         worker.running.remove(task);
         let node = found.node_id.clone();
@@ -323,8 +334,10 @@ impl World {
     fn check_stops(&self, before: &State) {
         let up = |n: &Node| n.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
         for task in self.state.tasks().filter(|t| t.desired_state() > TaskState::Running && !t.networks.is_empty()) {
-            let Some(old) = before.task(&task.id).filter(|t| t.desired_state() <= TaskState::Running) else { continue };
-            let node = self.state.node(&task.node_id);
+            let Some(old) = before.task(task.id()).filter(|t| t.desired_state() <= TaskState::Running) else {
+                continue;
+            };
+            let node = self.state.node_of(&task);
             if task.observed() != TaskState::Running || !node.is_some_and(|n| up(&n)) {
                 continue;
             }
@@ -342,8 +355,8 @@ impl World {
         let mut seen = BTreeMap::new();
         for (node, worker) in &self.workers {
             for id in worker.running.keys() {
-                let Some(task) = self.state.task(id) else { continue };
-                let spec = self.state.task_spec(&task.service_id, task.spec_version).unwrap();
+                let Some(task) = self.state.task(TaskId::new(id)) else { continue };
+                let spec = self.state.spec_of(&task).unwrap();
                 for mount in spec.container.iter().flat_map(|c| c.volumes_of_node()) {
                     let volume = (node, task.service_id.clone(), task.slot, mount.source.clone());
                     let other = seen.insert(volume, id);
@@ -367,7 +380,7 @@ impl World {
     }
 
     pub fn tasks(&self, service: &str) -> Vec<Task> {
-        self.state.tasks_of_service(service).map(|t| t.as_ref().clone()).collect()
+        self.state.tasks_of_service(ServiceId::new(service)).map(|t| t.as_ref().clone()).collect()
     }
 
     pub fn ready(&self, service: &str) -> Vec<Task> {

@@ -116,7 +116,7 @@ pub fn check(world: &World) {
     world.check_addresses();
     let mut serving: BTreeMap<(String, u64, String), u32> = BTreeMap::new();
     for task in world.state.tasks().filter(|t| t.is_ready()) {
-        let service = world.state.service(&task.service_id).unwrap();
+        let service = world.state.service(task.service_id()).unwrap();
         let update = service.spec.as_ref().unwrap().update.unwrap_or_default();
         let node = if task.slot == 0 { task.node_id.clone() } else { String::new() };
         let count = serving.entry((task.service_id.clone(), task.slot, node)).or_default();

@@ -292,22 +292,28 @@ impl Disk {
     }
 }
 
+/// What a log has lost, although it was durable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DataLoss {
+    #[error("its last entry is {}, but {} was acknowledged: the disk has lost data", entry_name(*.found), entry_name(*.durable))]
+    Entries { found: Option<LogId>, durable: Option<LogId> },
+    #[error("the vote of term {term} is missing: the disk has lost data")]
+    Vote { term: u64 },
+}
+
+fn entry_name(id: Option<LogId>) -> String {
+    id.map_or("no entry".into(), |id| format!("entry {} of term {}", id.index, id.leader_id.term))
+}
+
 /// Checks that the log has lost nothing. `durable` is the position that was durable before, `found` the current one.
-pub(crate) fn check_complete(durable: &LogPosition, found: &LogPosition) -> Result<(), String> {
+pub(crate) fn check_complete(durable: &LogPosition, found: &LogPosition) -> Result<(), DataLoss> {
     if found.last < durable.last {
-        let show = |id: Option<LogId>| {
-            id.map_or("no entry".into(), |id| format!("entry {} of term {}", id.index, id.leader_id.term))
-        };
-        return Err(format!(
-            "its last entry is {}, but {} was acknowledged: the disk has lost data",
-            show(found.last),
-            show(durable.last)
-        ));
+        return Err(DataLoss::Entries { found: found.last, durable: durable.last });
     }
     if let Some(durable) = durable.vote
         && found.vote.is_none_or(|vote| vote < durable)
     {
-        return Err(format!("the vote of term {} is missing: the disk has lost data", durable.leader_id.term));
+        return Err(DataLoss::Vote { term: durable.leader_id.term });
     }
     Ok(())
 }

@@ -58,7 +58,8 @@ impl DiskStorage {
         let (mut anchor, anchored) = Anchor::open(&dir.join("anchor"), Arc::clone(&cipher)).map_err(io)?;
         let position = LogPosition { last: loaded.last, vote: loaded.vote };
         if let Some(anchored) = anchored {
-            check_complete(&anchored, &position).map_err(|reason| DiskError::Damaged { dir: dir.into(), reason })?;
+            check_complete(&anchored, &position)
+                .map_err(|loss| DiskError::Damaged { dir: dir.into(), reason: loss.to_string() })?;
         }
         anchor.write(&position, true).map_err(io)?;
         let durable = Durable { anchor, position, first: disk.first_index().unwrap_or(0) };

@@ -8,11 +8,11 @@ use super::put::change;
 use super::{CommandStamp, not_found};
 use crate::change::{Change, Value};
 use crate::index::node_addresses;
-use crate::tables::{Id, Owner, State};
+use crate::tables::{Owner, State};
 
 impl State {
     pub(super) fn change_node(&mut self, now: CommandStamp, wanted: &NodeChange) -> Result<Option<Change>, Refusal> {
-        let old = self.node(&wanted.id).ok_or_else(|| not_found(ObjectKind::Node, &wanted.id))?;
+        let old = self.node(wanted.id()).ok_or_else(|| not_found(ObjectKind::Node, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if let Some(status) = &wanted.status {
             new.status = Some(status.clone());
@@ -39,7 +39,7 @@ impl State {
         if new == *old {
             return Ok(None);
         }
-        let owner = Owner::Node(Id::from(wanted.id.as_str()));
+        let owner = Owner::Node(wanted.id().to_owned());
         self.check_addresses(ObjectKind::Node, &wanted.id, node_addresses(&new), &owner)?;
         new.meta = now.meta(old.meta.as_ref());
         let new = Arc::new(new);

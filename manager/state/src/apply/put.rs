@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use skep_common::Subnet;
+use skep_common::{Hinted, Subnet};
 use skep_proto::HOST_NETWORK;
+use skep_proto::id::{Id, NodeId, ServiceId};
 use skep_proto::v1::{
     Cluster, Config, Meta, Network, Node, Object, ObjectKind, Refusal, RefusalReason, Role, Secret, Service, Task,
     TaskSpec, object,
@@ -13,7 +14,7 @@ use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::subnet::subnets_of;
-use crate::tables::{Id, Named, Owner, State};
+use crate::tables::{Names, NetworkAddress, Owner, State};
 
 /// Maximum number of network attachments of the containers of one node.
 const MAX_ATTACHMENTS: usize = 1000;
@@ -53,13 +54,13 @@ impl State {
     }
 
     fn put_node(&mut self, now: CommandStamp, node: &Node) -> Result<Change, Refusal> {
-        let old = self.node(&node.id);
+        let old = self.node(node.id());
         let meta = check(now, ObjectKind::Node, &node.id, node.meta(), old.as_deref().map(Node::meta))?;
-        if self.removed.contains(&node.id) {
+        if self.removed.contains(node.id()) {
             let message = format!("node {} was removed; it has to join again, under a new id", node.id);
             return Err(invalid(ObjectKind::Node, &node.id, message));
         }
-        let owner = Owner::Node(Id::from(node.id.as_str()));
+        let owner = Owner::Node(node.id().to_owned());
         self.check_addresses(ObjectKind::Node, &node.id, node_addresses(node), &owner)?;
         if old.as_deref().is_some_and(is_manager)
             && !is_manager(node)
@@ -76,29 +77,31 @@ impl State {
 
     fn put_service(&mut self, now: CommandStamp, service: &Service) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Service;
-        let old = self.service(&service.id);
+        let old = self.service(service.id());
         let meta = check(now, KIND, &service.id, service.meta(), old.as_deref().map(Service::meta))?;
-        let id = Id::from(service.id.as_str());
+        let id = service.id().to_owned();
         let spec = service.spec.as_ref().ok_or_else(|| invalid(KIND, &service.id, "the service has no spec"))?;
         let task = spec.task.as_ref().ok_or_else(|| invalid(KIND, &service.id, "the service's spec has no task"))?;
         if !service.removing {
-            self.check_name(KIND, Named::Service, service.name(), &service.id)?;
-            self.check_ports(service, &id)?;
+            check_name(KIND, &self.index.service_names, service.name(), service.id())?;
+            self.check_ports(service)?;
             if old.as_ref().is_none_or(|old| old.spec() != spec) {
-                self.check_references(&service.id, task)?;
+                self.check_references(service.id(), task)?;
             }
             if let Some(node_id) = spec.attached_node().filter(|_| old.is_none()) {
-                self.check_attachment(&service.id, node_id)?;
+                self.check_attachment(service.id(), node_id)?;
             }
         }
-        self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(Arc::clone(&id)))?;
+        self.check_addresses(KIND, &service.id, service_addresses(service), &Owner::Service(id.clone()))?;
         let meta = with_spec(now, meta, old.as_ref().is_some_and(|o| o.spec == service.spec));
         let mut new = Service { meta, ..service.clone() };
-        new.revision_ns = old.as_ref().filter(|old| old.spec == service.spec).map_or(now.at_ns, |old| old.revision_ns);
+        new.revision_ns =
+            old.as_ref().filter(|old| old.spec == service.spec).map_or(now.at.as_ns(), |old| old.revision_ns);
         let same_task = old.as_ref().filter(|old| old.spec().task() == task);
-        (new.spec_version, new.spec_ns) = same_task.map_or((now.index, now.at_ns), |o| (o.spec_version, o.spec_ns));
+        (new.spec_version, new.spec_ns) =
+            same_task.map_or((now.index, now.at.as_ns()), |o| (o.spec_version, o.spec_ns));
         // A rollback needs the stored specification.
-        if !self.specs.contains_key(&(Arc::clone(&id), new.previous_spec_version)) {
+        if !self.specs.contains_key(&(id.clone(), new.previous_spec_version)) {
             new.previous_spec_version = 0;
         }
         if same_task.is_none() {
@@ -110,52 +113,49 @@ impl State {
     }
 
     /// Checks that no other service publishes the same ingress port.
-    fn check_ports(&self, service: &Service, id: &Id) -> Result<(), Refusal> {
-        for key in ingress_ports(service) {
-            if let Some(other) = self.index.ports.get(&key).filter(|other| *other != id) {
-                let name = self.services.get(other).map_or("", |s| s.name());
-                let message = format!(
-                    "port {} is already in use by service '{name}' ({other}) as an ingress port\nHint: publish another port",
-                    key.0
-                );
-                return Err(in_use(ObjectKind::Service, id, message));
+    fn check_ports(&self, service: &Service) -> Result<(), Refusal> {
+        for port in ingress_ports(service) {
+            if let Some(other) = self.port_owner(port).filter(|other| *other != service.id()) {
+                let (number, name) = (port.number, self.services.get(other).map_or("", |s| s.name()));
+                let text = format!("port {number} is already in use by service '{name}' ({other}) as an ingress port");
+                return Err(in_use(ObjectKind::Service, &service.id, Hinted::new(text, "publish another port")));
             }
         }
         Ok(())
     }
 
     /// Checks that the node of an attachment exists and does not have too many of them.
-    fn check_attachment(&self, id: &str, node_id: &str) -> Result<(), Refusal> {
+    fn check_attachment(&self, id: &ServiceId, node_id: &NodeId) -> Result<(), Refusal> {
         if !self.nodes.contains_key(node_id) {
-            return Err(not_found(ObjectKind::Node, node_id));
+            return Err(not_found(ObjectKind::Node, node_id.as_str()));
         }
         if self.attachments_of_node(node_id).count() >= MAX_ATTACHMENTS {
             let message = format!(
                 "the containers of node {node_id} already have {MAX_ATTACHMENTS} network attachments, the maximum"
             );
-            return Err(invalid(ObjectKind::Service, id, message));
+            return Err(invalid(ObjectKind::Service, id.as_str(), message));
         }
         Ok(())
     }
 
     /// Checks that the networks, secrets and configs of a service exist.
-    fn check_references(&self, id: &str, task: &TaskSpec) -> Result<(), Refusal> {
+    fn check_references(&self, id: &ServiceId, task: &TaskSpec) -> Result<(), Refusal> {
         let missing = |kind: ObjectKind, reference: &str| {
             let message = format!("the service names {} {reference}, which does not exist", word(kind));
-            refuse(RefusalReason::NotFound, ObjectKind::Service, id, message)
+            refuse(RefusalReason::NotFound, ObjectKind::Service, id.as_str(), message)
         };
         for network in task.networks.iter().filter(|network| network.target != HOST_NETWORK) {
-            if self.networks.get(network.target.as_str()).is_none_or(|n| n.removing) {
+            if self.networks.get(network.target()).is_none_or(|n| n.removing) {
                 return Err(missing(ObjectKind::Network, &network.target));
             }
         }
         for secret in &task.container().secrets {
-            if !self.secrets.contains_key(secret.secret_id.as_str()) {
+            if !self.secrets.contains_key(secret.secret_id()) {
                 return Err(missing(ObjectKind::Secret, &secret.secret_id));
             }
         }
         for config in &task.container().configs {
-            if !self.configs.contains_key(config.config_id.as_str()) {
+            if !self.configs.contains_key(config.config_id()) {
                 return Err(missing(ObjectKind::Config, &config.config_id));
             }
         }
@@ -164,10 +164,9 @@ impl State {
 
     fn put_task(&mut self, now: CommandStamp, task: &Task) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Task;
-        let old = self.task(&task.id);
+        let old = self.task(task.id());
         let meta = check(now, KIND, &task.id, task.meta(), old.as_deref().map(Task::meta))?;
-        let id = Id::from(task.id.as_str());
-        let spec = (Id::from(task.service_id.as_str()), task.spec_version);
+        let spec = (task.service_id().to_owned(), task.spec_version);
         if let Some(old) = &old {
             let moved = !old.node_id.is_empty() && old.node_id != task.node_id;
             let other =
@@ -181,11 +180,11 @@ impl State {
             let message = format!("service {} has no spec of version {}", task.service_id, task.spec_version);
             return Err(refuse(RefusalReason::NotFound, KIND, &task.id, message));
         }
-        if !task.node_id.is_empty() && !self.nodes.contains_key(task.node_id.as_str()) {
+        if task.node_id().is_some_and(|node_id| !self.nodes.contains_key(node_id)) {
             return Err(not_found(ObjectKind::Node, &task.node_id));
         }
         if !task.observed().is_terminal() {
-            self.check_addresses(KIND, &task.id, task_addresses(task), &Owner::Task(id))?;
+            self.check_addresses(KIND, &task.id, task_addresses(task), &Owner::Task(task.id().to_owned()))?;
         }
         let new = Arc::new(Task { meta, ..task.clone() });
         self.insert_task(Arc::clone(&new));
@@ -197,37 +196,24 @@ impl State {
         &self,
         kind: ObjectKind,
         id: &str,
-        addresses: impl Iterator<Item = (Id, u32)>,
+        addresses: impl Iterator<Item = NetworkAddress>,
         owner: &Owner,
     ) -> Result<(), Refusal> {
         for key in addresses {
             if self.index.addresses.get(&key).is_some_and(|holder| holder != owner) {
-                let address = crate::subnet::format_address(key.1);
-                return Err(in_use(kind, id, format!("address {address} of network {} is in use", key.0)));
+                let address = crate::subnet::format_address(key.address);
+                return Err(in_use(kind, id, format!("address {address} of network {} is in use", key.network)));
             }
         }
         Ok(())
     }
 
-    fn check_name(&self, kind: ObjectKind, named: Named, name: &str, id: &str) -> Result<(), Refusal> {
-        if name.is_empty() {
-            return Err(invalid(kind, id, format!("a {} needs a name", word(kind))));
-        }
-        match self.index.names.get(&(named, Id::from(name))) {
-            Some(other) if other.as_ref() != id => {
-                let message = format!("the name {name} is taken by {} {other}; choose another", word(kind));
-                Err(refuse(RefusalReason::NameInUse, kind, id, message))
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn put_network(&mut self, now: CommandStamp, network: &Network) -> Result<Change, Refusal> {
         const KIND: ObjectKind = ObjectKind::Network;
-        let old = self.network(&network.id);
+        let old = self.network(network.id());
         let meta = check(now, KIND, &network.id, network.meta(), old.as_deref().map(Network::meta))?;
         if !network.removing {
-            self.check_name(KIND, Named::Network, network.name(), &network.id)?;
+            check_name(KIND, &self.index.network_names, network.name(), network.id())?;
         }
         for other in self.networks.values().filter(|n| n.id != network.id) {
             let overlap = subnets_of(network).any(|own| subnets_of(other).any(|other| own.overlaps(&other)));
@@ -250,18 +236,18 @@ impl State {
     }
 
     fn put_secret(&mut self, now: CommandStamp, secret: &Secret) -> Result<Change, Refusal> {
-        let old = self.secret(&secret.id);
+        let old = self.secret(secret.id());
         let meta = check(now, ObjectKind::Secret, &secret.id, secret.meta(), old.as_deref().map(Secret::meta))?;
-        self.check_name(ObjectKind::Secret, Named::Secret, secret.name(), &secret.id)?;
+        check_name(ObjectKind::Secret, &self.index.secret_names, secret.name(), secret.id())?;
         let new = Arc::new(Secret { meta, ..secret.clone() });
         self.insert_secret(Arc::clone(&new));
         Ok(change(ObjectKind::Secret, &secret.id, old.map(Value::Secret), Value::Secret(new)))
     }
 
     fn put_config(&mut self, now: CommandStamp, config: &Config) -> Result<Change, Refusal> {
-        let old = self.config(&config.id);
+        let old = self.config(config.id());
         let meta = check(now, ObjectKind::Config, &config.id, config.meta(), old.as_deref().map(Config::meta))?;
-        self.check_name(ObjectKind::Config, Named::Config, config.name(), &config.id)?;
+        check_name(ObjectKind::Config, &self.index.config_names, config.name(), config.id())?;
         let new = Arc::new(Config { meta, ..config.clone() });
         self.insert_config(Arc::clone(&new));
         Ok(change(ObjectKind::Config, &config.id, old.map(Value::Config), Value::Config(new)))
@@ -295,6 +281,20 @@ fn check(
             );
             Err(refuse(RefusalReason::StaleVersion, kind, id, message))
         }
+    }
+}
+
+/// Checks that an object has a name, and that no other object of its kind has the same one.
+fn check_name<T>(kind: ObjectKind, names: &Names<T>, name: &str, id: &Id<T>) -> Result<(), Refusal> {
+    if name.is_empty() {
+        return Err(invalid(kind, id.as_str(), format!("a {} needs a name", word(kind))));
+    }
+    match names.get(name) {
+        Some(other) if *other != id => {
+            let message = format!("the name {name} is taken by {} {other}; choose another", word(kind));
+            Err(refuse(RefusalReason::NameInUse, kind, id.as_str(), message))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Removes objects that nothing refers to.
 
+use skep_proto::id::{Id, NetworkId, NodeId, ServiceId};
 use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, TaskSpec, TaskState};
 
 use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
@@ -14,12 +15,12 @@ impl State {
         let (kind, id) = (reference.kind(), reference.id.as_str());
         let found = match kind {
             ObjectKind::Cluster => return Err(invalid(kind, id, "the cluster itself can't be removed")),
-            ObjectKind::Node => self.node(id).map(|o| (o.meta, Value::Node(o))),
-            ObjectKind::Service => self.service(id).map(|o| (o.meta, Value::Service(o))),
-            ObjectKind::Task => self.task(id).map(|o| (o.meta, Value::Task(o))),
-            ObjectKind::Network => self.network(id).map(|o| (o.meta, Value::Network(o))),
-            ObjectKind::Secret => self.secret(id).map(|o| (o.meta, Value::Secret(o))),
-            ObjectKind::Config => self.config(id).map(|o| (o.meta, Value::Config(o))),
+            ObjectKind::Node => self.node(Id::new(id)).map(|o| (o.meta, Value::Node(o))),
+            ObjectKind::Service => self.service(Id::new(id)).map(|o| (o.meta, Value::Service(o))),
+            ObjectKind::Task => self.task(Id::new(id)).map(|o| (o.meta, Value::Task(o))),
+            ObjectKind::Network => self.network(Id::new(id)).map(|o| (o.meta, Value::Network(o))),
+            ObjectKind::Secret => self.secret(Id::new(id)).map(|o| (o.meta, Value::Secret(o))),
+            ObjectKind::Config => self.config(Id::new(id)).map(|o| (o.meta, Value::Config(o))),
         };
         let (meta, old) = found.ok_or_else(|| not_found(kind, id))?;
         let version = meta.map_or(0, |m: Meta| m.version);
@@ -31,14 +32,14 @@ impl State {
         match kind {
             ObjectKind::Cluster => {}
             ObjectKind::Node => {
-                self.remove_node(id);
-                self.removed.add(id, now.at_ns);
+                self.remove_node(Id::new(id));
+                self.removed.add(Id::new(id), now.at);
             }
-            ObjectKind::Service => self.remove_service(id),
-            ObjectKind::Task => self.remove_task(id),
-            ObjectKind::Network => self.remove_network(id),
-            ObjectKind::Secret => self.remove_secret(id),
-            ObjectKind::Config => self.remove_config(id),
+            ObjectKind::Service => self.remove_service(Id::new(id)),
+            ObjectKind::Task => self.remove_task(Id::new(id)),
+            ObjectKind::Network => self.remove_network(Id::new(id)),
+            ObjectKind::Secret => self.remove_secret(Id::new(id)),
+            ObjectKind::Config => self.remove_config(Id::new(id)),
         }
         Ok(Change { kind, id: id.to_owned(), old: Some(old), new: None })
     }
@@ -46,7 +47,7 @@ impl State {
     fn check_unused(&self, kind: ObjectKind, id: &str) -> Result<(), Refusal> {
         match kind {
             ObjectKind::Cluster | ObjectKind::Task => Ok(()),
-            ObjectKind::Node => match self.tasks_of_node(id).next() {
+            ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {
                 Some(task) => Err(in_use(kind, id, format!("task {} is still given to node {id}", task.id))),
                 None => Ok(()),
             },
@@ -54,7 +55,7 @@ impl State {
                 let wanted = |t: &&std::sync::Arc<skep_proto::v1::Task>| {
                     t.desired_state() <= TaskState::Running && !t.observed().is_terminal()
                 };
-                match self.tasks_of_service(id).find(wanted) {
+                match self.tasks_of_service(ServiceId::new(id)).find(wanted) {
                     Some(task) => Err(in_use(kind, id, format!("task {} of service {id} is still wanted", task.id))),
                     None => Ok(()),
                 }
@@ -63,7 +64,10 @@ impl State {
                 self.check_no_service(kind, id, TaskState::Complete, |spec| {
                     spec.networks.iter().any(|n| n.target == id)
                 })?;
-                match self.addresses_of(id).find(|(_, owner)| !matches!(owner, crate::tables::Owner::Node(_))) {
+                match self
+                    .addresses_of(NetworkId::new(id))
+                    .find(|(_, owner)| !matches!(owner, crate::tables::Owner::Node(_)))
+                {
                     Some((_, owner)) => {
                         Err(in_use(kind, id, format!("network {id} is in use by {owner}: {RETRY_HINT}")))
                     }

@@ -2,28 +2,29 @@
 
 use std::sync::Arc;
 
+use skep_proto::id::NodeId;
 use skep_proto::v1::{ObjectKind, Refusal, TaskChange, TaskState};
 
 use super::put::change;
 use super::{CommandStamp, invalid, not_found};
 use crate::change::{Change, Value};
 use crate::index::task_addresses;
-use crate::tables::{Id, Owner, State};
+use crate::tables::{Owner, State};
 
 const KIND: ObjectKind = ObjectKind::Task;
 
 impl State {
     pub(super) fn change_task(&mut self, now: CommandStamp, wanted: &TaskChange) -> Result<Option<Change>, Refusal> {
-        let old = self.task(&wanted.id).ok_or_else(|| not_found(KIND, &wanted.id))?;
+        let old = self.task(wanted.id()).ok_or_else(|| not_found(KIND, &wanted.id))?;
         let mut new = old.as_ref().clone();
         if !wanted.reporter_node_id.is_empty() {
-            check_reporter(wanted, &old.node_id)?;
+            check_reporter(wanted, old.node_id())?;
         }
         if let Some(node_id) = &wanted.node_id {
             if !old.node_id.is_empty() && old.node_id != *node_id {
                 return Err(invalid(KIND, &old.id, format!("the task is given to node {} already", old.node_id)));
             }
-            if !self.nodes.contains_key(node_id.as_str()) {
+            if !self.nodes.contains_key(NodeId::new(node_id)) {
                 return Err(not_found(ObjectKind::Node, node_id));
             }
             new.node_id.clone_from(node_id);
@@ -33,7 +34,7 @@ impl State {
                 return Err(invalid(KIND, &old.id, "the addresses of a task stay as they are once a node has it"));
             }
             new.networks.clone_from(&wanted.networks);
-            self.check_addresses(KIND, &old.id, task_addresses(&new), &Owner::Task(Id::from(old.id.as_str())))?;
+            self.check_addresses(KIND, &old.id, task_addresses(&new), &Owner::Task(old.id().to_owned()))?;
         }
         new.desired_state = new.desired_state.max(wanted.desired_state.unwrap_or_default());
         if let Some(status) = &wanted.status
@@ -51,7 +52,7 @@ impl State {
         }
         if wanted.drain && old.drain_version == 0 {
             new.drain_version = now.index;
-            new.drain_ns = now.at_ns;
+            new.drain_ns = now.at.as_ns();
         }
         if new == *old {
             return Ok(None);
@@ -64,8 +65,8 @@ impl State {
 }
 
 /// A worker may only report the status of its own tasks.
-fn check_reporter(wanted: &TaskChange, node_id: &str) -> Result<(), Refusal> {
-    if wanted.reporter_node_id != node_id {
+fn check_reporter(wanted: &TaskChange, node_id: Option<&NodeId>) -> Result<(), Refusal> {
+    if node_id != Some(NodeId::new(&wanted.reporter_node_id)) {
         let message = format!("node {} reports on a task that it was not given", wanted.reporter_node_id);
         return Err(invalid(KIND, &wanted.id, message));
     }

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
+use skep_proto::id::SecretId;
 
 use super::*;
 use crate::subnet::parse_address;
-use crate::tables::{Named, Owner};
+use crate::tables::{Names, Owner};
 
 /// A random command, which is often but not always valid.
 #[derive(Debug, Clone)]
@@ -98,13 +99,13 @@ impl Op {
         match self.clone() {
             Self::PutNode(id) => {
                 let id = format!("n{id}");
-                let meta = state.node(&id).and_then(|n| n.meta);
+                let meta = state.node(NodeId::new(&id)).and_then(|n| n.meta);
                 put(object::Kind::Node(Node { meta, ..node(&id) }))
             }
             Self::PutService { id, name, image, removing, vip, port } => {
                 let id = format!("s{id}");
                 let mut next = service(&id, &format!("name{name}"), &format!("image:{image}"));
-                if let Some(old) = state.service(&id) {
+                if let Some(old) = state.service(ServiceId::new(&id)) {
                     next.meta = old.meta;
                     next.previous_spec = old.spec.clone();
                     next.previous_spec_version = old.spec_version;
@@ -117,10 +118,11 @@ impl Op {
             }
             Self::PutTask { id, service, slot, node, old_spec } => {
                 let (id, service_id) = (format!("t{id}"), format!("s{service}"));
-                let versions = state.service(&service_id).map(|s| (s.spec_version, s.previous_spec_version));
+                let versions =
+                    state.service(ServiceId::new(&service_id)).map(|s| (s.spec_version, s.previous_spec_version));
                 let (current, previous) = versions.unwrap_or_default();
                 let mut next = task(&id, &service_id, if old_spec { previous } else { current }, slot.into());
-                if let Some(old) = state.task(&id) {
+                if let Some(old) = state.task(TaskId::new(&id)) {
                     next = old.as_ref().clone();
                 }
                 if node < 4 && next.node_id.is_empty() {
@@ -130,13 +132,13 @@ impl Op {
             }
             Self::PutNetwork { id, name } => {
                 let key = format!("w{id}");
-                let meta = state.network(&key).and_then(|n| n.meta);
+                let meta = state.network(NetworkId::new(&key)).and_then(|n| n.meta);
                 let next = network(&key, &format!("name{name}"), &format!("10.0.{id}.0/24"), 4096 + u32::from(id));
                 put(object::Kind::Network(Network { meta, ..next }))
             }
             Self::PutSecret { id, name } => {
                 let id = format!("x{id}");
-                let meta = state.secret(&id).and_then(|s| s.meta);
+                let meta = state.secret(SecretId::new(&id)).and_then(|s| s.meta);
                 let spec = SecretSpec { annotations: named(&format!("name{name}")), ..SecretSpec::default() };
                 put(object::Kind::Secret(Secret { id, meta, spec: Some(spec) }))
             }
@@ -175,6 +177,10 @@ impl Op {
 }
 
 /// Compares every index with what a full rescan of the tables says.
+fn entries<T>(kind: ObjectKind, names: &Names<T>) -> impl Iterator<Item = ((ObjectKind, String), String)> {
+    names.iter().map(move |(name, id)| ((kind, name.to_string()), id.to_string()))
+}
+
 fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     let by_service: BTreeMap<_, _> =
         state.tasks.values().map(|t| ((t.service_id.clone(), t.slot, t.id.clone()), t.clone())).collect();
@@ -194,16 +200,19 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     let mut names = BTreeMap::new();
     let name = |a: Option<&Annotations>| a.map(|a| a.name.clone()).unwrap_or_default();
     for s in state.services.values().filter(|s| !s.removing) {
-        names.insert((Named::Service, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
+        names.insert((ObjectKind::Service, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
     }
     for n in state.networks.values().filter(|n| !n.removing) {
-        names.insert((Named::Network, name(n.spec.as_ref().and_then(|s| s.annotations.as_ref()))), n.id.clone());
+        names.insert((ObjectKind::Network, name(n.spec.as_ref().and_then(|s| s.annotations.as_ref()))), n.id.clone());
     }
     for s in state.secrets.values() {
-        names.insert((Named::Secret, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
+        names.insert((ObjectKind::Secret, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
     }
-    let held: BTreeMap<_, _> =
-        state.index.names.iter().map(|(k, id)| ((k.0, k.1.to_string()), id.to_string())).collect();
+    let held: BTreeMap<_, _> = entries(ObjectKind::Service, &state.index.service_names)
+        .chain(entries(ObjectKind::Network, &state.index.network_names))
+        .chain(entries(ObjectKind::Secret, &state.index.secret_names))
+        .chain(entries(ObjectKind::Config, &state.index.config_names))
+        .collect();
     prop_assert_eq!(names, held);
 
     let mut addresses: BTreeMap<(String, u32), String> = BTreeMap::new();
@@ -227,7 +236,8 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
         Owner::Node(id) => format!("node {id}"),
         Owner::Service(id) => format!("service {id}"),
     };
-    let held: BTreeMap<_, _> = state.index.addresses.iter().map(|(k, o)| ((k.0.to_string(), k.1), owner(o))).collect();
+    let held: BTreeMap<_, _> =
+        state.index.addresses.iter().map(|(k, o)| ((k.network.to_string(), k.address), owner(o))).collect();
     prop_assert_eq!(&addresses, &held);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     addresses.keys().for_each(|(network, _)| *counts.entry(network.clone()).or_default() += 1);
@@ -242,7 +252,8 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
             ports.insert((port.published_port, port.protocol), s.id.clone());
         }
     }
-    let held: BTreeMap<_, _> = state.index.ports.iter().map(|(k, id)| (*k, id.to_string())).collect();
+    let held: BTreeMap<_, _> =
+        state.index.ports.iter().map(|(k, id)| ((k.number, k.protocol.into()), id.to_string())).collect();
     prop_assert_eq!(ports, held);
 
     let mut specs: BTreeSet<(String, u64)> =
@@ -256,7 +267,7 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     let held: BTreeSet<_> = state.specs.keys().map(|k| (k.0.to_string(), k.1)).collect();
     prop_assert_eq!(specs, held);
     for ((service, version), shared) in &state.specs {
-        let count = state.tasks.values().filter(|t| *t.service_id == **service && t.spec_version == *version).count();
+        let count = state.tasks.values().filter(|t| *service == t.service_id() && t.spec_version == *version).count();
         prop_assert_eq!(count as u64, shared.tasks);
     }
     Ok(())

@@ -11,6 +11,7 @@ use std::net::Ipv4Addr;
 use proptest::prelude::*;
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
+use skep_proto::id::NetworkId;
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{AssignmentChange, Task, TaskAssignment};
 use skep_state::State;
@@ -36,13 +37,13 @@ struct Sessions {
 impl Sessions {
     fn follow(&mut self, world: &World) {
         let state = &world.state;
-        let encoded = |id: &str| encoded_network(state, id);
+        let encoded = |id: &NetworkId| encoded_network(state, id);
         let step = Delta::between(&self.state, state);
         for node in state.nodes() {
-            let whole = NodeAssignments::new(&node.id).complete(state, encoded);
+            let whole = NodeAssignments::new(node.id()).complete(state, encoded);
             let complete = Assignments::default().take(with_generation(whole, world)).unwrap();
             let session = self.of.entry(node.id.clone()).or_insert_with(|| {
-                let mut part = NodeAssignments::new(&node.id);
+                let mut part = NodeAssignments::new(node.id());
                 let held =
                     Assignments::default().take(with_generation(part.complete(&self.state, encoded), world)).unwrap();
                 WorkerState { part, held, builder: builder(&node.id) }
@@ -51,7 +52,7 @@ impl Sessions {
                 session.held = session.held.take(with_generation(change, world)).unwrap();
             }
             assert_eq!(without_reports(&session.held), without_reports(&complete), "{}", node.id);
-            let open: Vec<String> = state.tasks_of_node(&node.id).map(|task| task.id.clone()).collect();
+            let open: Vec<String> = state.tasks_of_node(node.id()).map(|task| task.id.clone()).collect();
             let (mut desired, problems) = session.builder.desired(&session.held, &open);
             desired.generation = complete.generation;
             assert_eq!((desired, problems), builder(&node.id).desired(&complete, &open), "{}", node.id);

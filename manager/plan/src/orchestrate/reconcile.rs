@@ -1,0 +1,155 @@
+//! Steps that services and the runs of jobs have in common: they bring the tasks of one slot in line with its node.
+
+use std::sync::Arc;
+
+use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
+use skep_state::State;
+
+use crate::constraint::Class;
+use crate::defaults;
+use crate::draft::Draft;
+use crate::drain::stop;
+use crate::nodes::{is_lost, is_tied, node_state};
+use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
+use crate::orchestrate::{restart, update_config};
+use crate::slot_key::SlotKey;
+
+/// Stops tasks whose node is lost, drained or no longer matches the constraints, and those that move to spread the service again.
+///
+/// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
+/// order start-first, a task on a reachable node is stopped only when its successor runs.
+pub(crate) fn leave_unsuitable_nodes<'a>(
+    draft: &mut Draft<'_>,
+    view: &State,
+    service: &Service,
+    class: &Class,
+    slot: &mut Slot<'a>,
+) {
+    let start_first = update_config::moves_start_first(service);
+    let is_unplaced = |task: &&Arc<Task>| task.observed() == TaskState::Pending && !task.status().error.is_empty();
+    let has_no_other_node = slot.live.last().is_some_and(is_unplaced);
+    let mut kept = Vec::with_capacity(slot.live.len());
+    for task in std::mem::take(&mut slot.live) {
+        let node = view.node_of(task);
+        let moves = service.moving.contains(&task.id);
+        let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class));
+        let waits = node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
+        if is_lost(view, task) && !waits {
+            stop(draft, task);
+            slot.lost = true;
+        } else if leaves {
+            let global = matches!(slot.key, SlotKey::Node(_));
+            let by_node = !has_no_other_node && node.as_ref().is_some_and(|node| drains_start_first(node, service));
+            if (start_first || moves || by_node) && !global && task.observed() == TaskState::Running {
+                slot.leaving = true;
+                kept.push(task);
+            } else {
+                stop(draft, task);
+                slot.stopping.push(task);
+            }
+        } else {
+            kept.push(task);
+        }
+    }
+    slot.live = kept;
+}
+
+/// Whether the node is drained start-first, and two tasks of a slot of the service may run at the same time.
+fn drains_start_first(node: &Node, service: &Service) -> bool {
+    let container = service.spec().task().container();
+    node.spec().availability() == Availability::Drain
+        && node.spec().drains_start_first()
+        && !service.is_job()
+        && service.attached_container().is_none()
+        && !container.stays_on_node()
+        && container.exclusive_mounts().next().is_none()
+}
+
+/// Whether tasks of the class have to leave the node.
+fn is_unsuitable(node: &Node, class: &Class) -> bool {
+    node.spec().availability() == Availability::Drain || class.check(node).is_err()
+}
+
+/// Stops surplus tasks of a slot and determines its state.
+pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &mut Slot<'_>) {
+    for task in slot.ended.iter().filter(|t| t.desired_state() <= TaskState::Running) {
+        let shutdown = TaskState::Shutdown.into();
+        draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(shutdown), ..TaskChange::default() });
+    }
+    // Once the newest of several tasks runs, the others are stopped.
+    if slot.live.len() > 1 && slot.live.last().is_some_and(|newest| newest.is_ready()) {
+        let newest = slot.live.pop();
+        for older in std::mem::take(&mut slot.live) {
+            stop(draft, older);
+            slot.stopping.push(older);
+        }
+        slot.live.extend(newest);
+        slot.leaving = false;
+    }
+    slot.state = state_of(draft, view, service, slot);
+}
+
+fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<'_>) -> SlotState {
+    if !slot.live.is_empty() {
+        return SlotState::Live;
+    }
+    // The next task of a slot starts after the last one has ended, or after a timeout.
+    let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
+    for task in slot.stopping.iter().filter(|t| !is_lost(view, t)) {
+        let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
+        if draft.now < since + timeout {
+            draft.wake_at(since + timeout);
+            return SlotState::Stopping;
+        }
+    }
+    match slot.newest {
+        // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.
+        Some(newest) if newest.drain_version == 0 && newest.observed().is_terminal() && !slot.lost => {
+            match restart::delay_if_allowed(service.spec().task().restart(), newest) {
+                Some(delay) => SlotState::Restart { not_before: draft.now + delay },
+                None => SlotState::Done,
+            }
+        }
+        _ => SlotState::Empty,
+    }
+}
+
+/// Brings a global service to one task on each suitable node.
+pub(crate) fn reconcile_nodes<'a>(
+    draft: &mut Draft<'_>,
+    view: &'a State,
+    service: &Service,
+    class: &Class,
+    slots: &mut Slots<'a>,
+    ids: &mut Ids<'_>,
+) {
+    for node in view.nodes().filter(|node| is_suitable(node, class)) {
+        let key = SlotKey::Node(node.id());
+        let slot = slots.entry(key).or_insert_with(|| Slot::empty(key));
+        reconcile_node(draft, service, class, node, slot, ids);
+    }
+}
+
+/// Whether a global service should have a task on the node.
+pub(crate) fn is_suitable(node: &Node, class: &Class) -> bool {
+    node_state(node) == NodeState::Ready && !is_unsuitable(node, class)
+}
+
+/// Creates the task of a global service on one node if it is missing.
+pub(crate) fn reconcile_node(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    class: &Class,
+    node: &Node,
+    slot: &mut Slot<'_>,
+    ids: &mut Ids<'_>,
+) {
+    let active = node.spec().availability() == Availability::Active;
+    match slot.state {
+        _ if !is_suitable(node, class) => {}
+        SlotState::Empty if active => create_task(draft, service, slot, None, ids),
+        SlotState::Restart { not_before } if active => create_task(draft, service, slot, Some(not_before), ids),
+        SlotState::Stopping => slot.refill = true,
+        _ => {}
+    }
+}

@@ -1,0 +1,56 @@
+//! Pending tasks that are placed together, and what they need from a node.
+
+use std::sync::Arc;
+
+use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
+use skep_proto::v1::{PortConfig, Resources, Task, TaskSpec};
+use skep_state::State;
+
+use crate::constraint::Class;
+
+/// Pending tasks with the same requirements.
+pub(super) struct Group<'a> {
+    pub(super) service_id: &'a ServiceId,
+    pub(super) class: Class,
+    pub(super) spread: Vec<String>,
+    pub(super) reserved: Resources,
+    /// The tasks reserve generic resources, which no node has.
+    pub(super) generic: bool,
+    /// The tasks need a volume driver that no node has.
+    pub(super) missing_plugin: bool,
+    pub(super) host_ports: &'a [PortConfig],
+    pub(super) max_replicas: u64,
+    pub(super) networks: Vec<&'a NetworkId>,
+    /// Tasks that can run on any suitable node.
+    pub(super) unbound: Vec<&'a Arc<Task>>,
+    /// Tasks that have to run on this node: tasks of global services, and tasks with volumes on the node.
+    pub(super) bound: Vec<(&'a Arc<Task>, OwnedNodeId)>,
+    /// Names of the volumes that are on one node only. The next task in the same slot has to run there.
+    pub(super) volumes: Vec<String>,
+}
+
+/// The group for a task. `None`: the state has no specification for it, which does not happen.
+pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
+    let spec = view.spec_of(task)?;
+    // The current placement of the service applies, not the one that the task was created with.
+    let service = view.service(task.service_id());
+    let placement = service.as_ref().map_or(spec.as_ref(), |service| service.spec().task()).placement();
+    Some(Group {
+        service_id: task.service_id(),
+        class: Class::of(placement),
+        spread: placement.spread.clone(),
+        reserved: reservation(&spec),
+        generic: !spec.generic_resources.is_empty(),
+        missing_plugin: spec.container().mounts.iter().any(|mount| mount.missing_driver().is_some()),
+        host_ports: &task.host_ports,
+        max_replicas: placement.max_replicas,
+        networks: task.networks.iter().filter(|n| n.config.is_none()).map(|n| n.network_id()).collect(),
+        unbound: Vec::new(),
+        bound: Vec::new(),
+        volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
+    })
+}
+
+pub(super) fn reservation(spec: &TaskSpec) -> Resources {
+    spec.resources.as_ref().and_then(|r| r.reservations).unwrap_or_default()
+}

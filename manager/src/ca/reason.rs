@@ -1,0 +1,70 @@
+//! The reasons why the CA refuses a request. They travel in the metadata of a gRPC status, so that nodes need not parse its text.
+
+use tonic::Status;
+
+/// Metadata key of [`Reason`].
+const REASON_KEY: &str = "skep-reason";
+
+/// The machine-readable reason of an error of the CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// The text is not a token.
+    TokenMalformed,
+    /// The token is for a cluster with another root certificate.
+    TokenOtherCluster,
+    /// The token's secret was never valid.
+    TokenWrong,
+    /// The token was valid, and was replaced.
+    TokenRotated,
+    /// The new certificate would not be valid at the time of the caller's clock.
+    Clock,
+    /// The caller was removed from the cluster.
+    NodeRemoved,
+    /// The caller's networks overlap with networks of the cluster.
+    Network,
+    /// The certificate request is invalid.
+    Request,
+}
+
+impl Reason {
+    const ALL: [Self; 8] = [
+        Self::TokenMalformed,
+        Self::TokenOtherCluster,
+        Self::TokenWrong,
+        Self::TokenRotated,
+        Self::Clock,
+        Self::NodeRemoved,
+        Self::Network,
+        Self::Request,
+    ];
+
+    /// The reason in an error of the CA.
+    pub fn of(status: &Status) -> Option<Self> {
+        let text = status.metadata().get(REASON_KEY)?.to_str().ok()?;
+        Self::ALL.into_iter().find(|reason| reason.text() == text)
+    }
+
+    fn text(self) -> &'static str {
+        match self {
+            Self::TokenMalformed => "token-malformed",
+            Self::TokenOtherCluster => "token-other-cluster",
+            Self::TokenWrong => "token-wrong",
+            Self::TokenRotated => "token-rotated",
+            Self::Clock => "clock",
+            Self::NodeRemoved => "node-removed",
+            Self::Network => "network",
+            Self::Request => "request",
+        }
+    }
+
+    pub(crate) fn status(self, message: impl Into<String>) -> Status {
+        let mut status = match self {
+            Self::TokenMalformed | Self::Request => Status::invalid_argument(message),
+            Self::TokenOtherCluster | Self::TokenWrong | Self::TokenRotated => Status::unauthenticated(message),
+            Self::Clock | Self::Network => Status::failed_precondition(message),
+            Self::NodeRemoved => Status::permission_denied(message),
+        };
+        status.metadata_mut().insert(REASON_KEY, tonic::metadata::MetadataValue::from_static(self.text()));
+        status
+    }
+}
