@@ -13,7 +13,7 @@ use skep_model::docker::{ConfigReference, Ipam, IpamConfig, Network, NetworkCrea
 use crate::flags::parse;
 use crate::ui::batch::{self, Batch};
 use crate::ui::output::{ListArgs, line, warning};
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::{Column, Labels, Priority, Table};
 use crate::ui::{human, prompt};
 
 const COLUMNS: [Column; 7] = [
@@ -249,6 +249,8 @@ struct Row<'a> {
     #[serde(rename = "IPv6")]
     ipv6: String,
     created_at: &'a str,
+    #[serde(skip)]
+    labels: Labels,
 }
 
 impl<'a> Row<'a> {
@@ -261,6 +263,7 @@ impl<'a> Row<'a> {
             internal: network.internal.unwrap_or(false).to_string(),
             ipv6: network.enable_ipv6.unwrap_or(false).to_string(),
             created_at: network.created.as_deref().unwrap_or_default(),
+            labels: network.labels.iter().flatten().collect(),
         }
     }
 }
@@ -269,5 +272,5 @@ async fn ls(api: Networks<'_>, args: &ListArgs) -> Result<()> {
     let networks = api.list(&Filters::parse(&args.filters)?).await?;
     let mut rows: Vec<Row<'_>> = networks.iter().map(|network| Row::new(network, args.no_trunc)).collect();
     rows.sort_by_key(|row| row.name);
-    Table::new(&COLUMNS, &rows).print(args)
+    Table::new(&COLUMNS, &rows).labels(|row| &row.labels).print(args)
 }

@@ -14,19 +14,11 @@ pub(crate) fn width() -> usize {
 
 /// Breaks a text into lines of at most `width` characters, if its words allow that. Lines after the first one start with `indent`.
 pub(crate) fn wrap(text: &str, width: usize, indent: &str) -> String {
-    let (mut out, mut column) = (String::new(), 0);
-    for word in text.split_inclusive(' ') {
-        let length = measure_text_width(word.trim_end());
-        if column > indent.len() && column + length > width {
-            out.truncate(out.trim_end().len());
-            out.push('\n');
-            out.push_str(indent);
-            column = indent.len();
-        }
-        out.push_str(word);
-        column += measure_text_width(word);
+    if measure_text_width(text) <= width {
+        return text.to_owned();
     }
-    out
+    let options = textwrap::Options::new(width).subsequent_indent(indent).break_words(false);
+    textwrap::fill(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation))
 }
 
 /// One line for each difference, or two if its values are long. Old values are red, and new ones green.

@@ -17,6 +17,5 @@ pub(crate) mod prompt;
 pub(crate) mod style;
 pub(crate) mod table;
 pub(crate) mod tasks;
-pub(crate) mod template;
 pub(crate) mod terminal;
 pub(crate) mod upload;

@@ -244,11 +244,10 @@ fn expand_file(
     if template {
         let what = format!("template {}", file.path.display());
         let text = String::from_utf8(file.bytes).map_err(|_| format!("{what}: it is not UTF-8 text"))?;
-        let plain = |text: &str| expand(&what, text, task, assignment, node);
-        let expanded = secret_templates::expand(&text, plain, |call, argument| {
-            value(call, argument).map_err(|error| format!("{what}: {error}"))
-        });
-        file.bytes = expanded?.into_bytes();
+        let service = (assignment.service_name.as_str(), &assignment.service_labels);
+        let placeholder = |field: &Field| skep_proto::placeholder(field, task, service, node);
+        let expanded = template::expand_file(&text, placeholder, value);
+        file.bytes = expanded.map_err(|error| format!("{what}: {error}"))?.into_bytes();
     }
     Ok(file)
 }

@@ -9,7 +9,7 @@ use serde::Serialize;
 use skep_client::Client;
 use skep_model::docker::{ContainerCpuStats, ContainerNetworkStats, ContainerStatsResponse};
 
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::{self, Column, Priority, Table};
 use crate::ui::{human, output};
 
 const COLUMNS: [Column; 8] = [
@@ -61,7 +61,7 @@ pub(super) async fn processes(
     if matches!(format, None | Some("" | "table")) {
         // Like `ps`, cut long commands at the edge of a terminal.
         let width = output::terminal_width().filter(|_| format.is_none()).unwrap_or(usize::MAX);
-        return output::table(titles, rows).lines().try_for_each(|row| output::line(truncate_str(row, width, "…")));
+        return table::plain(titles, rows).lines().try_for_each(|row| output::line(truncate_str(row, width, "…")));
     }
     let named = |row: &Vec<String>| serde_json::to_value(titles.iter().zip(row).collect::<BTreeMap<_, _>>());
     output::inspect(&rows.iter().map(named).collect::<Result<Vec<_>, _>>()?, format)

@@ -6,7 +6,7 @@ use skep_client::Client;
 use skep_model::service::{JobRun, JobRuns};
 
 use crate::ui::style::Tone;
-use crate::ui::{failure, human, output};
+use crate::ui::{failure, human, output, table};
 
 /// Flags of `runs`.
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ fn text(JobRuns { schedule, time_zone: zone, next_run, runs }: &JobRuns, logs: &
         Some(next) => text.push_str(&format!("next run: {}\n", human::time_in_zone(next, zone))),
     }
     let header = ["RUN", "DUE", "RESULT", "EXIT CODE", "TIME"].map(str::to_owned).to_vec();
-    let table = output::table(header, runs.iter().map(|run| row(run, zone)).collect());
+    let table = table::plain(header, runs.iter().map(|run| row(run, zone)).collect());
     let mut lines = table.lines();
     text.push_str(&format!("\n{}\n", lines.next().unwrap_or_default()));
     for ((line, run), log) in lines.zip(runs).zip(logs) {

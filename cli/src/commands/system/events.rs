@@ -10,7 +10,6 @@ use skep_client::{Client, Filters};
 use crate::flags::parse;
 use crate::ui::output::{self, line};
 use crate::ui::style::Tone;
-use crate::ui::template::Template;
 
 /// Flags of `skep events`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +43,7 @@ pub(crate) async fn events(client: &Client, args: EventsArgs) -> Result<()> {
         return Ok(());
     };
     // A mistake in the template is reported now, not with the first event.
-    Template::parse(&format)?;
+    output::template(&format, &[])?;
     let mut events = client.system().inspect_events(&options).await?;
     while let Some(event) = events.try_next().await? {
         output::inspect(&[event], Some(&format))?;

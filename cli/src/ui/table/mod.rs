@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
+use skep_common::template::Template;
 
 use crate::ui::output::{self, ListArgs, line, raw};
 use crate::ui::style::Tone;
-use crate::ui::template::Template;
 
-pub(super) use layout::plain;
+pub(crate) use layout::plain;
 
 /// Which columns remain if the terminal is too narrow for all. Among equals, those on the left remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,20 +157,23 @@ impl<'a, R: Serialize> Table<'a, R> {
         }
         let columns = format.strip_prefix("table ");
         let template = self.template(columns.unwrap_or(format))?;
-        let lines = self.rows.iter().map(|row| template.render(&serde_json::to_value(row)?));
+        let lines = self.rows.iter().map(|row| -> Result<String> {
+            let label = |name: &str| self.labels.and_then(|labels| labels(row).0.get(name).cloned());
+            Ok(template.render_with(&serde_json::to_value(row)?, &|_, name| Ok(label(name).unwrap_or_default()))?)
+        });
         if columns.is_none() {
             return lines.map(|line| Ok(line? + "\n")).collect();
         }
-        let header = template.fields().iter().map(|field| self.header(field)).collect();
+        let header = template.printed_fields().iter().map(|field| self.header(field)).collect();
         let rows = lines.map(|line| Ok(line?.split('\t').map(str::to_owned).collect()));
         Ok(layout::plain(header, rows.collect::<Result<_>>()?))
     }
 
     /// Parses a template, and refuses fields that the rows do not have. This also works if the list is empty.
     fn template(&self, text: &str) -> Result<Template> {
-        let template = Template::parse(text)?;
+        let template = output::template(text, if self.labels.is_some() { &[".Label"] } else { &[] })?;
         let known: Vec<&str> = self.columns.iter().map(|column| column.field).collect();
-        let is_known = |field: &String| known.iter().any(|name| name.eq_ignore_ascii_case(field));
+        let is_known = |field: &&str| known.iter().any(|name| name.eq_ignore_ascii_case(field));
         if let Some(field) = template.used_fields().into_iter().find(|field| !is_known(field)) {
             bail!("template: there is no field {field:?} in this list; it has {}", known.join(", "));
         }

@@ -28,6 +28,13 @@ fn rows(name: &'static str, ports: &'static str) -> [Row; 1] {
 }
 
 #[test]
+fn tables_are_formatted_like_docker_s() {
+    let row = |cells: &[&str]| cells.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>();
+    let out = plain(row(&["ID", "NAME", "PORTS"]), vec![row(&["z24u6mnj4rjt", "web", "*:8080->80/tcp"])]);
+    assert_eq!(out, "ID             NAME      PORTS\nz24u6mnj4rjt   web       *:8080->80/tcp\n");
+}
+
+#[test]
 fn a_narrow_terminal_drops_and_shortens_columns_by_priority() {
     let rows = rows("web", "*:80->80/tcp");
     let docker =
@@ -68,6 +75,7 @@ fn formats_offer_all_fields() {
     for (format, expected) in [
         ("json", json),
         ("{{.ID}} {{.name | upper}}", "z24u6mnj4rjt WEB"),
+        (r#"{{.Label "a"}} {{.Label "none"}}|{{printf "%-5s|" .Name}}"#, "1,b=3 |web  |"),
         (r"table {{.Name}}\t{{.Labels}}", "NAME      LABELS\nweb       a=1,b=3,b=2"),
     ] {
         assert_eq!(Table::new(&COLUMNS, &rows).labels(|row| &row.labels).format(format).unwrap().trim_end(), expected);

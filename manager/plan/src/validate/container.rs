@@ -75,7 +75,7 @@ fn check_env(env: &[String]) -> Result<(), Error> {
             let why = format!("`{}` can't be a variable: it has a NUL in it or more than {ARGUMENT} bytes", shown);
             return Err(invalid(field("Env"), why.replace('\0', "\\0")));
         }
-        template::parse(entry).map_err(|e| invalid(field("Env"), format!("`{shown}`: {e}")))?;
+        template::expand(entry, |_| "x".to_owned()).map_err(|e| invalid(field("Env"), format!("`{shown}`: {e}")))?;
     }
     Ok(())
 }

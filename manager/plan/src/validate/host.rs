@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use skep_common::container::MAX_HOSTNAME;
-use skep_common::template::{self, Part};
+use skep_common::template;
 use skep_proto::v1::{ContainerSpec, DnsConfig};
 
 use super::{Error, invalid};
@@ -29,9 +29,8 @@ fn check_hostname(name: &str) -> Result<(), Error> {
     if name.is_empty() {
         return Ok(());
     }
-    let parts = template::parse(name).map_err(|e| invalid(FIELD, e.to_string()))?;
     // A placeholder stands for at least one letter.
-    let sample: String = parts.iter().map(|part| if let Part::Text(text) = part { text } else { "x" }).collect();
+    let sample = template::expand(name, |_| "x".to_owned()).map_err(|e| invalid(FIELD, e.to_string()))?;
     if sample.len() > MAX_HOSTNAME {
         let why = format!("`{name}` has {} characters; at most {MAX_HOSTNAME} are allowed", sample.len());
         return Err(invalid(FIELD, why));
