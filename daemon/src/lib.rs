@@ -133,7 +133,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     }
     let docker_paths = node.config().docker_paths.as_deref();
     let socket = sockets.first().map(PathBuf::as_path);
-    let docker_paths = DockerPaths::create(docker_paths, socket, engine.volumes_dir());
+    let docker_paths = DockerPaths::create(docker_paths, socket, engine.volumes().directory());
     // The socket files are new, unless systemd has kept the sockets.
     engine.renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {

@@ -54,7 +54,7 @@ pub(super) async fn by_id(swarm: &Swarm) -> Result<Networks, ApiError> {
 /// All networks that this node knows. Only a manager knows those of the swarm.
 async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
     let mut networks: Vec<Value> = local(swarm).await.iter().map(LocalNetwork::out).collect();
-    networks.extend(engine.networks().iter().map(|network| bridge_out(network)));
+    networks.extend(engine.networks().list().iter().map(|network| bridge_out(network)));
     if let Some(control) = swarm.cluster.control() {
         let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
         networks.extend(listed.iter().map(network_out));
@@ -258,7 +258,7 @@ async fn attachments(swarm: &Swarm, control: &Control, network_id: &str) -> Resu
 
 /// Finds a bridge network by its name, id, or a unique prefix of its id.
 fn bridge(engine: &Engine, reference: &str) -> Option<Arc<v1::LocalNetwork>> {
-    let networks = engine.networks();
+    let networks = engine.networks().list();
     let exact = networks.iter().find(|network| network.id == reference || network.name == reference);
     let mut begins = networks.iter().filter(|n| !reference.is_empty() && n.id.starts_with(reference));
     let only = || begins.next().filter(|_| begins.next().is_none());
@@ -289,12 +289,12 @@ pub(crate) async fn create(
         }
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
         let warning = if ignored.is_empty() { String::new() } else { format!("no effect: {}", ignored.join(", ")) };
-        let id = &engine.create_network(network).await?.id;
+        let id = &engine.networks().create(network).await?.id;
         return Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warning": warning }))));
     }
     let spec = request_in(body)?;
     let name = spec.annotations.as_ref().map(|a| a.name.clone()).unwrap_or_default();
-    let (predefined, bridges) = (local(&swarm).await, engine.networks());
+    let (predefined, bridges) = (local(&swarm).await, engine.networks().list());
     check_name(&name, predefined.iter().map(|n| n.name.as_str()).chain(bridges.iter().map(|n| n.name.as_str())))?;
     let warning = skep_plan::validate::network_warnings(&spec);
     let request = v1::CreateNetworkRequest { spec: Some(spec), id: skep_proto::id::new() };
@@ -318,7 +318,7 @@ fn check_name<'a>(name: &str, mut others: impl Iterator<Item = &'a str>) -> Resu
 async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Result<(), ApiError> {
     let Some(control) = swarm.cluster.control() else { return Ok(()) };
     let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
-    if engine.networks().iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
+    if engine.networks().list().iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
         let text = format!("network {reference} is ambiguous (2 matches found on name)");
         return Err(ApiError::bad_request(Hinted::new(text, "give the id of one: docker network ls")));
     }
@@ -379,7 +379,7 @@ pub(crate) async fn prune(
             || (filters.has("label!") && filters.labels("label!", labels))
     };
     let mut deleted = Vec::new();
-    for network in engine.networks() {
+    for network in engine.networks().list() {
         // The engine refuses to remove a network with containers.
         if network.name != skep_engine::DEFAULT_NETWORK
             && !kept(&network.labels, network.created_ns)

@@ -36,7 +36,7 @@ impl NodeInfo for InfoFacility {
                 docker_paths: docker_paths::existing(
                     node.config().docker_paths.as_deref(),
                     node.config().api.sockets.first().map(PathBuf::as_path),
-                    node.engine().volumes_dir(),
+                    node.engine().volumes().directory(),
                 ),
                 cgroup_version: machine.cgroup_version,
                 started_ns: node.started_ns(),

@@ -76,7 +76,7 @@ impl Node {
             address: addresses.advertise.to_string(),
             description: self.host_info.description(&self.config, addresses.data_path),
             availability: request.availability,
-            volumes: self.engine().volumes().iter().map(|volume| volume.name.clone()).collect(),
+            volumes: self.engine().volumes().list().iter().map(|volume| volume.name.clone()).collect(),
         };
         let state = backup.state.clone();
         let chosen = Chosen::find(&state, &request.nodes)?;

@@ -154,7 +154,7 @@ impl Backups {
     /// # Errors
     /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
     pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
-        self.0.engine.volume(volume)?;
+        self.0.engine.volumes().find(volume)?;
         let location = location(&plan, secrets)?;
         // The directory of a disk that is not mounted looks like the place for a new repository.
         let last_good = self.history(volume).and_then(|history| history.last_good);
@@ -164,9 +164,9 @@ impl Backups {
             let Busy(_, volume) = &busy;
             let run = this.record(volume, &plan, Destination { location, create }, context).await?;
             if save {
-                let mut labels = this.0.engine.volume(volume)?.labels.clone();
+                let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
                 plan.write(&mut labels);
-                this.0.engine.set_volume_labels(volume, labels).await?;
+                this.0.engine.volumes().set_labels(volume, labels).await?;
                 this.0.changed.notify_one();
             }
             Ok(run)
@@ -187,18 +187,18 @@ impl Backups {
     ) -> Result<Work<Restored>> {
         let location = location(plan, secrets)?;
         let is_tmpfs = |kind: &String| ["tmpfs", "ramfs"].contains(&kind.as_str());
-        if self.0.engine.volume(volume).is_ok_and(|known| known.options.get("type").is_some_and(is_tmpfs)) {
+        if self.0.engine.volumes().find(volume).is_ok_and(|known| known.options.get("type").is_some_and(is_tmpfs)) {
             let message = format!("volume {volume} is in memory, and loses its content when no container uses it");
             return Err(Error::Conflict(Hinted::new(message, "restore into another volume").into()));
         }
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let is_new = this.0.engine.volume(volume).is_err();
+            let is_new = this.0.engine.volumes().find(volume).is_err();
             let restored = this.restore_snapshot(volume, location, choice, force, context).await;
             if restored.is_err() && is_new {
                 // A container may have written to the new volume in the meantime.
-                let _ = this.0.engine.remove_volume_if_empty(volume).await;
+                let _ = this.0.engine.volumes().remove_if_empty(volume).await;
             }
             restored
         }))
@@ -243,7 +243,7 @@ impl Backups {
     /// Starts the backups that are due. Returns the time until the next check. `refused`: volumes whose labels are not
     /// valid.
     async fn run_due(&self, refused: &mut BTreeSet<String>) -> Duration {
-        let volumes = self.0.engine.volumes();
+        let volumes = self.0.engine.volumes().list();
         self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
         let mut pause = INTERVAL;
         let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
@@ -440,7 +440,7 @@ impl Backups {
         };
         let (id, name) = (snapshot.id(), volume.to_owned());
         if let Some(keep) = plan.keep {
-            let created_ns = self.0.engine.volume(volume)?.created_ns;
+            let created_ns = self.0.engine.volumes().find(volume)?.created_ns;
             let created = rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).unwrap_or_default();
             let removed = spawn_blocking(move || repository.keep_newest(&name, keep.get(), &snapshot, created)).await;
             let removed = removed.unwrap_or_else(|error| Err(error.into()));
@@ -455,7 +455,7 @@ impl Backups {
         Destination { location, create }: Destination,
         context: Context,
     ) -> Result<(Repository, Snapshot, Summary)> {
-        let content = self.0.engine.volume_content(volume).await?;
+        let content = self.0.engine.volumes().content(volume).await?;
         let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
@@ -489,7 +489,8 @@ impl Backups {
         context: Context,
     ) -> Result<Restored> {
         let inner = Arc::clone(&self.0);
-        let existing = self.0.engine.volume(volume).ok().filter(|_| choice.volume == volume && choice.id.is_empty());
+        let existing =
+            self.0.engine.volumes().find(volume).ok().filter(|_| choice.volume == volume && choice.id.is_empty());
         let created =
             existing.and_then(|known| rustic_core::jiff::Timestamp::from_nanosecond(known.created_ns.into()).ok());
         let open = move || -> std::io::Result<_> {
@@ -501,11 +502,14 @@ impl Backups {
             Ok((repository, snapshot))
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
-        self.0.engine.create_volume(NewVolume { name: volume.to_owned(), ..NewVolume::default() }).await?;
-        let content = self.0.engine.volume_content(volume).await?;
+        self.0.engine.volumes().create(NewVolume { name: volume.to_owned(), ..NewVolume::default() }).await?;
+        let content = self.0.engine.volumes().content(volume).await?;
+        let (engine, volume) = (self.0.engine.clone(), volume.to_owned());
         let work = move || {
-            let summary =
-                content.replace(force, |path| repository.restore(&snapshot, path).map_err(|error| failed(&error)));
+            let require_unused = || engine.require_no_running_user(&volume);
+            let summary = content.replace(force, require_unused, |path| {
+                repository.restore(&snapshot, path).map_err(|error| failed(&error))
+            });
             summary.map(|summary| Restored { snapshot, summary })
         };
         spawn_blocking(work).await?

@@ -21,9 +21,11 @@ use crate::container::{exec, health};
 use crate::error::Result;
 use crate::events::Observer;
 use crate::network::attach;
-use crate::network::bridges::Networks;
+use crate::network::bridges::LocalNetworks;
+use crate::network::networks::Networks;
 use crate::network::node::NodeNetwork;
 use crate::network::settings::NetworkSettings;
+use crate::network::task_attachments::TaskAttachments;
 use crate::records::Records;
 use crate::tasks::TaskChanges;
 use crate::volumes::{self, Volumes};
@@ -66,7 +68,6 @@ pub struct NodeDns {
 pub(crate) struct Inner {
     pub(crate) images: Arc<Store>,
     pub(crate) runtime: Arc<Runtime>,
-    pub(crate) network: NodeNetwork,
     pub(crate) networks: Networks,
     pub(crate) task_changes: TaskChanges,
     pub(crate) volumes: Volumes,
@@ -108,21 +109,22 @@ impl Engine {
         runtime: Arc<Runtime>,
         observer: Arc<dyn Observer>,
     ) -> Result<Self> {
-        let networks = Networks::open(&config.data_dir, config.reserved, config.networks)?;
+        let local = LocalNetworks::open(&config.data_dir, config.reserved, config.networks)?;
+        let tasks = TaskAttachments::open(&config.data_dir)?;
         let (records, stored) =
             Records::<LocalContainer>::open(config.data_dir.join("containers"), |container| &container.id)?;
-        let volumes = Volumes::open(&config.data_dir)?;
+        let volumes = Volumes::open(&config.data_dir, Arc::clone(&observer))?;
         for record in &stored.found {
             let mounts = record.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
             volumes.register_use(&record.id, volumes::names_of(mounts));
         }
         let containers =
             stored.found.into_iter().map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r))));
+        let node = NodeNetwork::start(config.net, config.in_swarm)?;
         let engine = Self(Arc::new(Inner {
             images,
             runtime,
-            network: NodeNetwork::start(config.net, config.in_swarm)?,
-            networks,
+            networks: Networks { local, node, tasks, observer: Arc::clone(&observer) },
             task_changes: TaskChanges::open(&config.data_dir)?,
             volumes,
             checks: health::Checks::default(),
@@ -141,13 +143,23 @@ impl Engine {
     /// Sets how the node itself resolves names. Containers that run ask the new servers from now on; search domains and options
     /// are those of containers that start later.
     pub fn set_dns(&self, dns: NodeDns) {
-        self.0.network.set_resolvers(dns.resolvers.clone());
+        self.0.networks.node.set_resolvers(dns.resolvers.clone());
         self.0.dns.send_replace(Arc::new(dns));
     }
 
-    /// The network of this node.
+    /// The volumes of this node.
+    pub fn volumes(&self) -> &Volumes {
+        &self.0.volumes
+    }
+
+    /// The networks of this node.
+    pub fn networks(&self) -> &Networks {
+        &self.0.networks
+    }
+
+    /// The desired network configuration of this node, and its driver.
     pub fn network(&self) -> &NodeNetwork {
-        &self.0.network
+        &self.0.networks.node
     }
 
     /// The user's container that publishes a port of this node.
@@ -168,6 +180,6 @@ impl Engine {
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.0.jobs.tasks.wait()).await.is_err() {
             tracing::warn!(tasks = self.0.jobs.tasks.len(), "supervisors of containers did not end in time");
         }
-        self.0.network.stop().await;
+        self.0.networks.node.stop().await;
     }
 }

@@ -1,5 +1,7 @@
 //! Errors of the engine.
 
+use skep_common::Hinted;
+
 /// Result of an engine call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -55,6 +57,16 @@ impl Error {
 
     pub(crate) fn network(name: &str) -> Self {
         Self::NotFound { kind: "network", name: name.to_owned() }
+    }
+
+    /// A conflict, and what the user can do about it.
+    pub fn conflict(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::Conflict(Hinted::new(message, hint).into())
+    }
+
+    /// An invalid request, and what the user can do about it.
+    pub fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::Invalid(Hinted::new(message, hint).into())
     }
 
     /// Creates an error from the name of the failed operation and its causes.

@@ -13,7 +13,6 @@ mod names;
 mod network;
 mod records;
 mod tasks;
-mod volume_content;
 mod volumes;
 
 pub use container::build::{BuildStep, StepLimits};
@@ -33,13 +32,13 @@ pub use network::attach::protocol;
 pub use network::bridge_options::{check_options, is_bridge_option, is_common_option};
 pub use network::bridges::{DEFAULT_NETWORK, NewAddresses, NewNetwork, check_own};
 pub use network::listeners;
+pub use network::managers::SwarmNetworks;
+pub use network::networks::Networks;
 pub use network::node::{NodeNetwork, SwarmAddresses};
 pub use network::settings::{NetworkSettings, Pool};
-pub use network::swarm::SwarmNetworks;
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use tasks::{Agent, TaskContainer, Tasks, task_container_id};
-pub use volume_content::VolumeContent;
-pub use volumes::{ANONYMOUS_LABEL, DRIVER as VOLUME_DRIVER, NewVolume, VOLUMES_LABEL};
+pub use volumes::{ANONYMOUS_LABEL, DRIVER as VOLUME_DRIVER, NewVolume, VOLUMES_LABEL, VolumeContent, Volumes};
 
 /// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.
 pub fn is_local(sandbox: &str) -> bool {

@@ -118,7 +118,7 @@ impl Containers {
     }
 
     fn mount_points(&self, mounts: &[Mount]) -> Vec<MountPoint> {
-        let path = |name: &str| self.engine.use_of_volume(name).0.display().to_string();
+        let path = |name: &str| self.engine.volumes().mountpoint(name).display().to_string();
         let point = |mount: &Mount| {
             let volume_path = (mount.r#type() == MountType::Volume).then(|| path(&mount.source));
             MountPoint { mount: mount.clone(), volume_path }
@@ -137,12 +137,13 @@ impl Containers {
             ContainerSpec { process, names, ..ContainerSpec::default() }
         });
         let selinux = self.engine.runtime().labels(&made);
-        let networks = self.engine.networks();
+        let networks = self.engine.networks().list();
         let running = matches!(run_state.phase, Phase::Running { .. });
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
             if let Owner::Task(task_id) = owner
-                && let Some((given, network)) = self.engine.node_address_of_task(task_id, &attachment.network_id)
+                && let Some((given, network)) =
+                    self.engine.networks().node_address_of_task(task_id, &attachment.network_id)
             {
                 let LocalAttachment { address, ipv6_address, .. } = given;
                 return Some(local_network(

@@ -32,7 +32,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 /// The plan that a request gives. Without a target, the volume's labels say how it is backed up.
 fn plan(request: &BackupRequest, engine: &Engine, volume: &str) -> Result<BackupPlan, ApiError> {
     if request.target.is_empty() {
-        let plan = BackupPlan::parse(&engine.volume(volume)?.labels)
+        let plan = BackupPlan::parse(&engine.volumes().find(volume)?.labels)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
         return plan.ok_or_else(|| ApiError::bad_request(missing));
@@ -90,7 +90,7 @@ pub(crate) async fn back_up(
     JsonBody(request): JsonBody<BackupRequest>,
 ) -> Result<Response, ApiError> {
     check_node(&params)?;
-    engine.volume(&name).map_err(explain)?;
+    engine.volumes().find(&name).map_err(explain)?;
     let plan = plan(&request, &engine, &name)?;
     let save = !request.schedule.is_empty();
     if save && request.secrets.is_some() {
@@ -111,9 +111,9 @@ pub(crate) async fn remove_plan(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     check_node(&params)?;
-    let mut labels = engine.volume(&name).map_err(explain)?.labels.clone();
+    let mut labels = engine.volumes().find(&name).map_err(explain)?.labels.clone();
     BackupPlan::default().write(&mut labels);
-    engine.set_volume_labels(&name, labels).await?;
+    engine.volumes().set_labels(&name, labels).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

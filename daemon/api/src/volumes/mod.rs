@@ -39,7 +39,7 @@ pub(super) struct Volume {
 
 impl Volume {
     fn new(engine: &Engine, backups: &Backups, record: Arc<LocalVolume>) -> Self {
-        let (path, users) = engine.use_of_volume(&record.name);
+        let (path, users) = (engine.volumes().mountpoint(&record.name), engine.volumes().users(&record.name));
         let status = volume_backups::status(backups, &record);
         Self { record, path, users, size: None, status }
     }
@@ -48,7 +48,7 @@ impl Volume {
 /// The volumes of this node; with `sizes`, also the bytes that they use.
 pub(super) async fn load(engine: &Engine, backups: &Backups, sizes: bool) -> Vec<Volume> {
     let mut volumes = Vec::new();
-    for record in engine.volumes() {
+    for record in engine.volumes().list() {
         let size = if sizes { engine.size_of_volume(&record.name).await.ok() } else { None };
         volumes.push(Volume { size, ..Volume::new(engine, backups, record) });
     }
@@ -106,10 +106,10 @@ pub(crate) async fn create(
         labels: map_in(body.labels),
     };
     // A request for a volume that exists succeeds, and stacks repeat it in each deployment.
-    let stored = engine.volume(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
+    let stored = engine.volumes().find(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
     checked.map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let volume = Volume::new(&engine, &backups, engine.create_volume(volume).await?);
+    let volume = Volume::new(&engine, &backups, engine.volumes().create(volume).await?);
     Ok((StatusCode::CREATED, SortedJson(describe(&volume))))
 }
 
@@ -130,7 +130,7 @@ pub(crate) async fn remove(
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    match engine.remove_volume(&name).await {
+    match engine.volumes().remove(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         removed => removed?,
     }
@@ -157,7 +157,7 @@ pub(crate) async fn prune(
         let kept = filters.has("label!") && filters.labels("label!", labels);
         let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.labels("label", labels);
         if volume.users.is_empty() && wanted && !kept {
-            engine.remove_volume(&volume.record.name).await?;
+            engine.volumes().remove(&volume.record.name).await?;
             deleted.push(volume.record.name.clone());
             freed += volume.size.unwrap_or(0);
         }

@@ -139,7 +139,7 @@ impl Engine {
 
     /// The container in which a step runs.
     fn step_spec(&self, id: &str, mut step: BuildStep, netns: Option<PathBuf>) -> skep_runtime::ContainerSpec {
-        let bridge = self.0.networks.find(if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge });
+        let bridge = self.0.networks.local.find(if step.bridge.is_empty() { DEFAULT_NETWORK } else { &step.bridge });
         let bridge = bridge.ok().filter(|_| step.network == LocalNetworkMode::Bridge);
         let node = bridge.as_ref().and_then(|bridge| bridge.gateway.split('/').next()).unwrap_or("127.0.0.1");
         for (address, _) in step.hosts.iter_mut().filter(|(address, _)| address == spec::HOST_GATEWAY) {
@@ -181,15 +181,15 @@ impl Engine {
     /// Attaches a step to a bridge network. Returns the path of its network namespace.
     async fn attach_step(&self, id: &str, bridge: &str) -> Result<PathBuf> {
         let bridge = if bridge.is_empty() { DEFAULT_NETWORK } else { bridge };
-        let network_id = self.0.networks.find(bridge)?.id.clone();
+        let network_id = self.0.networks.local.find(bridge)?.id.clone();
         let record = LocalContainer {
             id: id.to_owned(),
             name: format!("build-{}", &id[..12]),
             networks: vec![LocalAttachment { network_id, ..LocalAttachment::default() }],
             ..LocalContainer::default()
         };
-        let network = &self.0.network;
-        network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks))?;
+        let network = &self.0.networks.node;
+        network.set_local(|local, publisher| attach::attach(local, publisher, &record, &self.0.networks.local))?;
         let path = network.driver().open_sandbox(id).await;
         let path = path.map_err(|e| Error::failed("the network namespace of a build step can't be created", &e))?;
         network.attached(id).await?;

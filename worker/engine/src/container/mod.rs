@@ -5,29 +5,23 @@
 
 pub(crate) mod build;
 mod check;
-mod damaged;
-mod dependencies;
 pub(crate) mod exec;
-pub(crate) mod executor;
 pub(crate) mod files;
 pub(crate) mod health;
 mod image_names;
 mod log_driver;
 pub(crate) mod logs;
-mod mounted;
-mod port_forward;
+pub(crate) mod networking;
 pub(crate) mod processes;
 pub(crate) mod processors;
 mod recover;
-pub(crate) mod requests;
-mod resolver;
 pub(crate) mod runtime_spec;
 pub mod spec;
 pub(crate) mod state;
-pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
 pub(crate) mod update;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -168,7 +162,7 @@ impl Engine {
         self.find_networks(&mut record)?;
         let id = record.id.clone();
         let mounts = record.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
-        let kept = self.create_volumes(&id, mounts).await.and_then(|()| self.register(record));
+        let kept = self.0.volumes.create_for(&id, mounts).await.and_then(|()| self.register(record));
         match kept {
             Ok(entry) => {
                 self.emit(&entry.record(), Action::Create);

@@ -9,8 +9,9 @@ use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Namespace, Namespaces, State};
 use tokio::task::spawn_blocking;
 
+use crate::container::networking::resolver;
 use crate::container::state::ContainerEntry;
-use crate::container::{log_driver, resolver, spec};
+use crate::container::{log_driver, spec};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -22,7 +23,7 @@ impl Engine {
     pub(crate) async fn network_namespace(&self, entry: &ContainerEntry) -> Result<Option<PathBuf>> {
         let record = entry.record();
         Ok(match record.network_mode() {
-            LocalNetworkMode::Bridge => Some(self.0.network.sandboxes().join(entry.sandbox_id())),
+            LocalNetworkMode::Bridge => Some(self.0.networks.node.sandboxes().join(entry.sandbox_id())),
             LocalNetworkMode::Host => Some(PathBuf::from(HOST_NETWORK)),
             LocalNetworkMode::None => None,
             LocalNetworkMode::Container => {
@@ -105,11 +106,11 @@ impl Engine {
 
     /// The address at which a container reaches the node. It belongs to a bridge that exists while the container runs.
     fn node_address(&self, container: &LocalContainer) -> String {
-        let first = container.networks.first().and_then(|at| self.0.networks.find(&at.network_id).ok());
+        let first = container.networks.first().and_then(|at| self.0.networks.local.find(&at.network_id).ok());
         match first {
             Some(network) => network.gateway.split('/').next().unwrap_or_default().to_owned(),
             None if container.network_mode() == LocalNetworkMode::Host => std::net::Ipv4Addr::LOCALHOST.to_string(),
-            None => self.0.network.gateway().map(|gateway| gateway.to_string()).unwrap_or_default(),
+            None => self.0.networks.node.gateway().map(|gateway| gateway.to_string()).unwrap_or_default(),
         }
     }
 

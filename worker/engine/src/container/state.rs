@@ -8,9 +8,9 @@ use skep_proto::v1::LocalContainer;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::container::health::HEALTH_LABEL;
-use crate::container::requests::{RequestOptions, UserRequest};
 use crate::container::spec;
 use crate::container::streams::WaitingClient;
+use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::error::{Error, Result};
 
 /// A container's state and its runs.

@@ -1,5 +1,5 @@
 //! Allocates addresses, ports and DNS names for containers on the node's own networks. Pure, except for the access to
-//! [`Networks`].
+//! [`LocalNetworks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,14 +9,13 @@ use skep_lifecycle::Owner;
 use skep_net_plan::{Attachment, BoundPort, Bridge, HostPort, Protocol, Sandbox, Upstream};
 use skep_proto::v1::{self, LocalAttachment, LocalContainer, PortConfig};
 
-use crate::container::spec;
 use crate::error::{Error, Result};
+use crate::is_local;
 use crate::network::bridge_options::publishes_at;
-use crate::network::bridges::{Networks, shown};
+use crate::network::bridges::{LocalNetworks, shown};
 use crate::network::ipv6;
-use crate::network::links;
-use crate::network::node::{Local, Publisher, owner};
-use crate::tasks::changeable_part;
+use crate::network::local::{Local, Publisher, owner};
+use crate::network::naming::{hostname, naming, own_names};
 
 /// The range for published ports whose number the user did not choose.
 const DYNAMIC: std::ops::RangeInclusive<u16> = 32768..=60999;
@@ -30,7 +29,7 @@ pub(crate) fn attach(
     local: &mut Local,
     publisher: Publisher<'_>,
     record: &LocalContainer,
-    networks: &Networks,
+    networks: &LocalNetworks,
 ) -> Result<Attached> {
     let mut record = record.clone();
     let wanted = wanted_ports(&record).to_vec();
@@ -57,7 +56,7 @@ pub(crate) fn is_dynamic(port: &PortConfig) -> bool {
 }
 
 /// Ports without an address are published where the container's networks say.
-fn publish_at(record: &mut LocalContainer, networks: &Networks) -> Result<()> {
+fn publish_at(record: &mut LocalContainer, networks: &LocalNetworks) -> Result<()> {
     for at in &record.networks {
         let chosen = publishes_at(networks.find(&at.network_id)?.as_ref())?;
         for port in record.ports.iter_mut().filter(|port| port.host_address.is_empty()) {
@@ -73,7 +72,7 @@ pub(crate) fn needs_proxy(address: IpAddr) -> bool {
 }
 
 /// Refuses a port of an IPv6 address that can't be forwarded. The node's proxy forwards TCP only.
-fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
+fn check_families(record: &LocalContainer, networks: &LocalNetworks) -> Result<()> {
     let has_ipv6 = |at: &LocalAttachment| networks.find(&at.network_id).is_ok_and(|network| network.ipv6.is_some());
     let has_ipv6 = record.networks.iter().any(has_ipv6);
     let leads_nowhere = |port: &&PortConfig| match port.host_address.parse() {
@@ -90,7 +89,7 @@ fn check_families(record: &LocalContainer, networks: &Networks) -> Result<()> {
 }
 
 /// Allocates the addresses on a network. Prefers those of the container's last run.
-fn allocate(local: &Local, networks: &Networks, at: &mut LocalAttachment) -> Result<()> {
+fn allocate(local: &Local, networks: &LocalNetworks, at: &mut LocalAttachment) -> Result<()> {
     let network = networks.find(&at.network_id)?;
     if network.config_only {
         let text = format!("containers can't join network {}: it is a configuration for other networks", network.name);
@@ -122,7 +121,7 @@ pub(crate) fn connect(
     owner: &Owner,
     record: &LocalContainer,
     new: LocalAttachment,
-    networks: &Networks,
+    networks: &LocalNetworks,
 ) -> Result<Vec<LocalAttachment>> {
     let mut new = LocalAttachment { link: free_link(record), ..new };
     allocate(local, networks, &mut new)?;
@@ -132,15 +131,31 @@ pub(crate) fn connect(
     Ok(record.networks)
 }
 
-/// The names by which others find a container on any network. Its container name comes first.
-pub(crate) fn own_names(record: &LocalContainer) -> Vec<String> {
-    let mut names = vec![record.name.clone(), record.id.chars().take(12).collect()];
-    names.extend(Some(spec::hostname(record)).filter(|hostname| !names.contains(hostname)));
-    names
+/// Reduces the container of a task to its DNS names, its limits and the networks that a user has connected.
+pub(crate) fn changeable_part(container: &LocalContainer) -> LocalContainer {
+    LocalContainer {
+        id: container.id.clone(),
+        name: container.name.clone(),
+        spec: Some(v1::ContainerSpec {
+            hostname: hostname(container),
+            fine_limits: container.spec.as_ref().and_then(|spec| spec.fine_limits.clone()),
+            ..v1::ContainerSpec::default()
+        }),
+        resources: container.resources,
+        host_config: container.host_config.clone(),
+        networks: container.networks.iter().filter(|at| is_local(&at.network_id)).cloned().collect(),
+        swarm_networks: container.swarm_networks.clone(),
+        ..LocalContainer::default()
+    }
 }
 
 /// Attaches a container with the addresses and ports that its record has.
-pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer, networks: &Networks) -> Result<()> {
+pub(crate) fn restore(
+    local: &mut Local,
+    owner: &Owner,
+    record: &LocalContainer,
+    networks: &LocalNetworks,
+) -> Result<()> {
     // The swarm's part of the configuration has the other networks and the ports of a task.
     let added = owner.is_task().then(|| changeable_part(record));
     let record = added.as_ref().unwrap_or(record);
@@ -178,13 +193,13 @@ pub(crate) fn restore(local: &mut Local, owner: &Owner, record: &LocalContainer,
         }
     }
     let sandbox = Sandbox {
-        hostname: spec::hostname(record),
+        hostname: hostname(record),
         networks: attachments,
         host_ports,
         // A container with swarm networks only uses the gateway bridge, like a task.
         gateway: record.networks.is_empty() && !record.swarm_networks.is_empty(),
         upstream: upstream(record),
-        naming: links::naming(record),
+        naming: naming(record),
     };
     local.sandboxes.insert(record.id.clone(), Arc::new(sandbox));
     local.ipv6_addresses.insert(record.id.clone(), ipv6_addresses);
@@ -333,7 +348,7 @@ mod tests {
     #[test]
     fn containers_get_addresses_and_ports_that_nobody_else_has() {
         let dir = tempfile::tempdir().unwrap();
-        let networks = Networks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
+        let networks = LocalNetworks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
         let mut local = Local::default();
         let swarm = |_: Protocol, port: u16| (port == 8081).then(|| "service web".to_owned());
         let mut add = |id: &str, port| attach(&mut local, &swarm, &container(id, port), &networks);
@@ -363,7 +378,7 @@ mod tests {
     #[test]
     fn the_first_free_port_of_a_range_is_published() {
         let dir = tempfile::tempdir().unwrap();
-        let networks = Networks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
+        let networks = LocalNetworks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
         let mut local = Local::default();
         let swarm = |_: Protocol, port: u16| (port == 8081).then(|| "service web".to_owned());
         let mut add = |id: &str| {
@@ -377,7 +392,7 @@ mod tests {
     #[test]
     fn a_port_may_be_published_once_on_each_address() {
         let dir = tempfile::tempdir().unwrap();
-        let networks = Networks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
+        let networks = LocalNetworks::open(dir.path(), Vec::new(), NetworkSettings::default()).unwrap();
         let mut local = Local::default();
         let swarm = |_: Protocol, port: u16| (port == 8081).then(|| "service web".to_owned());
         for (id, address, port, free) in [

@@ -17,8 +17,7 @@ use crate::error::{Error, Result};
 use crate::names;
 use crate::network::address::{free_address, free_in_range, free_subnet};
 use crate::network::bridge_options;
-use crate::network::node::Local;
-use crate::network::node_ipam::TaskAttachments;
+use crate::network::local::Local;
 use crate::network::settings::{NetworkSettings, Pool};
 use crate::new_id;
 use crate::records::Records;
@@ -74,11 +73,9 @@ pub struct NewAddresses {
     pub ipv6: Option<Ipv6>,
 }
 
-/// All networks of this node.
+/// The networks that exist on this node alone.
 #[derive(Debug)]
-pub(crate) struct Networks {
-    /// Attachments of tasks to networks whose addresses this node chooses.
-    pub(crate) tasks: TaskAttachments,
+pub(crate) struct LocalNetworks {
     records: Records<LocalNetwork>,
     table: Mutex<NetworkTable>,
     /// Subnets that no network may take.
@@ -93,7 +90,7 @@ struct NetworkTable {
     last: BTreeMap<String, Ipv4Addr>,
 }
 
-impl Networks {
+impl LocalNetworks {
     /// Reads the networks of the node, and creates the default one if it is missing.
     pub(crate) fn open(dir: &Path, reserved: Vec<Ipv4Net>, settings: NetworkSettings) -> Result<Self> {
         let (records, stored) = Records::<LocalNetwork>::open(dir.join("networks"), |network| &network.id)?;
@@ -103,7 +100,7 @@ impl Networks {
         }
         let networks = stored.found.into_iter().map(|network| (network.id.clone(), Arc::new(network))).collect();
         let table = Mutex::new(NetworkTable { networks, ..NetworkTable::default() });
-        let all = Self { tasks: TaskAttachments::open(dir)?, records, table, reserved, settings };
+        let all = Self { records, table, reserved, settings };
         if all.find(DEFAULT_NETWORK).is_err() {
             all.add(all.settings.default_network(None), &BTreeMap::new())?;
         }
@@ -507,7 +504,7 @@ mod tests {
     fn networks_survive_the_daemon_and_never_overlap() {
         let dir = tempfile::tempdir().unwrap();
         let (reserved, none) = (vec!["172.17.0.0/16".parse().unwrap()], BTreeMap::new());
-        let networks = Networks::open(dir.path(), reserved.clone(), NetworkSettings::default()).unwrap();
+        let networks = LocalNetworks::open(dir.path(), reserved.clone(), NetworkSettings::default()).unwrap();
         let default = networks.find(DEFAULT_NETWORK).unwrap();
         let app = networks.create(named("app"), &none).unwrap();
         assert!(!gateway_of(&app).unwrap().overlaps(&gateway_of(&default).unwrap()));
@@ -520,7 +517,7 @@ mod tests {
             ..named("other")
         };
         assert!(matches!(networks.create(same, &none), Err(Error::Conflict(_))));
-        let again = Networks::open(dir.path(), reserved, NetworkSettings::default()).unwrap();
+        let again = LocalNetworks::open(dir.path(), reserved, NetworkSettings::default()).unwrap();
         assert_eq!(again.list(), networks.list());
         assert_eq!(again.find(&app.id[..12]).unwrap(), app);
         again.remove(&app.id).unwrap();
@@ -529,7 +526,7 @@ mod tests {
     #[test]
     fn the_default_network_follows_the_settings() {
         let dir = tempfile::tempdir().unwrap();
-        let open = |settings: &NetworkSettings| Networks::open(dir.path(), Vec::new(), settings.clone()).unwrap();
+        let open = |settings: &NetworkSettings| LocalNetworks::open(dir.path(), Vec::new(), settings.clone()).unwrap();
         let first = open(&NetworkSettings::default()).find(DEFAULT_NETWORK).unwrap();
         let pools = vec![Pool { base: "10.200.0.0/16".parse().unwrap(), size: 24 }];
         let mut settings = NetworkSettings { pools, ..NetworkSettings::default() };

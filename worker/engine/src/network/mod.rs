@@ -1,16 +1,18 @@
-//! The networks of this node: bridge networks and the addresses on them, networks of the swarm, and the containers that are
-//! connected to them.
+//! The networks of this node: bridge networks and the addresses on them, and the node's part of the swarm's networks. Knows the
+//! records of containers, but not the containers themselves.
 
 pub(crate) mod address;
 pub(crate) mod attach;
 pub(crate) mod bridge_options;
 pub(crate) mod bridges;
-mod connections;
 mod ipv6;
-mod links;
 pub mod listeners;
+pub(crate) mod local;
+pub(crate) mod managers;
+pub(crate) mod naming;
+pub(crate) mod networks;
 pub(crate) mod node;
 pub(crate) mod node_ipam;
 mod proxy;
 pub(crate) mod settings;
-pub(crate) mod swarm;
+pub(crate) mod task_attachments;

@@ -3,84 +3,54 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
 use skep_net_plan::Attachment;
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork};
 
-use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::network::bridges::{Networks, check_parent, shown};
+use crate::network::bridges::{LocalNetworks, check_parent, shown};
 use crate::network::ipv6;
-use crate::network::node::Local;
-use crate::records::Records;
+use crate::network::local::Local;
+use crate::network::networks::Networks;
 
-/// Attachments of tasks to such networks, by task id. They are also on disk, because the next daemon must not give their
-/// addresses to other tasks.
-#[derive(Debug)]
-pub(crate) struct TaskAttachments {
-    records: Records<LocalContainer>,
-    by_task: Mutex<BTreeMap<String, LocalContainer>>,
-}
-
-impl TaskAttachments {
-    pub(crate) fn open(dir: &Path) -> Result<Self> {
-        let (records, stored) = Records::<LocalContainer>::open(dir.join("task-networks"), |record| &record.id)?;
-        for task_id in stored.lost {
-            tracing::error!(
-                task.id = task_id,
-                "the task's record is damaged; its addresses may be given to other tasks"
-            );
-            records.remove(&task_id)?;
-        }
-        let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
-        Ok(Self { records, by_task })
-    }
-
-    fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
-        self.by_task.lock()
-    }
-}
-
-impl Engine {
+impl Networks {
     /// Gives a task its addresses on these networks.
     pub(crate) fn join_node_networks(&self, task_id: &str, wanted: &[LocalAttachment]) -> Result<()> {
         let mut networks: Vec<LocalAttachment> = wanted.iter().filter(|at| at.config.is_some()).cloned().collect();
         if networks.is_empty() {
             return Ok(());
         }
-        let tasks = &self.0.networks.tasks;
+        let tasks = &self.tasks;
         let mut by_task = tasks.by_task();
         if by_task.contains_key(task_id) {
             return Ok(());
         }
         for at in &mut networks {
-            allocate(&self.0.networks, &by_task, at)?;
+            allocate(&self.local, &by_task, at)?;
         }
         let record = LocalContainer { id: task_id.to_owned(), networks, ..LocalContainer::default() };
         tasks.records.save(task_id, &record)?;
-        self.0.network.set_local(|local, _| add_to_desired(local, &record, &self.0.networks))?;
+        self.node.set_local(|local, _| add_to_desired(local, &record, &self.local))?;
         by_task.insert(task_id.to_owned(), record);
         Ok(())
     }
 
     /// The addresses that this node has given to a task on a network, and the node's configuration of that network.
     pub fn node_address_of_task(&self, task_id: &str, network_id: &str) -> Option<(LocalAttachment, LocalNetwork)> {
-        let networks = self.0.networks.tasks.by_task().get(task_id)?.networks.clone();
+        let networks = self.tasks.by_task().get(task_id)?.networks.clone();
         let at = networks.into_iter().find(|at| at.network_id == network_id)?;
-        let (_, network) = of_node(&self.0.networks, &at).ok()?;
+        let (_, network) = of_node(&self.local, &at).ok()?;
         Some((at, network))
     }
 
     /// The task's network namespace is gone.
     pub(crate) fn leave_node_networks(&self, task_id: &str) {
-        let tasks = &self.0.networks.tasks;
+        let tasks = &self.tasks;
         if tasks.by_task().remove(task_id).is_none() {
             return;
         }
-        self.0.network.set_local(|local, _| {
+        self.node.set_local(|local, _| {
             local.tasks.remove(task_id);
             local.ipv6_addresses.remove(task_id);
             crate::network::attach::forget_unused(local);
@@ -92,10 +62,10 @@ impl Engine {
 
     /// Recovers the attachments of an earlier daemon's tasks whose network namespaces still exist.
     pub(crate) fn recover_node_networks(&self, local: &mut Local) {
-        let open: BTreeSet<String> = self.0.network.task_sandboxes().into_iter().collect();
-        let tasks = &self.0.networks.tasks;
+        let open: BTreeSet<String> = self.node.task_sandboxes().into_iter().collect();
+        let tasks = &self.tasks;
         tasks.by_task().retain(|task_id, record| {
-            let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.0.networks));
+            let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.local));
             if let Some(Err(error)) = &shown {
                 tracing::error!(task.id = task_id, %error, "the task's network can't be restored");
             }
@@ -108,7 +78,7 @@ impl Engine {
 }
 
 /// Returns the node's `--config-only` network, and the swarm network with that configuration.
-fn of_node(networks: &Networks, at: &LocalAttachment) -> Result<(Arc<LocalNetwork>, LocalNetwork)> {
+fn of_node(networks: &LocalNetworks, at: &LocalAttachment) -> Result<(Arc<LocalNetwork>, LocalNetwork)> {
     let config = at.config.clone().unwrap_or_default();
     let found = networks.find(&config.name).ok().filter(|found| found.config_only);
     let found = found.ok_or_else(|| {
@@ -127,7 +97,11 @@ fn of_node(networks: &Networks, at: &LocalAttachment) -> Result<(Arc<LocalNetwor
     Ok((found, network))
 }
 
-fn allocate(networks: &Networks, by_task: &BTreeMap<String, LocalContainer>, at: &mut LocalAttachment) -> Result<()> {
+fn allocate(
+    networks: &LocalNetworks,
+    by_task: &BTreeMap<String, LocalContainer>,
+    at: &mut LocalAttachment,
+) -> Result<()> {
     let (config, _) = of_node(networks, at)?;
     let name = |at: &LocalAttachment| at.config.as_ref().map(|config| config.name.clone());
     let others = by_task.values().flat_map(|record| &record.networks).filter(|other| name(other) == name(at));
@@ -139,7 +113,7 @@ fn allocate(networks: &Networks, by_task: &BTreeMap<String, LocalContainer>, at:
     Ok(())
 }
 
-fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &Networks) -> Result<()> {
+fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &LocalNetworks) -> Result<()> {
     let (mut attachments, mut ipv6_addresses) = (BTreeMap::new(), Vec::new());
     for at in &record.networks {
         let (_, network) = of_node(networks, at)?;

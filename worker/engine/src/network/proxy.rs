@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use skep_net_plan::{BoundPort, Desired, Protocol, PublishedPort};
 
-use crate::network::node::Local;
+use crate::network::local::Local;
 
 /// The address at which the proxy connects to a published port. Not 127.0.0.1: while a service has no ready task, the kernel does not
 /// forward its port, and other machines would reach a program that listens there.

@@ -7,16 +7,15 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::Owner;
-use skep_proto::v1::{ContainerSpec, LocalContainer};
+use skep_proto::v1::LocalContainer;
 
-use crate::container::spec;
 use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::network::attach;
-use crate::network::node::Local;
+use crate::network::attach::{self, changeable_part};
+use crate::network::local::Local;
 use crate::records::Records;
-use crate::{is_local, task_container_id};
+use crate::task_container_id;
 
 /// The results of [`changeable_part`] for the tasks that users have changed, by container id.
 #[derive(Debug)]
@@ -76,24 +75,6 @@ impl TaskChanges {
     }
 }
 
-/// Reduces the container of a task to its DNS names, its limits and the networks that a user has connected.
-pub(crate) fn changeable_part(container: &LocalContainer) -> LocalContainer {
-    LocalContainer {
-        id: container.id.clone(),
-        name: container.name.clone(),
-        spec: Some(ContainerSpec {
-            hostname: spec::hostname(container),
-            fine_limits: container.spec.as_ref().and_then(|spec| spec.fine_limits.clone()),
-            ..ContainerSpec::default()
-        }),
-        resources: container.resources,
-        host_config: container.host_config.clone(),
-        networks: container.networks.iter().filter(|at| is_local(&at.network_id)).cloned().collect(),
-        swarm_networks: container.swarm_networks.clone(),
-        ..LocalContainer::default()
-    }
-}
-
 impl Engine {
     /// Discards the changes of a task whose network namespace is gone. Works in the background, because a request may hold the
     /// container's lock for a long time.
@@ -110,7 +91,8 @@ impl Engine {
 
     /// Restores the networks that users have connected to tasks. Deletes the records of tasks without a network namespace.
     pub(crate) fn recover_task_changes(&self, local: &mut Local) {
-        let tasks = self.0.network.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
+        let tasks =
+            self.0.networks.node.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
         let mut tasks: BTreeMap<String, String> = tasks.collect();
         let all = self.0.task_changes.lock().clone();
         for (id, stored) in all {
@@ -118,7 +100,7 @@ impl Engine {
                 self.0.task_changes.remove(&id);
                 continue;
             };
-            if let Err(error) = attach::restore(local, &Owner::Task(task_id), &stored, &self.0.networks) {
+            if let Err(error) = attach::restore(local, &Owner::Task(task_id), &stored, &self.0.networks.local) {
                 tracing::error!(container.id = id, %error, "the networks that a user connected can't be restored");
             }
         }

@@ -17,8 +17,8 @@ use super::permits::{self, Permit, PermitKind, Permits};
 use super::reservations::Reservations;
 use super::status::status;
 use super::{Agent, TaskContainer, TaskSteps};
-use crate::container::executor::describe;
 use crate::container::state::ContainerEntry;
+use crate::container::supervisor::executor::describe;
 use crate::container::supervisor::{CommandOutcome, RETRY, RETRY_MAX};
 use crate::error::{Error, Result};
 

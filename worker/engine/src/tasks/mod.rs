@@ -24,13 +24,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::container::executor::Executor;
 use crate::container::state::ContainerEntry;
-use crate::container::steps::{NodeSteps, Steps};
+use crate::container::supervisor::executor::Executor;
+use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::container::supervisor::{Ended, Supervisor};
 use crate::engine::Engine;
 use crate::events::Observer;
-pub(crate) use changes::{TaskChanges, changeable_part};
+pub(crate) use changes::TaskChanges;
 use manager_link::TaskContext;
 pub(crate) use manager_link::{AssignedTask, ManagerLink};
 use permits::Permits;

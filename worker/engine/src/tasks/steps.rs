@@ -19,7 +19,7 @@ use crate::container::health::HEALTH_LABEL;
 use crate::container::runtime_spec::HOST_NETWORK;
 use crate::container::spec;
 use crate::container::state::ContainerEntry;
-use crate::container::steps::{NodeSteps, StepFuture, Steps as _};
+use crate::container::supervisor::steps::{NodeSteps, StepFuture, Steps as _};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::is_local;
@@ -116,7 +116,7 @@ impl TaskSteps for NodeSteps {
         if task.ready_at.is_empty() {
             return true;
         }
-        let (path, addresses) = (self.0.network().sandboxes().join(&task.task_id), task.ready_at.clone());
+        let (path, addresses) = (self.0.networks.node().sandboxes().join(&task.task_id), task.ready_at.clone());
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
@@ -145,7 +145,7 @@ impl TaskSteps for NodeSteps {
                 left.extend(spec::label(&record.labels, spec::TASK_LABEL).map(str::to_owned));
             }
         }
-        if let Ok(entries) = std::fs::read_dir(self.0.network().sandboxes()) {
+        if let Ok(entries) = std::fs::read_dir(self.0.networks.node().sandboxes()) {
             left.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
         }
         // The sandboxes of users' containers are named after the container id.
@@ -162,7 +162,7 @@ impl TaskSteps for NodeSteps {
             let label = |name| spec::label(&record.labels, name);
             let (Some(task), Some(items)) = (label(spec::TASK_LABEL), label(EXCLUSIVE_LABEL)) else { continue };
             let ended = matches!(runtime.state(&id).await, Ok(State::Exited(_) | State::Missing));
-            if !ended || self.0.network().sandboxes().join(task).exists() {
+            if !ended || self.0.networks.node().sandboxes().join(task).exists() {
                 used.insert(task.to_owned(), items.lines().map(str::to_owned).collect());
             }
         }
@@ -218,7 +218,7 @@ impl Engine {
         {
             return Err(Error::Failed(format!("address already in use: {taken}; stop that, or publish another port")));
         }
-        if has_sandbox { self.join_node_networks(&task.task_id, &task.container.networks) } else { Ok(()) }
+        if has_sandbox { self.0.networks.join_node_networks(&task.task_id, &task.container.networks) } else { Ok(()) }
     }
 
     /// The container of a task with the volumes and ports of its image, and with the changes that users have made.
@@ -250,14 +250,14 @@ impl Engine {
         }
         let mut container = LocalContainer::clone(&entry.record());
         for at in &mut container.networks {
-            if let Some((given, _)) = self.node_address_of_task(task_id, &at.network_id) {
+            if let Some((given, _)) = self.0.networks.node_address_of_task(task_id, &at.network_id) {
                 at.address = given.address;
             }
         }
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         volumes::mark_for_task(&container.id, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
-        self.create_volumes(&container.id, mounts).await?;
+        self.0.volumes.create_for(&container.id, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;
         if !volumes.is_empty() {

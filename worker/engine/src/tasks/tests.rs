@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::manager_link::{RECOVERY_TIMEOUT, SLOW};
 use super::*;
-use crate::container::executor::STEP_TIMEOUT;
+use crate::container::supervisor::executor::STEP_TIMEOUT;
 use crate::error::{Error, Result};
 use crate::events::{Action, Event};
 

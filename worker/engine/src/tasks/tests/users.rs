@@ -4,7 +4,7 @@ use skep_lifecycle::Request;
 use skep_proto::v1::{LocalRestartCondition, LocalRestartPolicy};
 
 use super::*;
-use crate::container::requests::RequestOptions;
+use crate::container::supervisor::requests::RequestOptions;
 
 struct Supervised {
     steps: Arc<Fake>,

@@ -1,5 +1,7 @@
 //! Recovers containers when the daemon starts.
 
+pub(super) mod damaged;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +15,10 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
 use crate::container::state::ContainerEntry;
-use crate::container::steps::{exit_of, lost_exit};
+use crate::container::supervisor::steps::{exit_of, lost_exit};
 use crate::engine::Engine;
 use crate::network::attach;
-use crate::network::node::Local;
+use crate::network::local::Local;
 
 /// How long shims may take to answer when the daemon starts.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,20 +43,20 @@ impl Engine {
             let facts = self.adopt(&entry, state, record.wanted).await;
             if facts.container == Container::Running
                 && entry.has_own_network()
-                && let Err(error) = attach::restore(&mut local, &entry.owner, &record, &self.0.networks)
+                && let Err(error) = attach::restore(&mut local, &entry.owner, &record, &self.0.networks.local)
             {
                 tracing::error!(container.id = record.id, %error, "the container's network can't be restored");
             }
             recovered.push((entry, facts));
         }
-        self.recover_node_networks(&mut local);
+        self.0.networks.recover_node_networks(&mut local);
         self.recover_task_changes(&mut local);
-        if let Err(error) = self.0.networks.renew_default(|id| local.networks.contains_key(id)) {
+        if let Err(error) = self.0.networks.local.renew_default(|id| local.networks.contains_key(id)) {
             tracing::warn!(%error, "the default network stays as it was");
         }
-        self.0.networks.add_named_bridges(&mut local);
+        self.0.networks.local.add_named_bridges(&mut local);
         // A single update, so that running containers never lose their networks.
-        self.0.network.set_local(|current, _| *current = local);
+        self.0.networks.node.set_local(|current, _| *current = local);
         self.remove_lost_steps().await;
         // All containers that are going to start are marked before the first one starts, because others may have to wait for them.
         let mut lifecycles = Vec::new();

@@ -7,9 +7,9 @@ use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::container::requests::RequestOptions;
 use crate::container::state::ContainerEntry;
-use crate::container::steps::Steps;
+use crate::container::supervisor::requests::RequestOptions;
+use crate::container::supervisor::steps::Steps;
 use crate::container::{SIGKILL, spec};
 use crate::error::{Error, Result};
 use crate::events::{Action, Event, Observer};

@@ -1,5 +1,7 @@
 //! Access to the files of a container, for `docker cp`, `export` and `diff`.
 
+pub(super) mod mounted;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};
@@ -14,7 +16,7 @@ use skep_runtime::State;
 use skep_tree::root::{self, Kind, Root, Stat};
 use tokio::task::spawn_blocking;
 
-use crate::container::mounted::{Mounted, Mounts};
+use crate::container::files::mounted::{Mounted, Mounts};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;

@@ -4,6 +4,11 @@
 //! comes from users' requests ([`UserRequest`]), and for a task from its [`ManagerLink`]. A supervisor ends when its container
 //! is gone or when the daemon stops. In the second case the container runs on, and the next daemon supervises it.
 
+pub(super) mod dependencies;
+pub(crate) mod executor;
+pub(crate) mod requests;
+pub(crate) mod steps;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +17,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::executor::Executor;
-use crate::container::requests::{RequestOptions, UserRequest};
 use crate::container::state::ContainerEntry;
 use crate::container::state::ContainerLock;
-use crate::container::steps::{NodeSteps, Steps};
+use crate::container::supervisor::executor::Executor;
+use crate::container::supervisor::requests::{RequestOptions, UserRequest};
+use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::tasks::{AssignedTask, ManagerLink, TaskSteps};

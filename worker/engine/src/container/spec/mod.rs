@@ -20,6 +20,7 @@ use crate::container::health::HEALTH_LABEL;
 use crate::container::log_driver;
 use crate::engine::NodeDns;
 use crate::error::{Error, Result};
+pub use crate::network::naming::hostname;
 
 /// Label under which a container's record keeps the id of its image: a tag may name another image tomorrow.
 pub const IMAGE_LABEL: &str = "io.skep.image.id";
@@ -465,17 +466,6 @@ pub(crate) fn grace(record: &v1::LocalContainer) -> Duration {
     let own = record.spec.as_ref().and_then(|spec| spec.stop_grace_period_ns);
     // A negative time means no limit.
     u64::try_from(own.unwrap_or(DEFAULT_GRACE_NS)).map_or(Duration::MAX, Duration::from_nanos)
-}
-
-/// The container's host name: the given one, or the first twelve digits of its id.
-pub fn hostname(record: &v1::LocalContainer) -> String {
-    match record.spec.as_ref().map(|spec| spec.hostname.as_str()) {
-        Some(name) if !name.is_empty() => name.to_owned(),
-        _ if record.network_mode() == v1::LocalNetworkMode::Host => {
-            rustix::system::uname().nodename().to_string_lossy().into_owned()
-        }
-        _ => record.id.chars().take(12).collect(),
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Volumes: directories of this node that outlive the containers which use them.
 
+mod content;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,14 +15,16 @@ use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
 use tokio::task::spawn_blocking;
 
-use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::events::VolumeAction;
+use crate::events::{Observer, VolumeAction};
 use crate::names;
 use crate::new_id;
 use crate::records::Records;
-use crate::volume_content::REPLACEMENT;
 
+pub use content::VolumeContent;
+
+/// Name of the directory next to a volume's content in which its next content is prepared.
+const REPLACEMENT: &str = "_restored";
 /// Marks anonymous volumes. They are removed with the container that they were created for.
 pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 /// Label under which the record of a task's container keeps the names of its volumes.
@@ -45,13 +49,22 @@ pub struct NewVolume {
     pub labels: BTreeMap<String, String>,
 }
 
-/// All volumes of the node.
-#[derive(Debug)]
-pub(crate) struct Volumes {
+/// The volumes of this node. A handle: clones are the same volumes. Containers are known by their ids only.
+#[derive(Clone)]
+pub struct Volumes(Arc<Inner>);
+
+impl std::fmt::Debug for Volumes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Volumes").field(&self.0.dir).finish()
+    }
+}
+
+struct Inner {
     /// Directory of their content.
     dir: PathBuf,
     records: Records<LocalVolume>,
     table: Mutex<VolumeTable>,
+    observer: Arc<dyn Observer>,
 }
 
 #[derive(Debug, Default)]
@@ -64,17 +77,18 @@ struct VolumeTable {
 }
 
 impl Volumes {
-    pub(crate) fn open(data_dir: &Path) -> Result<Self> {
+    pub(crate) fn open(data_dir: &Path, observer: Arc<dyn Observer>) -> Result<Self> {
         let dir = data_dir.join("volumes");
         // Containers can mount it before there is a volume.
         std::fs::create_dir_all(&dir)
             .map_err(|error| Error::failed("the directory of volumes can't be created", &error))?;
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
-        let all = Self { dir, records, table: Mutex::new(VolumeTable { volumes, ..VolumeTable::default() }) };
+        let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
+        let all = Self(Arc::new(Inner { dir, records, table, observer }));
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
         for volume in all.list() {
-            if let Err(error) = skep_tree::remove(&all.dir.join(&volume.name).join(REPLACEMENT)) {
+            if let Err(error) = skep_tree::remove(&all.0.dir.join(&volume.name).join(REPLACEMENT)) {
                 tracing::warn!(volume = volume.name, %error, "the files of an interrupted restore can't be removed");
             }
         }
@@ -83,33 +97,33 @@ impl Volumes {
 
     /// Registers a volume whose record is lost. An empty volume may have been a bind mount or a mounted file system.
     fn restore(&self, name: &str) -> Result<()> {
-        self.records.remove(name)?;
+        self.0.records.remove(name)?;
         let has_content = std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut entries| entries.next().is_some());
         if !has_content {
             tracing::error!(volume = name, "this volume is lost; create it again with its options");
             return Ok(());
         }
         tracing::warn!(volume = name, "this volume has lost its labels and options; its content is there");
-        self.create(NewVolume { name: name.to_owned(), ..NewVolume::default() }).map(drop)
+        self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() }).map(drop)
     }
 
     fn table(&self) -> MutexGuard<'_, VolumeTable> {
-        self.table.lock()
+        self.0.table.lock()
     }
 
     /// The directory where a volume's content is found.
-    pub(crate) fn mountpoint(&self, name: &str) -> PathBuf {
-        self.dir.join(name).join("_data")
+    pub fn mountpoint(&self, name: &str) -> PathBuf {
+        self.0.dir.join(name).join("_data")
     }
 
     /// The volume whose own directory this is.
     pub(crate) fn at(&self, path: &Path) -> Option<String> {
-        let name = path.strip_prefix(&self.dir).ok()?.parent()?.to_str()?.to_owned();
+        let name = path.strip_prefix(&self.0.dir).ok()?.parent()?.to_str()?.to_owned();
         (!name.is_empty() && path == self.mountpoint(&name)).then_some(name)
     }
 
     /// Where the content of a volume is: its own directory, or one of the node.
-    pub(crate) fn content(&self, name: &str) -> Result<PathBuf> {
+    pub(crate) fn content_path(&self, name: &str) -> Result<PathBuf> {
         let volume = self.find(name)?;
         match VolumeSource::parse(&volume.options).map_err(Error::Invalid)? {
             VolumeSource::Directory(path) => Ok(path),
@@ -117,22 +131,102 @@ impl Volumes {
         }
     }
 
-    pub(crate) fn list(&self) -> Vec<Arc<LocalVolume>> {
+    /// The directory with the content of all volumes, each below `NAME/_data`.
+    pub fn directory(&self) -> &Path {
+        &self.0.dir
+    }
+
+    /// All volumes, by name.
+    pub fn list(&self) -> Vec<Arc<LocalVolume>> {
         self.table().volumes.values().cloned().collect()
     }
 
-    pub(crate) fn find(&self, name: &str) -> Result<Arc<LocalVolume>> {
+    /// The volume of that name.
+    ///
+    /// # Errors
+    /// The volume does not exist.
+    pub fn find(&self, name: &str) -> Result<Arc<LocalVolume>> {
         self.table().volumes.get(name).cloned().ok_or_else(|| missing(name))
     }
 
-    /// The containers that have a volume.
-    pub(crate) fn users(&self, name: &str) -> Vec<String> {
+    /// The ids of the containers that have a volume.
+    pub fn users(&self, name: &str) -> Vec<String> {
         let table = self.table();
         table.users.iter().filter(|(_, volumes)| volumes.contains(name)).map(|(id, _)| id.clone()).collect()
     }
 
+    /// Creates a volume. Succeeds if it exists already with the same options.
+    ///
+    /// # Errors
+    /// A name or option that is not valid.
+    pub async fn create(&self, mut new: NewVolume) -> Result<Arc<LocalVolume>> {
+        if new.name.is_empty() {
+            new.name = new_id();
+            new.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
+        }
+        let this = self.clone();
+        let (volume, created) = spawn_blocking(move || this.insert(new)).await??;
+        if created {
+            self.0.observer.volume(&volume.name, VolumeAction::Create);
+        }
+        Ok(volume)
+    }
+
+    /// Creates the volumes of a container that are missing, and keeps all of them from being removed.
+    pub(crate) async fn create_for(&self, container: &str, mounts: Vec<v1::Mount>) -> Result<()> {
+        self.register_use(container, names_of(&mounts));
+        for mount in mounts.iter().filter(|mount| mount.r#type() == MountType::Volume) {
+            self.create(wanted(mount)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the labels of a volume.
+    ///
+    /// # Errors
+    /// The volume does not exist, or its record can't be written.
+    pub async fn set_labels(&self, name: &str, labels: BTreeMap<String, String>) -> Result<()> {
+        let (this, name) = (self.clone(), name.to_owned());
+        spawn_blocking(move || this.change(&name, |volume| volume.labels = labels)).await?
+    }
+
+    /// Removes a volume.
+    ///
+    /// # Errors
+    /// `Conflict` if a container has it.
+    pub async fn remove(&self, name: &str) -> Result<()> {
+        let (this, owned) = (self.clone(), name.to_owned());
+        spawn_blocking(move || this.delete(&owned)).await??;
+        self.0.observer.volume(name, VolumeAction::Destroy);
+        Ok(())
+    }
+
+    /// Removes a volume if it has no files.
+    ///
+    /// # Errors
+    /// A container has the volume, or its directory can't be removed.
+    pub async fn remove_if_empty(&self, name: &str) -> Result<()> {
+        let (this, owned) = (self.clone(), name.to_owned());
+        if spawn_blocking(move || this.delete_if_empty(&owned)).await?? {
+            self.0.observer.volume(name, VolumeAction::Destroy);
+        }
+        Ok(())
+    }
+
+    /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user from now on.
+    pub(crate) async fn remove_anonymous(&self, volume: &LocalVolume) {
+        let Err(error) = self.remove(&volume.name).await else { return };
+        tracing::warn!(volume = volume.name, %error, "the volume stays");
+        if matches!(error, Error::Conflict(_))
+            && task_container_of(volume).is_some()
+            && let Err(error) = self.change(&volume.name, |volume| drop(volume.labels.remove(TASK_MOUNT_LABEL)))
+        {
+            tracing::warn!(volume = volume.name, %error, "the volume's record can't be changed");
+        }
+    }
+
     /// Returns the volume with this name, and whether it had to be created.
-    pub(crate) fn create(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
+    fn insert(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
         names::check("volume", &new.name)?;
         if !["", DRIVER].contains(&new.driver.as_str()) {
             let driver = &new.driver;
@@ -157,56 +251,56 @@ impl Volumes {
         let created = std::fs::create_dir_all(&path);
         created.map_err(|error| Error::failed(&format!("volume {name} can't be created"), &error))?;
         let volume = LocalVolume { name: name.clone(), created_ns, labels: new.labels, options: new.options };
-        self.records.save(&name, &volume)?;
+        self.0.records.save(&name, &volume)?;
         let volume = Arc::new(volume);
         table.volumes.insert(name, Arc::clone(&volume));
         Ok((volume, true))
     }
 
     /// Changes the record of a volume.
-    pub(crate) fn change(&self, name: &str, change: impl FnOnce(&mut LocalVolume)) -> Result<()> {
+    fn change(&self, name: &str, change: impl FnOnce(&mut LocalVolume)) -> Result<()> {
         let mut table = self.table();
         let volume = table.volumes.get_mut(name).ok_or_else(|| missing(name))?;
         let mut changed = volume.as_ref().clone();
         change(&mut changed);
-        self.records.save(name, &changed)?;
+        self.0.records.save(name, &changed)?;
         *volume = Arc::new(changed);
         Ok(())
     }
 
     /// Exchanges the content of a volume with another directory, unless somebody else has opened it. Without `force`, the volume
     /// must still be empty: a container may have written to it while the replacement was prepared.
-    pub(crate) fn exchange(&self, name: &str, user: &str, replacement: &Path, force: bool) -> Result<()> {
+    fn exchange(&self, name: &str, user: &str, replacement: &Path, force: bool) -> Result<()> {
         let table = self.table();
         if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
             return Err(Error::Conflict(format!("volume {name} is in use by {other}, which is running")));
         }
         if !force && !std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut entries| entries.next().is_none()) {
-            return Err(crate::volume_content::not_empty(name));
+            return Err(not_empty(name));
         }
         renameat_with(CWD, replacement, CWD, self.mountpoint(name), RenameFlags::EXCHANGE)
             .map_err(|error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error))
     }
 
     /// Removes a volume that no container has.
-    pub(crate) fn remove(&self, name: &str) -> Result<()> {
-        self.remove_locked(&mut self.table(), name)
+    fn delete(&self, name: &str) -> Result<()> {
+        self.delete_locked(&mut self.table(), name)
     }
 
     /// Removes a volume only if it has no files. Returns whether it was removed.
-    fn remove_if_empty(&self, name: &str) -> Result<bool> {
+    fn delete_if_empty(&self, name: &str) -> Result<bool> {
         // No container can get the volume while the table is locked.
         let mut table = self.table();
         let is_plain = table.volumes.get(name).is_some_and(|volume| volume.options.is_empty());
         let is_empty =
             is_plain && std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_none());
         if is_empty {
-            self.remove_locked(&mut table, name)?;
+            self.delete_locked(&mut table, name)?;
         }
         Ok(is_empty)
     }
 
-    fn remove_locked(&self, table: &mut VolumeTable, name: &str) -> Result<()> {
+    fn delete_locked(&self, table: &mut VolumeTable, name: &str) -> Result<()> {
         if !table.volumes.contains_key(name) {
             return Err(missing(name));
         }
@@ -222,8 +316,8 @@ impl Volumes {
             // The removal must not descend into a mounted file system.
             unmount_volume(&path).map_err(failed)?;
         }
-        skep_tree::remove(&self.dir.join(name)).map_err(failed)?;
-        self.records.remove(name)?;
+        skep_tree::remove(&self.0.dir.join(name)).map_err(failed)?;
+        self.0.records.remove(name)?;
         table.volumes.remove(name);
         Ok(())
     }
@@ -234,6 +328,11 @@ impl Volumes {
         if !volumes.is_empty() {
             self.table().users.insert(container.to_owned(), volumes);
         }
+    }
+
+    /// Notes that a container of an earlier daemon runs with these volumes.
+    pub(crate) fn register_running(&self, container: &str, volumes: BTreeSet<String>) {
+        self.table().running.insert(container.to_owned(), volumes);
     }
 
     /// Releases the volumes of a removed container, and returns them.
@@ -274,6 +373,11 @@ impl Volumes {
     }
 }
 
+/// The error for a restore that would delete files.
+fn not_empty(volume: &str) -> Error {
+    Error::conflict(format!("volume {volume} is not empty"), "--force replaces its content")
+}
+
 fn missing(name: &str) -> Error {
     Error::NoVolume(name.to_owned())
 }
@@ -312,7 +416,7 @@ pub(crate) fn mark_for_task(container: &str, mounts: &mut [v1::Mount]) {
 }
 
 /// The container of the task for which a volume was created. A copy of the label on another volume does not count.
-fn task_container_of(volume: &LocalVolume) -> Option<&str> {
+pub(crate) fn task_container_of(volume: &LocalVolume) -> Option<&str> {
     let (container, target) = volume.labels.get(TASK_MOUNT_LABEL)?.split_once(' ')?;
     (volume.name == anonymous_name(container, target)).then_some(container)
 }
@@ -327,134 +431,10 @@ pub(crate) fn names_of(mounts: &[v1::Mount]) -> impl Iterator<Item = String> {
 }
 
 /// The volume that a mount asks for.
-pub(crate) fn wanted(mount: &v1::Mount) -> NewVolume {
+fn wanted(mount: &v1::Mount) -> NewVolume {
     let VolumeOptions { labels, driver, .. } = mount.volume.clone().unwrap_or_default();
     let Driver { name: driver, options } = driver.unwrap_or_default();
     NewVolume { name: mount.source.clone(), driver, options, labels }
-}
-
-impl Engine {
-    /// The directory with the content of all volumes, each below `NAME/_data`.
-    pub fn volumes_dir(&self) -> &Path {
-        &self.0.volumes.dir
-    }
-
-    /// The volumes of this node.
-    pub fn volumes(&self) -> Vec<Arc<LocalVolume>> {
-        self.0.volumes.list()
-    }
-
-    /// The volume of that name.
-    ///
-    /// # Errors
-    /// The volume does not exist.
-    pub fn volume(&self, name: &str) -> Result<Arc<LocalVolume>> {
-        self.0.volumes.find(name)
-    }
-
-    /// The directory of a volume, and the ids of the containers that have it.
-    pub fn use_of_volume(&self, name: &str) -> (PathBuf, Vec<String>) {
-        (self.0.volumes.mountpoint(name), self.0.volumes.users(name))
-    }
-
-    /// Creates a volume. Succeeds if it exists already with the same options.
-    ///
-    /// # Errors
-    /// A name or option that is not valid.
-    pub async fn create_volume(&self, mut new: NewVolume) -> Result<Arc<LocalVolume>> {
-        if new.name.is_empty() {
-            new.name = new_id();
-            new.labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
-        }
-        let engine = self.clone();
-        let (volume, created) = spawn_blocking(move || engine.0.volumes.create(new)).await??;
-        if created {
-            self.0.observer.volume(&volume.name, VolumeAction::Create);
-        }
-        Ok(volume)
-    }
-
-    /// Removes a volume.
-    ///
-    /// # Errors
-    /// `Conflict` if a container has it.
-    pub async fn remove_volume(&self, name: &str) -> Result<()> {
-        let (engine, owned) = (self.clone(), name.to_owned());
-        spawn_blocking(move || engine.0.volumes.remove(&owned)).await??;
-        self.0.observer.volume(name, VolumeAction::Destroy);
-        Ok(())
-    }
-
-    /// Removes a volume if it has no files.
-    ///
-    /// # Errors
-    /// A container has the volume, or its directory can't be removed.
-    pub async fn remove_volume_if_empty(&self, name: &str) -> Result<()> {
-        let (engine, owned) = (self.clone(), name.to_owned());
-        if spawn_blocking(move || engine.0.volumes.remove_if_empty(&owned)).await?? {
-            self.0.observer.volume(name, VolumeAction::Destroy);
-        }
-        Ok(())
-    }
-
-    /// Creates the volumes of a container that are missing, and keeps all of them from being removed.
-    pub(crate) async fn create_volumes(&self, container: &str, mounts: Vec<v1::Mount>) -> Result<()> {
-        self.0.volumes.register_use(container, names_of(&mounts));
-        for mount in mounts.iter().filter(|mount| mount.r#type() == MountType::Volume) {
-            self.create_volume(wanted(mount)).await?;
-        }
-        Ok(())
-    }
-
-    /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
-    /// manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no container.
-    pub(crate) async fn recover_task_volumes(&self) {
-        let runtime = &self.0.runtime;
-        for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {
-            let Ok(record) = runtime.inspect(&id).await else { continue };
-            let Some((_, names)) = record.labels.iter().find(|(name, _)| name == VOLUMES_LABEL) else { continue };
-            let names: BTreeSet<String> = names.split(',').map(str::to_owned).collect();
-            if matches!(runtime.state(&id).await, Ok(skep_runtime::State::Running { .. })) {
-                self.0.volumes.table().running.insert(id.clone(), names.clone());
-            }
-            self.0.volumes.register_use(&id, names);
-        }
-        // The earlier daemon was killed before it had created the container, or after it had removed it.
-        for volume in self.0.volumes.list() {
-            if let Some(id) = task_container_of(&volume)
-                && matches!(runtime.inspect(id).await, Err(skep_runtime::Error::NotFound(_)))
-            {
-                self.remove_anonymous_volume(&volume).await;
-            }
-        }
-    }
-
-    /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user from now on.
-    async fn remove_anonymous_volume(&self, volume: &LocalVolume) {
-        let Err(error) = self.remove_volume(&volume.name).await else { return };
-        tracing::warn!(volume = volume.name, %error, "the volume stays");
-        if matches!(error, Error::Conflict(_))
-            && task_container_of(volume).is_some()
-            && let Err(error) =
-                self.0.volumes.change(&volume.name, |volume| drop(volume.labels.remove(TASK_MOUNT_LABEL)))
-        {
-            tracing::warn!(volume = volume.name, %error, "the volume's record can't be changed");
-        }
-    }
-
-    /// Notes that a container was removed. `anonymous`: its anonymous volumes are removed too.
-    pub async fn forget_volumes(&self, container: &str, anonymous: bool) {
-        for name in self.0.volumes.forget(container) {
-            if anonymous
-                && let Ok(volume) = self.0.volumes.find(&name)
-                && volume.labels.contains_key(ANONYMOUS_LABEL)
-                // `rm --volumes` of a container with `--volumes-from` does not take the volume from its task.
-                && task_container_of(&volume).is_none_or(|id| id == container || self.find(id).is_err())
-            {
-                self.remove_anonymous_volume(&volume).await;
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -466,37 +446,47 @@ mod tests {
         NewVolume { name: name.into(), ..NewVolume::default() }
     }
 
+    struct Unobserved;
+
+    impl Observer for Unobserved {
+        fn event(&self, _: crate::events::Event) {}
+    }
+
+    fn open(dir: &Path) -> Result<Volumes> {
+        Volumes::open(dir, Arc::new(Unobserved))
+    }
+
     #[test]
     fn a_volume_stays_while_a_container_has_it() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = Volumes::open(dir.path()).unwrap();
-        assert!(volumes.create(volume("data")).unwrap().1);
-        assert!(!volumes.create(volume("data")).unwrap().1, "it exists already");
+        let volumes = open(dir.path()).unwrap();
+        assert!(volumes.insert(volume("data")).unwrap().1);
+        assert!(!volumes.insert(volume("data")).unwrap().1, "it exists already");
         std::fs::write(volumes.mountpoint("data").join("file"), "kept").unwrap();
         volumes.register_use("c1", ["data".to_owned()]);
         assert_eq!(volumes.open_for("c1", "data").unwrap(), volumes.mountpoint("data"));
         volumes.ended("c1");
-        assert!(matches!(volumes.remove("data"), Err(Error::Conflict(text)) if text.contains("c1")));
-        let again = Volumes::open(dir.path()).unwrap();
+        assert!(matches!(volumes.delete("data"), Err(Error::Conflict(text)) if text.contains("c1")));
+        let again = open(dir.path()).unwrap();
         assert_eq!(std::fs::read_to_string(again.mountpoint("data").join("file")).unwrap(), "kept");
         for record in ["volume-records/data", "volume-records.copies/data"] {
             std::fs::write(dir.path().join(record), "").unwrap();
         }
-        let restored = Volumes::open(dir.path()).unwrap().find("data").unwrap();
+        let restored = open(dir.path()).unwrap().find("data").unwrap();
         assert_eq!((restored.name.as_str(), restored.created_ns > 0), ("data", true), "its record was lost");
         assert_eq!(volumes.forget("c1").into_iter().collect::<Vec<_>>(), ["data"]);
-        assert!(!volumes.remove_if_empty("data").unwrap() && volumes.mountpoint("data").join("file").exists());
-        volumes.create(volume("empty")).unwrap();
-        assert!(volumes.remove_if_empty("empty").unwrap() && volumes.find("empty").is_err());
-        volumes.remove("data").unwrap();
+        assert!(!volumes.delete_if_empty("data").unwrap() && volumes.mountpoint("data").join("file").exists());
+        volumes.insert(volume("empty")).unwrap();
+        assert!(volumes.delete_if_empty("empty").unwrap() && volumes.find("empty").is_err());
+        volumes.delete("data").unwrap();
         assert!(!volumes.mountpoint("data").exists());
-        assert!(matches!(volumes.remove("data"), Err(Error::NoVolume(_))));
+        assert!(matches!(volumes.delete("data"), Err(Error::NoVolume(_))));
     }
 
     #[test]
     fn wrong_volumes_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = Volumes::open(dir.path()).unwrap();
+        let volumes = open(dir.path()).unwrap();
         let options = |name: &str| BTreeMap::from([(name.to_owned(), "x".to_owned())]);
         for wrong in [
             volume("../x"),
@@ -504,7 +494,7 @@ mod tests {
             NewVolume { driver: "flocker".into(), ..volume("data") },
             NewVolume { options: options("size"), ..volume("data") },
         ] {
-            assert!(volumes.create(wrong.clone()).is_err(), "{wrong:?}");
+            assert!(volumes.insert(wrong.clone()).is_err(), "{wrong:?}");
         }
         assert!(volumes.list().is_empty());
     }

@@ -1,7 +1,6 @@
 //! `--link`: gives a container other names for other containers. On the default network, they are lines of `/etc/hosts`
 //! and environment variables. On all other networks, the resolver looks up the linked container for each query.
 
-use skep_net_plan::Naming;
 use skep_proto::v1::LocalContainer;
 
 use crate::DEFAULT_NETWORK;
@@ -17,27 +16,6 @@ struct Linked<'a> {
     ports: Vec<(u16, &'a str)>,
     /// The variables that its user gave it.
     env: &'a [String],
-}
-
-/// The stack of a container, and the aliases that the resolver answers for it.
-pub(crate) fn naming(container: &LocalContainer) -> Naming {
-    let mut naming = container.spec.as_ref().map(|spec| Naming::of_labels(&spec.labels)).unwrap_or_default();
-    let local = container.networks.iter().map(|at| (&at.network_id, &at.links));
-    let on_swarm = container.swarm_networks.iter().map(|at| (&at.network_id, &at.links));
-    for (network, links) in local.chain(on_swarm).filter(|(_, links)| !links.is_empty()) {
-        naming.links.insert(network.clone(), links.iter().map(|link| alias_and_name(link)).collect());
-    }
-    naming
-}
-
-/// Parses `NAME`, `NAME:ALIAS`, or `/NAME:/OWNER/ALIAS` as `inspect` shows it.
-fn alias_and_name(link: &str) -> (String, String) {
-    let (name, alias) = link.split_once(':').unwrap_or((link, link));
-    let name = name.trim_start_matches('/');
-    // The resolver knows the short form of an id.
-    let is_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let name = if is_id { &name[..12] } else { name };
-    (alias.rsplit('/').next().unwrap_or(alias).to_ascii_lowercase(), name.to_ascii_lowercase())
 }
 
 impl Engine {
@@ -59,7 +37,7 @@ impl Engine {
             let mut names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             names.dedup();
             wanted.names.hosts.push((at.address.clone(), names));
-            if self.0.networks.find(DEFAULT_NETWORK).is_ok_and(|default| default.id == at.network_id) {
+            if self.0.networks.local.find(DEFAULT_NETWORK).is_ok_and(|default| default.id == at.network_id) {
                 let exposed = other.exposed_ports.iter();
                 let mut ports: Vec<_> = exposed
                     .filter_map(|port| Some((u16::try_from(port.target_port).ok()?, protocol(port.protocol()).name())))
@@ -95,14 +73,6 @@ fn variables(own: &str, linked: &Linked<'_>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn links_are_parsed() {
-        let id = format!("{}:db", "ab".repeat(32));
-        for (link, name) in [("db", "db"), ("PG:Db", "pg"), ("/pg:/web/db", "pg"), (id.as_str(), "abababababab")] {
-            assert_eq!(alias_and_name(link), ("db".to_owned(), name.to_owned()), "{link}");
-        }
-    }
 
     #[test]
     fn variables_are_those_that_programs_know() {

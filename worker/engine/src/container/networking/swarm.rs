@@ -1,8 +1,6 @@
 //! Users' containers on attachable networks of the swarm. The managers give a container its address there; the agent passes
 //! the requests on.
 
-use std::pin::Pin;
-
 use skep_common::labels::Callers;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 
@@ -10,27 +8,11 @@ use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
-
-/// The managers, which attach users' containers to networks of the swarm.
-pub trait SwarmNetworks: Send + Sync + std::fmt::Debug {
-    /// Waits until this node has a session with a manager.
-    fn session(&self) -> Pin<Box<dyn Future<Output = ()> + Send>>;
-
-    /// Attaches a container to a network. Returns the network's id. [`Error::Unavailable`]: no manager has answered.
-    fn join<'a>(
-        &'a self,
-        container: &LocalContainer,
-        attachment: &SwarmAttachment,
-    ) -> Pin<Box<dyn Future<Output = Result<String>> + Send + 'a>>;
-
-    /// Detaches a container. A failure is not reported: the call is repeated when a manager next assigns the attachment to this
-    /// node.
-    fn leave(&self, service_id: String) -> Pin<Box<dyn Future<Output = ()> + Send>>;
-}
+use crate::network::naming::own_names;
 
 /// The DNS names of a container on a network. Its own name comes first.
 fn aliases(record: &LocalContainer, attachment: &SwarmAttachment) -> Vec<String> {
-    attach::own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
+    own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
 }
 
 impl Engine {
@@ -57,12 +39,12 @@ impl Engine {
 
     fn sort_networks(&self, record: &mut LocalContainer) -> Result<()> {
         for attachment in std::mem::take(&mut record.networks) {
-            match self.0.networks.find(&attachment.network_id) {
+            match self.0.networks.local.find(&attachment.network_id) {
                 Ok(network) => {
                     let (network_id, network) = (network.id.clone(), network.name.clone());
                     record.networks.push(LocalAttachment { network_id, network, ..attachment });
                 }
-                Err(Error::NotFound { .. }) if self.0.network.managers().is_some() => {
+                Err(Error::NotFound { .. }) if self.0.networks.node.managers().is_some() => {
                     if !attachment.mac.is_empty() {
                         let why = "on networks of the swarm, the Ethernet address follows from the IP address: use --ip instead \
                                    of --mac-address";
@@ -86,7 +68,7 @@ impl Engine {
     pub(crate) async fn join_swarm_networks(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();
         let Some(first) = record.swarm_networks.first() else { return Ok(()) };
-        let network = &self.0.network;
+        let network = &self.0.networks.node;
         let managers = network.resumed_managers().await.ok_or_else(|| Error::network(&first.network))?;
         let runs = entry.phase().is_running();
         // A start renumbers all links. The links to the node's own networks come first.
@@ -149,7 +131,7 @@ impl Engine {
     /// Applies the networks in the record of a running container.
     async fn apply_networks(&self, entry: &ContainerEntry) -> Result<()> {
         self.set_networks(&entry.owner, &entry.record())?;
-        self.0.network.attached(&entry.sandbox_id()).await
+        self.0.networks.node.attached(&entry.sandbox_id()).await
     }
 
     /// Releases the attachments of a container that has ended.
@@ -174,7 +156,7 @@ impl Engine {
 
     /// Releases an attachment that no container uses. `service_id`: the hidden service that represents it.
     pub fn release_attachment(&self, service_id: String) {
-        if let Some(managers) = self.0.network.managers() {
+        if let Some(managers) = self.0.networks.node.managers() {
             self.0.jobs.tasks.spawn(managers.leave(service_id));
         }
     }

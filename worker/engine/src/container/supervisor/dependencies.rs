@@ -25,7 +25,7 @@ impl Engine {
         }
         if let Some(first) = record.swarm_networks.first() {
             show(format!("waiting for a manager to attach the container to network {}", first.network));
-            self.0.network.await_session().await;
+            self.0.networks.node.await_session().await;
         }
     }
 

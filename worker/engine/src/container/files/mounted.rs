@@ -13,19 +13,19 @@ use crate::error::{Error, Result};
 
 /// A mount of a container.
 #[derive(Debug)]
-pub(super) struct Mounted {
+pub(in crate::container) struct Mounted {
     /// Its path in the container.
-    pub(super) target: PathBuf,
+    pub(in crate::container) target: PathBuf,
     /// The file or directory of the node.
     source: PathBuf,
     /// A subdirectory of the source. Symbolic links can't lead out of the source.
     subpath: PathBuf,
-    pub(super) read_only: bool,
+    pub(in crate::container) read_only: bool,
 }
 
 impl Mounted {
     /// Opens a path of the container that is in this mount: a root directory, and the path below it.
-    pub(super) fn open(&self, path: &Path) -> io::Result<(Root, PathBuf)> {
+    pub(in crate::container) fn open(&self, path: &Path) -> io::Result<(Root, PathBuf)> {
         let inside = path.strip_prefix(&self.target).unwrap_or(Path::new(""));
         if let (Some(parent), Some(name), true) = (self.source.parent(), self.source.file_name(), self.source.is_file())
         {
@@ -40,7 +40,7 @@ impl Mounted {
 
 /// All mounts of a container.
 #[derive(Debug)]
-pub(super) struct Mounts {
+pub(in crate::container) struct Mounts {
     all: Vec<Mounted>,
     /// The files that the runtime writes, with their present content.
     _files: Option<TempDir>,
@@ -48,14 +48,14 @@ pub(super) struct Mounts {
 
 impl Mounts {
     /// Removes and returns the innermost mount that a path is in.
-    pub(super) fn take_around(&mut self, path: &Path) -> Option<Mounted> {
+    pub(in crate::container) fn take_around(&mut self, path: &Path) -> Option<Mounted> {
         let around = self.all.iter().enumerate().filter(|(_, mounted)| path.starts_with(&mounted.target));
         let (index, _) = around.max_by_key(|(_, mounted)| mounted.target.components().count())?;
         Some(self.all.swap_remove(index))
     }
 
     /// The mounts below a directory, the outer ones first.
-    pub(super) fn below(&self, directory: &Path) -> Vec<&Mounted> {
+    pub(in crate::container) fn below(&self, directory: &Path) -> Vec<&Mounted> {
         let mut below: Vec<_> = self.all.iter().filter(|mounted| mounted.target.starts_with(directory)).collect();
         below.sort_by(|one, other| one.target.cmp(&other.target));
         below
@@ -64,12 +64,12 @@ impl Mounts {
 
 impl Engine {
     /// The mounts of a container that has ended.
-    pub(super) async fn mounts_of_ended(&self, container: &LocalContainer) -> Result<Mounts> {
+    pub(in crate::container) async fn mounts_of_ended(&self, container: &LocalContainer) -> Result<Mounts> {
         let mut all = Vec::new();
         for mount in container.spec.iter().flat_map(|spec| &spec.mounts) {
             let source = match mount.r#type() {
                 MountType::Bind => PathBuf::from(&mount.source),
-                MountType::Volume => self.0.volumes.content(&mount.source)?,
+                MountType::Volume => self.0.volumes.content_path(&mount.source)?,
                 MountType::Tmpfs | MountType::Image => continue,
             };
             let subpath = mount.volume.as_ref().map(|options| PathBuf::from(&options.subpath)).unwrap_or_default();

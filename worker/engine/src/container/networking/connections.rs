@@ -1,9 +1,8 @@
-//! Connects containers to networks and disconnects them. Also creates and removes the node's own networks.
+//! Connects containers to networks and disconnects them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_common::Hinted;
 use skep_lifecycle::{Owner, Request};
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 use tokio::task::spawn_blocking;
@@ -12,8 +11,8 @@ use crate::container::state::ContainerEntry;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
-use crate::network::bridges::{NewNetwork, check_own};
-use crate::network::{attach, listeners, node};
+use crate::network::bridges::check_own;
+use crate::network::{attach, listeners};
 
 const HOST: &str = "host";
 const NONE: &str = "none";
@@ -29,14 +28,14 @@ fn never_on_host() -> Error {
 fn needs_service_update(container: &LocalContainer, network: &str) -> Error {
     let text =
         format!("container {} belongs to a task, and its service decides about network {network}", container.name);
-    Error::Conflict(Hinted::new(text, "use `skep service update` with --network-add or --network-rm").into())
+    Error::conflict(text, "use `skep service update` with --network-add or --network-rm")
 }
 
 impl Engine {
     /// Allocates the addresses and ports of a user's container for its next run, and adds it to the node's network configuration.
     pub(crate) async fn allocate(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();
-        let network = &self.0.network;
+        let network = &self.0.networks.node;
         let wanted = attach::wanted_ports(&record).to_vec();
         check_own(wanted.iter().filter_map(|port| port.host_address.parse().ok()))?;
         let ports: Vec<_> =
@@ -54,7 +53,7 @@ impl Engine {
         if let Some(taken) = spawn_blocking(move || listeners::taken(ports)).await?.first() {
             return Err(Error::Conflict(format!("address already in use: {taken}")));
         }
-        if let Some(gone) = record.networks.iter().find(|at| self.0.networks.find(&at.network_id).is_err()) {
+        if let Some(gone) = record.networks.iter().find(|at| self.0.networks.local.find(&at.network_id).is_err()) {
             let name = if gone.network.is_empty() { &gone.network_id } else { &gone.network };
             let text = format!("network {name} not found: use \"docker network disconnect\", and connect another one");
             return Err(Error::Conflict(text));
@@ -66,14 +65,14 @@ impl Engine {
                 let process = listening.contains(&(protocol, port)).then(|| "a process".to_owned());
                 process.or_else(|| publisher(protocol, port))
             };
-            attach::attach(local, &owner, &record, &self.0.networks)
+            attach::attach(local, &owner, &record, &self.0.networks.local)
         })?;
         self.change(entry, |record| (record.networks, record.ports) = attached)
     }
 
     /// Writes the networks of a running container to the node's network configuration.
     pub(crate) fn set_networks(&self, owner: &Owner, record: &LocalContainer) -> Result<()> {
-        self.0.network.set_local(|local, _| attach::restore(local, owner, record, &self.0.networks))
+        self.0.networks.node.set_local(|local, _| attach::restore(local, owner, record, &self.0.networks.local))
     }
 
     /// Attaches a container to one more network, also while it runs. A stopped container gets the new settings if it is
@@ -83,7 +82,7 @@ impl Engine {
     /// `Conflict` if it is attached already, `Invalid` if it can't have more networks.
     pub async fn connect(&self, reference: &str, network: &str, settings: LocalAttachment) -> Result<()> {
         let entry = self.find(reference)?;
-        let found = self.0.networks.find(network);
+        let found = self.0.networks.local.find(network);
         let _lock = entry.lock().await;
         self.answer(&entry, Request::Reconfigure)?;
         let record = entry.record();
@@ -94,7 +93,7 @@ impl Engine {
             _ => {}
         }
         if record.network_mode() != LocalNetworkMode::Bridge {
-            if self.0.network.managers().is_none() {
+            if self.0.networks.node.managers().is_none() {
                 found?;
             }
             let text = match record.network_mode() {
@@ -110,7 +109,7 @@ impl Engine {
             self.use_node_resolver(&record).await?;
         }
         let network = match found {
-            Err(Error::NotFound { .. }) if self.0.network.managers().is_some() => {
+            Err(Error::NotFound { .. }) if self.0.networks.node.managers().is_some() => {
                 let network_id = network.to_owned();
                 let new = LocalAttachment { network_id, ..settings };
                 return self.connect_to_swarm(&entry, new).await;
@@ -125,7 +124,7 @@ impl Engine {
         let new = LocalAttachment { network_id: network.id.clone(), network: network.name.clone(), ..settings };
         if !running {
             // A network that no longer exists would prevent the start.
-            let exists = |attachment: &LocalAttachment| self.0.networks.find(&attachment.network_id).is_ok();
+            let exists = |attachment: &LocalAttachment| self.0.networks.local.find(&attachment.network_id).is_ok();
             return self.change(&entry, |record| {
                 record.networks.retain(exists);
                 match record.networks.iter_mut().find(|attachment| attachment.network_id == new.network_id) {
@@ -134,9 +133,9 @@ impl Engine {
                 }
             });
         }
-        let node = &self.0.network;
+        let node = &self.0.networks.node;
         let attached =
-            node.set_local(|local, _| attach::connect(local, &entry.owner, &record, new, &self.0.networks))?;
+            node.set_local(|local, _| attach::connect(local, &entry.owner, &record, new, &self.0.networks.local))?;
         self.change(&entry, |record| record.networks = attached)?;
         node.attached(&entry.sandbox_id()).await?;
         self.0.observer.network(&network, &record.id, NetworkAction::Connect);
@@ -159,7 +158,7 @@ impl Engine {
         if let Some(at) = record.swarm_networks.iter().position(is_named) {
             return self.disconnect_from_swarm(&entry, at).await;
         }
-        let network = match self.0.networks.find(network) {
+        let network = match self.0.networks.local.find(network) {
             Ok(network) => network,
             Err(_) if entry.owner.is_task() => return Err(needs_service_update(&record, network)),
             Err(error) => return self.forget_network(&entry, network).unwrap_or(Err(error)),
@@ -205,7 +204,7 @@ impl Engine {
                 return Err(never_on_host());
             }
             // The network driver configures only the namespaces that it has created.
-            if !self.0.network.has_local_sandbox(&record.id) {
+            if !self.0.networks.node.has_local_sandbox(&record.id) {
                 let text = format!(
                     "container {} was started without networks and can't get one while it runs: stop it, disconnect it \
                      from network {network}, connect it to another one, and start it again",
@@ -232,7 +231,7 @@ impl Engine {
 
     /// Removes the network namespace of a user's container or a build step, and releases its addresses and ports on this node.
     pub(crate) async fn close_local_sandbox(&self, id: &str) {
-        if let Err(error) = self.0.network.driver().close_sandbox(id).await {
+        if let Err(error) = self.0.networks.node.driver().close_sandbox(id).await {
             tracing::error!(container.id = id, %error, "the container's network namespace can't be removed");
         }
         self.release_local_addresses(id);
@@ -240,7 +239,7 @@ impl Engine {
 
     /// Releases the addresses and ports that this node has allocated for a container.
     pub(crate) fn release_local_addresses(&self, id: &str) {
-        let network = &self.0.network;
+        let network = &self.0.networks.node;
         if network.has_local_sandbox(id) {
             network.set_local(|local, _| attach::detach(local, id));
             network.forget_unused_later();
@@ -259,27 +258,9 @@ impl Engine {
             let network = LocalNetwork { name, driver, ..LocalNetwork::default() };
             self.0.observer.network(&network, &container.id, action);
         }
-        for network in container.networks.iter().filter_map(|at| self.0.networks.find(&at.network_id).ok()) {
+        for network in container.networks.iter().filter_map(|at| self.0.networks.local.find(&at.network_id).ok()) {
             self.0.observer.network(&network, &container.id, action);
         }
-    }
-
-    /// The bridge networks of this node.
-    pub fn networks(&self) -> Vec<Arc<LocalNetwork>> {
-        self.0.networks.list()
-    }
-
-    /// Creates a bridge network.
-    ///
-    /// # Errors
-    /// A name, subnet or option that is not valid or in use.
-    pub async fn create_network(&self, new: NewNetwork) -> Result<Arc<LocalNetwork>> {
-        let links = skep_netdrv::links_of_others().await;
-        let links = links.map_err(|e| Error::failed("the network interfaces of this node can't be listed", &e))?;
-        let network = self.0.networks.create(new, &links)?;
-        self.0.network.set_local(|local, _| self.0.networks.add_named_bridges(local));
-        self.0.observer.network(&network, "", NetworkAction::Create);
-        Ok(network)
     }
 
     /// Removes a bridge network.
@@ -287,31 +268,13 @@ impl Engine {
     /// # Errors
     /// `Conflict` for the default one, and for one that a container uses.
     pub fn remove_network(&self, reference: &str) -> Result<Arc<LocalNetwork>> {
-        let network = self.0.networks.find(reference)?;
-        if network.name == crate::DEFAULT_NETWORK {
-            let text = format!("{} is a pre-defined network and cannot be removed", network.name);
-            return Err(Error::Conflict(text));
-        }
-        let in_use = |by: &str| {
-            let name = &network.name;
-            Error::Conflict(format!("error while removing network: network {name} has active endpoints ({by})"))
-        };
-        let uses = |entry: &Arc<ContainerEntry>| {
-            entry.phase().is_active() && entry.record().networks.iter().any(|n| n.network_id == network.id)
-        };
-        if let Some(entry) = self.all().iter().find(|entry| uses(entry)) {
-            return Err(in_use(&entry.record().name));
-        }
-        // Also checks containers that are about to start. They allocate their addresses under the same lock.
-        self.0.network.set_local(|local, _| {
-            match local.sandboxes.values().find(|sandbox| sandbox.networks.contains_key(&network.id)) {
-                Some(sandbox) => Err(in_use(&node::owner(sandbox))),
-                None => self.0.networks.remove(&network.id).inspect(|()| {
-                    local.networks.remove(&network.id);
-                }),
-            }
-        })?;
-        self.0.observer.network(&network, "", NetworkAction::Destroy);
-        Ok(network)
+        self.0.networks.remove(reference, |id| {
+            let is_on_it = |entry: &&Arc<ContainerEntry>| entry.record().networks.iter().any(|at| at.network_id == id);
+            self.all()
+                .iter()
+                .filter(|entry| entry.phase().is_active())
+                .find(is_on_it)
+                .map(|entry| entry.record().name.clone())
+        })
     }
 }

@@ -1,0 +1,72 @@
+//! What depends on both containers and volumes: who uses a volume, and when anonymous volumes are removed.
+
+use std::collections::BTreeSet;
+
+use skep_lifecycle::Phase;
+
+use crate::container::state::ContainerInfo;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use crate::volumes::{ANONYMOUS_LABEL, VOLUMES_LABEL, task_container_of};
+
+impl Engine {
+    /// The containers that have a volume and run.
+    pub fn running_users(&self, volume: &str) -> Vec<ContainerInfo> {
+        let users = self.0.volumes.users(volume).into_iter();
+        users
+            .filter_map(|id| self.inspect(&id).ok())
+            .filter(|container| matches!(container.run_state.phase, Phase::Running { .. }))
+            .collect()
+    }
+
+    /// Call before the content of a volume is replaced: a running container would continue to write to the old content.
+    ///
+    /// # Errors
+    /// `Conflict` if a container with this volume runs.
+    pub fn require_no_running_user(&self, volume: &str) -> Result<()> {
+        let users = self.running_users(volume);
+        if users.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<&str> = users.iter().map(|user| user.record.name.as_str()).collect();
+        let message = format!("volume {volume} is in use by {}", names.join(", "));
+        Err(Error::conflict(message, "stop these containers first, or scale their service to 0"))
+    }
+
+    /// Protects the volumes of tasks that an earlier daemon has started. A worker adopts these tasks later, or not at all while the
+    /// manager is locked or its identity is damaged. Removes the anonymous volumes of tasks that have no container.
+    pub(crate) async fn recover_task_volumes(&self) {
+        let runtime = &self.0.runtime;
+        for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {
+            let Ok(record) = runtime.inspect(&id).await else { continue };
+            let Some((_, names)) = record.labels.iter().find(|(name, _)| name == VOLUMES_LABEL) else { continue };
+            let names: BTreeSet<String> = names.split(',').map(str::to_owned).collect();
+            if matches!(runtime.state(&id).await, Ok(skep_runtime::State::Running { .. })) {
+                self.0.volumes.register_running(&id, names.clone());
+            }
+            self.0.volumes.register_use(&id, names);
+        }
+        // The earlier daemon was killed before it had created the container, or after it had removed it.
+        for volume in self.0.volumes.list() {
+            if let Some(id) = task_container_of(&volume)
+                && matches!(runtime.inspect(id).await, Err(skep_runtime::Error::NotFound(_)))
+            {
+                self.0.volumes.remove_anonymous(&volume).await;
+            }
+        }
+    }
+
+    /// Notes that a container was removed. `anonymous`: its anonymous volumes are removed too.
+    pub async fn forget_volumes(&self, container: &str, anonymous: bool) {
+        for name in self.0.volumes.forget(container) {
+            if anonymous
+                && let Ok(volume) = self.0.volumes.find(&name)
+                && volume.labels.contains_key(ANONYMOUS_LABEL)
+                // `rm --volumes` of a container with `--volumes-from` does not take the volume from its task.
+                && task_container_of(&volume).is_none_or(|id| id == container || self.find(id).is_err())
+            {
+                self.0.volumes.remove_anonymous(&volume).await;
+            }
+        }
+    }
+}

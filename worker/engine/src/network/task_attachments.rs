@@ -1,0 +1,37 @@
+//! The records of the addresses that this node has chosen for tasks.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use parking_lot::{Mutex, MutexGuard};
+use skep_proto::v1::LocalContainer;
+
+use crate::error::Result;
+use crate::records::Records;
+
+/// Attachments of tasks to networks whose addresses this node chooses, by task id. They are also on disk, because the next daemon must not give their
+/// addresses to other tasks.
+#[derive(Debug)]
+pub(crate) struct TaskAttachments {
+    pub(super) records: Records<LocalContainer>,
+    by_task: Mutex<BTreeMap<String, LocalContainer>>,
+}
+
+impl TaskAttachments {
+    pub(crate) fn open(dir: &Path) -> Result<Self> {
+        let (records, stored) = Records::<LocalContainer>::open(dir.join("task-networks"), |record| &record.id)?;
+        for task_id in stored.lost {
+            tracing::error!(
+                task.id = task_id,
+                "the task's record is damaged; its addresses may be given to other tasks"
+            );
+            records.remove(&task_id)?;
+        }
+        let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
+        Ok(Self { records, by_task })
+    }
+
+    pub(super) fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
+        self.by_task.lock()
+    }
+}
