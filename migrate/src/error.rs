@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use skep_common::Hinted;
+
 /// The error of this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -36,14 +38,22 @@ pub enum Error {
     },
     /// The managers are locked, and no unlock key was given.
     #[error(
-        "the managers of this Docker Swarm are locked\nHint: give the key with --unlock-key; `docker swarm unlock-key` on a running \
-         manager shows it"
+        "{}",
+        Hinted::new(
+            "the managers of this Docker Swarm are locked",
+            "give the key with --unlock-key; `docker swarm unlock-key` on a running \
+         manager shows it",
+        )
     )]
     Locked,
     /// The unlock key does not open the state.
     #[error(
-        "the unlock key does not match this manager's state\nHint: it has the form SWMKEY-1-…; an earlier key is valid for a manager \
-         that was not running when the key was rotated"
+        "{}",
+        Hinted::new(
+            "the unlock key does not match this manager's state",
+            "it has the form SWMKEY-1-…; an earlier key is valid for a manager \
+         that was not running when the key was rotated",
+        )
     )]
     WrongKey,
     /// Docker stored something in a way that this version can't read.

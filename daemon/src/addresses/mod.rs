@@ -4,6 +4,8 @@ mod origins;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use skep_common::Hinted;
+
 pub(crate) use origins::{AddressSettings, Origins};
 
 /// The default port of managers.
@@ -51,10 +53,16 @@ pub(crate) enum Error {
     /// The interface does not exist or has no IPv4 address.
     #[error("{flag} {text:?}: this machine has no interface of that name with an IPv4 address; it has {interfaces}")]
     NoInterface { flag: &'static str, text: String, interfaces: String },
-    #[error("{flag} {text:?}: this interface has several addresses ({addresses})\nHint: use one of them")]
+    #[error("{}", Hinted::new(
+        format!("{flag} {text:?}: this interface has several addresses ({addresses})"),
+        "use one of them",
+    ))]
     AmbiguousInterface { flag: &'static str, text: String, addresses: String },
     /// The machine has no address that other machines can reach.
-    #[error("this machine has no address that other machines can reach\nHint: set one with --advertise-addr")]
+    #[error(
+        "{}",
+        Hinted::new("this machine has no address that other machines can reach", "set one with --advertise-addr",)
+    )]
     None,
     /// The machine has several addresses.
     #[error(
@@ -63,7 +71,10 @@ pub(crate) enum Error {
     )]
     Ambiguous(String),
     /// The unspecified address, such as 0.0.0.0.
-    #[error("{flag} {text:?}: other nodes can't connect to this address\nHint: use an address of this machine")]
+    #[error("{}", Hinted::new(
+        format!("{flag} {text:?}: other nodes can't connect to this address"),
+        "use an address of this machine",
+    ))]
     Unreachable { flag: &'static str, text: String },
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::FlockOperation;
+use skep_common::Hinted;
 
 /// How often to try again while another process holds the lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -20,7 +21,10 @@ pub(crate) struct Lock {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     /// Another daemon holds the lock.
-    #[error("another skep daemon uses {0}\nHint: stop it first, or give this one a --data-dir of its own")]
+    #[error("{}", Hinted::new(
+        format!("another skep daemon uses {}", .0.display()),
+        "stop it first, or give this one a --data-dir of its own",
+    ))]
     Taken(PathBuf),
     /// The directory can't be used.
     #[error("{path} can't be used")]

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use skep_common::Hinted;
 use skep_common::error_chain;
 use skep_manager::clocks::NodeClock;
 use skep_proto::id::NodeId;
@@ -49,9 +50,10 @@ const UNKNOWN_CA: [&str; 2] = ["UnknownCA", "DecryptError"];
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// There is no TCP connection to the address.
-    #[error(
-        "{address} can't be reached: {source}\nHint: is a manager listening there, and does a firewall let 2377/tcp pass?"
-    )]
+    #[error("{}", Hinted::new(
+        format!("{address} can't be reached: {source}"),
+        "is a manager listening there, and does a firewall let 2377/tcp pass?",
+    ))]
     Unreachable {
         /// `host:port`.
         address: String,

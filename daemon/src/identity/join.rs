@@ -5,6 +5,7 @@ use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
+use skep_common::Hinted;
 use skep_manager::ca::token::{self, JoinToken, digest_text};
 use skep_manager::ca::{Reason, certificate, root};
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
@@ -38,9 +39,10 @@ pub enum JoinError {
     #[error(transparent)]
     Token(#[from] token::Error),
     /// There is no TCP connection to the address.
-    #[error(
-        "{address} can't be reached: {source}\nHint: is a manager listening there, and does a firewall let 2377/tcp pass?"
-    )]
+    #[error("{}", Hinted::new(
+        format!("{address} can't be reached: {source}"),
+        "is a manager listening there, and does a firewall let 2377/tcp pass?",
+    ))]
     Unreachable {
         /// `host:port`.
         address: String,
@@ -57,11 +59,12 @@ pub enum JoinError {
         reason: String,
     },
     /// The manager has another root certificate than the token. The token was not sent.
-    #[error(
-        "the manager at {address} belongs to another cluster than the join token: its root certificate has the digest \
-         {found}, the token is for {expected}; the token was not sent\nHint: if the swarm's root CA was rotated, its join \
-         tokens are new; run `skep swarm join-token worker` (or manager) on a manager"
-    )]
+    #[error("{}", Hinted::new(
+        format!("the manager at {address} belongs to another cluster than the join token: its root certificate has the digest \
+         {found}, the token is for {expected}; the token was not sent"),
+        "if the swarm's root CA was rotated, its join \
+         tokens are new; run `skep swarm join-token worker` (or manager) on a manager",
+    ))]
     OtherCluster {
         /// `host:port`.
         address: String,

@@ -11,6 +11,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
+use skep_common::Hinted;
 
 /// Members of this group may use Docker's socket, and this one.
 const GROUP: &str = "docker";
@@ -54,7 +55,7 @@ fn bind(path: &Path) -> Result<UnixListener> {
         std::fs::create_dir_all(dir).with_context(|| format!("{} can't be created", dir.display()))?;
     }
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
-        anyhow::bail!("another process serves {shown}\nHint: give this daemon another --host");
+        anyhow::bail!(Hinted::new(format!("another process serves {shown}"), "give this daemon another --host"));
     }
     let _ = std::fs::remove_file(path);
     let listener = UnixListener::bind(path).with_context(|| format!("can't listen on {shown}"))?;

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use crypto_secretbox::aead::{Aead, KeyInit};
 use crypto_secretbox::{Nonce, XSalsa20Poly1305};
 use prost::Message;
+use skep_common::Hinted;
 
 use crate::docker::Sealed;
 use crate::{Error, Result, file};
@@ -71,8 +72,8 @@ impl Keys {
 }
 
 fn fips() -> Error {
-    let text = "this swarm was created in FIPS mode, which encrypts its state in another way\nHint: deploy its stacks to a new swarm";
-    Error::Unsupported(text.to_owned())
+    let text = "this swarm was created in FIPS mode, which encrypts its state in another way";
+    Error::Unsupported(Hinted::new(text, "deploy its stacks to a new swarm").into())
 }
 
 fn parse_unlock_key(text: &str) -> Option<Key> {

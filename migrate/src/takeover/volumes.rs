@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use skep_common::Hinted;
+
 use crate::{Error, Result};
 
 /// Moves the directory `from` to `to`, which is missing or empty. `copy`: the directories may be on different file systems; then the
@@ -13,11 +15,14 @@ use crate::{Error, Result};
 /// `to` has content already, or the directories are on different file systems and `copy` is false.
 pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
     if has_content(to) {
-        return Err(Error::Unsupported(format!(
-            "Skep has a volume of this name with content, in {}\nHint: save what you need of it, remove it with `skep volume rm`, \
+        return Err(Error::Unsupported(
+            Hinted::new(
+                format!("Skep has a volume of this name with content, in {}", to.display()),
+                "save what you need of it, remove it with `skep volume rm`, \
              and repeat the command",
-            to.display()
-        )));
+            )
+            .into(),
+        ));
     }
     match fs::rename(from, to) {
         Ok(()) => return sync(to),
@@ -25,12 +30,14 @@ pub fn move_volume(from: &Path, to: &Path, copy: bool) -> Result<()> {
         Err(error) => return Err(Error::io("move", from)(error)),
     }
     if !copy {
-        return Err(Error::Unsupported(format!(
-            "{} and {} are on different file systems\nHint: set data-dir of Skep to the file system of Docker's data, or copy the \
+        return Err(Error::Unsupported(
+            Hinted::new(
+                format!("{} and {} are on different file systems", from.display(), to.display()),
+                "set data-dir of Skep to the file system of Docker's data, or copy the \
              volumes with --copy",
-            from.display(),
-            to.display()
-        )));
+            )
+            .into(),
+        ));
     }
     fs::rename(copy_beside(from, to)?, to).map_err(Error::io("replace", to))?;
     sync(to)

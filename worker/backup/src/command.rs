@@ -36,9 +36,10 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
         several => {
             let names: Vec<&str> = several.iter().map(|container| container.record.name.as_str()).collect();
             let names = names.join(", ");
-            Err(Error::Conflict(format!(
-                "several containers use volume {volume} ({names})\nHint: choose one with --container"
-            )))
+            Err(Error::conflict(
+                format!("several containers use volume {volume} ({names})"),
+                "choose one with --container",
+            ))
         }
     }
 }

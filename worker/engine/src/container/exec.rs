@@ -102,9 +102,7 @@ impl Execs {
             let old = all.iter().find(|(_, entry)| over(entry)).or_else(|| all.iter().find(|(_, entry)| idle(entry)));
             let old = old.map(|(id, _)| id.clone());
             let old = old.ok_or_else(|| {
-                Error::Conflict(format!(
-                    "{MAX_EXECS} programs were started with exec on this node\nHint: end some first"
-                ))
+                Error::conflict(format!("{MAX_EXECS} programs were started with exec on this node"), "end some first")
             })?;
             all.remove(&old);
         }

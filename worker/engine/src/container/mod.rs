@@ -194,7 +194,7 @@ impl Engine {
             )));
         }
         if containers.values().filter(|entry| entry.owner == Owner::User).count() >= MAX_CONTAINERS {
-            return Err(Error::Conflict(format!("this node has {MAX_CONTAINERS} containers\nHint: remove some first")));
+            return Err(Error::conflict(format!("this node has {MAX_CONTAINERS} containers"), "remove some first"));
         }
         self.0.records.save(&record.id, &record)?;
         let entry = Arc::new(ContainerEntry::new(Owner::User, record));

@@ -80,10 +80,13 @@ fn check_families(record: &LocalContainer, networks: &LocalNetworks) -> Result<(
         _ => false,
     };
     match record.ports.iter().find(leads_nowhere) {
-        Some(port) => Err(Error::Invalid(format!(
-            "port {} of {} can't be published: the container has no IPv6 address\nHint: use a network that was created with --ipv6",
-            port.published_port, port.host_address
-        ))),
+        Some(port) => Err(Error::invalid(
+            format!(
+                "port {} of {} can't be published: the container has no IPv6 address",
+                port.published_port, port.host_address
+            ),
+            "use a network that was created with --ipv6",
+        )),
         None => Ok(()),
     }
 }

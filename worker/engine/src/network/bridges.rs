@@ -153,9 +153,7 @@ impl LocalNetworks {
             return Err(Error::Conflict(format!("network with name {} already exists", new.name)));
         }
         if table.networks.len() >= MAX_NETWORKS {
-            return Err(Error::Conflict(format!(
-                "this node already has {MAX_NETWORKS} networks\nHint: remove one first"
-            )));
+            return Err(Error::conflict(format!("this node already has {MAX_NETWORKS} networks"), "remove one first"));
         }
         let network = Arc::new(self.record(&table, new, links, None)?);
         if let Network::Direct(direct) = shown(&network)? {
@@ -381,10 +379,10 @@ fn gateway(wanted: Option<Ipv4Net>, address: Option<Ipv4Addr>, taken: &[Ipv4Net]
         return Err(Error::Invalid(format!("subnet {subnet} has no room for a gateway and a container")));
     }
     if let Some(other) = taken.iter().find(|other| subnet.overlaps(other)) {
-        return Err(Error::Conflict(format!(
-            "subnet {subnet} overlaps {}, which this node uses already\nHint: choose another one",
-            other.trunc()
-        )));
+        return Err(Error::conflict(
+            format!("subnet {subnet} overlaps {}, which this node uses already", other.trunc()),
+            "choose another one",
+        ));
     }
     let address = address.unwrap_or_else(|| subnet.trunc().host());
     if !subnet.contains(&address) {
@@ -406,8 +404,8 @@ fn ipv6<'a>(
         other.prefix.parse::<Ipv6Net>().is_ok_and(|other| other.contains(&prefix) || prefix.contains(&other))
     };
     if let Some((name, other)) = others.find(|(_, other)| overlaps(other)) {
-        let text = format!("subnet {prefix} overlaps {} of network {name}\nHint: choose another one", other.prefix);
-        return Err(Error::Conflict(text));
+        let text = format!("subnet {prefix} overlaps {} of network {name}", other.prefix);
+        return Err(Error::conflict(text, "choose another one"));
     }
     Ok(Ipv6 { prefix: prefix.to_string(), ..wanted })
 }

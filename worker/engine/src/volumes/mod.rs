@@ -244,7 +244,7 @@ impl Volumes {
             return Ok((Arc::clone(volume), false));
         }
         if table.volumes.len() >= MAX_VOLUMES {
-            return Err(Error::Conflict(format!("this node has {MAX_VOLUMES} volumes\nHint: remove some first")));
+            return Err(Error::conflict(format!("this node has {MAX_VOLUMES} volumes"), "remove some first"));
         }
         let (created_ns, name) = (unix_ns(SystemTime::now()), new.name);
         let path = self.mountpoint(&name);
