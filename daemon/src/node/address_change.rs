@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use skep_common::timer;
 
 use super::Node;
+use super::standing::Standing;
 use crate::addresses;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
 use crate::member::{ManagerStart, Member};
@@ -47,7 +48,7 @@ impl Node {
     }
 
     async fn restart_member(&self, member: &Member) {
-        *self.member.write() = None;
+        self.set_standing(Standing::Outside);
         member.shutdown_without_grace().await;
         let identity = member.identity();
         identity.set_detour(None);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::standing::Standing;
 use super::{Node, internal};
 use crate::addresses;
 use crate::data_dir::swarm_record::{self, SwarmRecord};
@@ -44,7 +45,7 @@ impl Node {
         let membership = old.for_new_cluster(addresses, swarm_record::new_raft_id());
         if let Some(member) = member {
             // Stopped before `swarm.json` is written: the member writes this file too.
-            *self.member.write() = None;
+            self.set_standing(Standing::Outside);
             member.shutdown().await;
         }
         let started = match swarm_record::save(&self.config.data_dir, &membership) {
@@ -56,7 +57,7 @@ impl Node {
                 "the new cluster could not be created: {error:#}; run `swarm init --force-new-cluster` again, or restart the \
                  daemon"
             );
-            *self.swarm_error.write() = Some(message);
+            self.set_standing(Standing::Failed(message));
         }
         started.map(|()| node_id.to_string()).map_err(internal)
     }

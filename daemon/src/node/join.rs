@@ -14,6 +14,7 @@ use skep_common::record;
 use skep_proto::v1::{Availability, Role};
 use tokio_util::sync::CancellationToken;
 
+use super::standing::{PendingJoin, Standing};
 use super::{Node, internal};
 use crate::addresses::{self, Addresses};
 use crate::data_dir::swarm_record;
@@ -26,13 +27,6 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A join that has found no manager yet.
-#[derive(Debug)]
-pub(super) struct PendingJoin {
-    facts: SwarmFacts,
-    cancel: CancellationToken,
-}
 
 /// The parameters of a join. The addresses were checked. Stored until the join has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +63,7 @@ impl Node {
             JoinParameters { token: request.token, availability: request.availability.into(), addresses, remotes };
         self.store_join(&plan).map_err(|error| internal(anyhow::Error::from(error)))?;
         let cancel = CancellationToken::new();
-        self.set_pending(Some(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_standing(Standing::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
         let started = Instant::now();
         loop {
             match self.try_join(&plan, &cancel).await {
@@ -116,7 +110,7 @@ impl Node {
             };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
         let cancel = CancellationToken::new();
-        self.set_pending(Some(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
+        self.set_standing(Standing::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));
         self.changes.running.spawn(Arc::clone(self).join_later(plan, cancel));
     }
 
@@ -136,7 +130,7 @@ impl Node {
 
     /// The join has succeeded or failed.
     fn end_join(&self) {
-        self.set_pending(None);
+        self.standing.write().take_join();
         self.forget_join();
     }
 
@@ -165,7 +159,7 @@ impl Node {
                 Err(JoinFailure::Final(error)) => {
                     let message = error.to_string();
                     tracing::error!(error = message, "this node could not join the swarm");
-                    *self.swarm_error.write() = Some(message);
+                    self.set_standing(Standing::Failed(message));
                 }
                 Ok(()) => tracing::info!("this node has joined the swarm"),
             }
@@ -183,7 +177,7 @@ impl Node {
         let stopped = || JoinFailure::Final(ApiError::unavailable("the join was given up"));
         let identity = identity.ok_or_else(stopped)??;
         // From now on, `swarm leave` waits until the node has joined.
-        self.pending_join.write().take().ok_or_else(stopped)?;
+        self.standing.write().take_join().ok_or_else(stopped)?;
         let listener = (identity.subject.role == Role::Manager).then_some(listener);
         let membership = self.new_membership(plan.addresses.clone(), swarm_record::new_raft_id(), plan.remotes.clone());
         let node_id = identity.subject.node_id.clone();
@@ -229,12 +223,8 @@ impl Node {
         Err(last)
     }
 
-    fn set_pending(&self, pending: Option<PendingJoin>) {
-        *self.pending_join.write() = pending;
-    }
-
     fn note_error(&self, error: String) {
-        if let Some(pending) = &mut *self.pending_join.write() {
+        if let Standing::Joining(pending) = &mut *self.standing.write() {
             pending.facts.error = error;
         }
     }
@@ -250,14 +240,8 @@ impl Node {
 
     /// Stops a join that has found no manager, until [`Node::resume_join`]. Returns whether there was one.
     pub(super) fn pause_join(&self) -> bool {
-        let pending = self.pending_join.write().take();
+        let pending = self.standing.write().take_join();
         pending.inspect(|pending| pending.cancel.cancel()).is_some()
-    }
-
-    /// The state of a node that waits for a manager.
-    pub(super) fn pending_join(&self) -> Option<SwarmFacts> {
-        let pending = self.pending_join.read();
-        pending.as_ref().map(|pending| pending.facts.clone())
     }
 }
 

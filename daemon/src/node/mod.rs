@@ -10,11 +10,11 @@ mod disk;
 mod force;
 mod former_tasks;
 mod join;
+mod standing;
 mod unlock;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
@@ -34,6 +34,7 @@ use skep_worker::netdrv;
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 
+use self::standing::Standing;
 use crate::addresses::{self, Addresses};
 use crate::config::Config;
 use crate::data_dir::seal::{self, Seal};
@@ -56,13 +57,7 @@ pub(crate) struct Node {
     engine_server: EngineServer,
     engine_id: String,
     started_ns: i64,
-    member: RwLock<Option<Arc<Member>>>,
-    /// A join that has found no manager yet.
-    pending_join: RwLock<Option<join::PendingJoin>>,
-    /// Why the node can't take part in its swarm.
-    swarm_error: RwLock<Option<String>>,
-    /// The keys of this manager are encrypted on disk, and it has not received the unlock key since the daemon started.
-    locked: AtomicBool,
+    standing: RwLock<Standing>,
     /// Set when the swarm has removed this node.
     removed: watch::Sender<Option<Removal>>,
     changes: MembershipChanges,
@@ -136,10 +131,7 @@ impl Node {
             engine_server,
             engine_id,
             started_ns: unix_ns(SystemTime::now()),
-            member: RwLock::new(None),
-            pending_join: RwLock::new(None),
-            swarm_error: RwLock::new(None),
-            locked: AtomicBool::new(false),
+            standing: RwLock::default(),
             removed: watch::Sender::new(None),
             changes: MembershipChanges::default(),
             former_tasks: former_tasks::FormerTasks::default(),
@@ -180,7 +172,7 @@ impl Node {
             skep_common::error_chain(error.as_ref())
         );
         tracing::error!(error = message, "this node can't take part in its swarm");
-        *self.swarm_error.write() = Some(message);
+        self.set_standing(Standing::Failed(message));
     }
 
     /// Keeps the swarm's networks as the last daemon had them, so that containers can start while the member can't.
@@ -204,12 +196,12 @@ impl Node {
             tracing::warn!("the daemon stopped during \"swarm init\"; the incomplete swarm is removed");
             return self.forget().context("the state of an incomplete swarm can't be removed");
         }
-        let locked = key.is_none() && seal::is_locked(&self.config.data_dir);
-        self.locked.store(locked, Ordering::Release);
-        if locked {
+        if key.is_none() && seal::is_locked(&self.config.data_dir) {
+            self.set_standing(Standing::Locked);
             tracing::warn!("this manager is locked; unlock it with \"docker swarm unlock\"");
             return Ok(());
         }
+        self.set_standing(Standing::Outside);
         let key = key.or_else(|| seal::open_key(&self.config.data_dir));
         let seal = Seal::new(key);
         let identity = Identity::load_sealed(&self.identity_dir(), &Clock::default(), &seal)?;
@@ -244,8 +236,7 @@ impl Node {
             removed: self.removed.clone(),
         };
         let member = Member::start(dependencies, identity, membership, listener, manager_start).await?;
-        *self.member.write() = Some(member);
-        *self.swarm_error.write() = None;
+        self.set_standing(Standing::Member(member));
         Ok(())
     }
 
@@ -301,7 +292,7 @@ impl Node {
         }
         let _guard = self.changes.exclusive.lock().await;
         let member = self.member();
-        let is_stopped = self.is_locked() || self.swarm_error.read().is_some();
+        let is_stopped = matches!(*self.standing.read(), Standing::Locked | Standing::Failed(_));
         let Some(member) = member else {
             // A node without a Raft log has no state that could be lost.
             if is_stopped && (force || !self.config.data_dir.join("raft").exists()) {
@@ -330,11 +321,11 @@ impl Node {
             return Err(ApiError::unavailable(leave_warning(manager.other_managers().len())));
         }
         let left = member.leave().await;
-        *self.member.write() = None;
+        self.set_standing(Standing::Outside);
         self.former_tasks.finish(member).await;
         if let Err(error) = &left {
             let message = format!("leaving the swarm was not completed: {}", skep_common::error_chain(error.as_ref()));
-            *self.swarm_error.write() = Some(message);
+            self.set_standing(Standing::Failed(message));
         }
         left.map_err(internal)
     }
@@ -355,17 +346,15 @@ impl Node {
         let Some(member) = self.member().filter(|member| member.node_id() == removal.node_id) else { return };
         let message = removal.to_string();
         tracing::error!(node.id = removal.node_id, error = message, "the tasks of this node are stopped");
-        *self.swarm_error.write() = Some(message);
-        // Clear the member before its tasks have stopped, so that `info` shows the error at once.
-        *self.member.write() = None;
+        // Before the tasks have stopped, so that `info` shows the error at once.
+        self.set_standing(Standing::Failed(message));
         member.stop_after_removal().await;
         self.former_tasks.finish(member).await;
     }
 
     fn forget_failed_swarm(&self) -> Result<(), ApiError> {
         self.forget().map_err(internal)?;
-        self.locked.store(false, Ordering::Release);
-        *self.swarm_error.write() = None;
+        self.set_standing(Standing::Outside);
         Ok(())
     }
 
@@ -382,8 +371,7 @@ impl Node {
     }
 
     fn require_no_swarm(&self) -> Result<(), ApiError> {
-        let swarm_error = self.swarm_error.read().is_some();
-        if self.member().is_some() || swarm_error || self.is_locked() || self.pending_join().is_some() {
+        if !matches!(*self.standing.read(), Standing::Outside) {
             return Err(ApiError::unavailable(
                 "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another \
                  one.",
@@ -443,7 +431,12 @@ impl Node {
     }
 
     pub(crate) fn member(&self) -> Option<Arc<Member>> {
-        self.member.read().clone()
+        self.standing.read().member()
+    }
+
+    fn set_standing(&self, standing: Standing) {
+        // The former member is dropped after the lock is released.
+        let _former = std::mem::replace(&mut *self.standing.write(), standing);
     }
 
     /// The manager on this node, if this node is a manager.
@@ -473,16 +466,14 @@ impl Node {
 
     /// The state of the swarm for `info`.
     pub(crate) fn swarm_facts(&self) -> SwarmFacts {
-        let swarm_error = self.swarm_error.read().clone();
-        let Some(member) = self.member() else {
-            if let Some(pending) = self.pending_join() {
-                return pending;
+        let member = match &*self.standing.read() {
+            Standing::Outside => return disk::pending_swarm(&self.config.data_dir),
+            Standing::Joining(join) => return join.facts.clone(),
+            Standing::Locked => return SwarmFacts { state: SwarmState::Locked, ..SwarmFacts::default() },
+            Standing::Failed(error) => {
+                return SwarmFacts { state: SwarmState::Error, error: error.clone(), ..SwarmFacts::default() };
             }
-            return match swarm_error {
-                None if self.is_locked() => SwarmFacts { state: SwarmState::Locked, ..SwarmFacts::default() },
-                Some(error) => SwarmFacts { state: SwarmState::Error, error, ..SwarmFacts::default() },
-                None => disk::pending_swarm(&self.config.data_dir),
-            };
+            Standing::Member(member) => Arc::clone(member),
         };
         let membership = member.membership();
         let manager = member.manager();
@@ -513,8 +504,8 @@ impl Node {
         self.pause_join();
         let _guard = self.changes.exclusive.lock().await;
         self.former_tasks.release().await;
-        let member = self.member.write().take();
-        if let Some(member) = member {
+        if let Some(member) = self.member() {
+            self.set_standing(Standing::Outside);
             member.shutdown().await;
         }
         self.engine.shutdown().await;

@@ -1,9 +1,8 @@
 //! `swarm unlock`: gives a locked manager its unlock key.
 
-use std::sync::atomic::Ordering;
-
 use futures::future::BoxFuture;
 
+use super::standing::Standing;
 use super::{Node, internal};
 use crate::data_dir::seal;
 use skep_api::ApiError;
@@ -25,8 +24,10 @@ impl Node {
         // Boxed with a type: otherwise the compiler exceeds its recursion limit.
         let resumed: BoxFuture<'_, ()> = Box::pin(self.resume_with(Some(key)));
         resumed.await;
-        let error = self.swarm_error.read().clone();
-        error.map_or(Ok(()), |error| Err(ApiError::internal(error)))
+        match &*self.standing.read() {
+            Standing::Failed(error) => Err(ApiError::internal(error.clone())),
+            _ => Ok(()),
+        }
     }
 
     /// Lets the next daemon start without the unlock key. For the restart of an upgrade only.
@@ -38,6 +39,6 @@ impl Node {
     }
 
     pub(super) fn is_locked(&self) -> bool {
-        self.locked.load(Ordering::Acquire)
+        matches!(*self.standing.read(), Standing::Locked)
     }
 }
