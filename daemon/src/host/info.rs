@@ -1,5 +1,6 @@
 //! Reads the host name and resources of the machine, once at the start.
 
+use procfs::{Current as _, Meminfo};
 use skep_proto::v1::{NodeDescription, Platform, Resources};
 
 use crate::config::Config;
@@ -21,7 +22,6 @@ pub(crate) struct HostInfo {
 pub(crate) fn read() -> HostInfo {
     let uname = rustix::system::uname();
     let text = |c: &std::ffi::CStr| c.to_string_lossy().into_owned();
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     HostInfo {
         hostname: text(uname.nodename()),
@@ -30,7 +30,7 @@ pub(crate) fn read() -> HostInfo {
         architecture: text(uname.machine()),
         resources: Resources {
             nano_cpus: i64::try_from(cpus).unwrap_or(1) * 1_000_000_000,
-            memory_bytes: total_memory(&meminfo),
+            memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total.cast_signed()),
         },
         cgroup_version: if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { 2 } else { 1 },
         tunnel_key: Vec::new(),
@@ -63,12 +63,6 @@ fn network_address(subnet: &str) -> String {
     subnet.parse::<skep_net_plan::Ipv4Net>().map(|subnet| subnet.trunc().to_string()).unwrap_or_default()
 }
 
-fn total_memory(meminfo: &str) -> i64 {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|l| l.split_whitespace().next()).and_then(|n| n.parse::<i64>().ok());
-    kib.unwrap_or(0).saturating_mul(1024)
-}
-
 fn pretty_name(os_release: &str) -> String {
     let name = os_release.lines().find_map(|l| l.strip_prefix("PRETTY_NAME="));
     name.map_or_else(|| "Linux".to_owned(), |n| n.trim_matches('"').to_owned())
@@ -87,7 +81,6 @@ mod tests {
 
     #[test]
     fn system_files_are_parsed() {
-        assert_eq!(total_memory("MemTotal:       24576 kB\nMemFree: 1 kB"), 24576 * 1024);
         assert_eq!(pretty_name("ID=debian\nPRETTY_NAME=\"Debian GNU/Linux 12\""), "Debian GNU/Linux 12");
     }
 }

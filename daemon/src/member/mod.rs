@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use parking_lot::RwLock;
 use skep_engine::Engine;
 use skep_manager::Manager;
@@ -45,7 +46,9 @@ pub(crate) const VXLAN_PORT: u16 = 4789;
 /// The timeout of the request for a certificate with the new role.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first and the longest pause before a failed change of role is tried again. The pause doubles each time.
-const ROLE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const ROLE_BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_secs(1)).with_max_delay(ROLE_PAUSE_MAX).without_max_times();
+const ROLE_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a manager whose join has failed tries to tell the other managers.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -298,7 +301,7 @@ impl Member {
     /// Promotes or demotes this node when the managers assign another role.
     async fn role_loop(self: Arc<Self>) {
         let mut assigned = self.worker.assignments_changed();
-        let mut pause = ROLE_BACKOFF.0;
+        let mut pauses = ROLE_BACKOFF.build();
         loop {
             assigned.borrow_and_update();
             if let Some(wanted) = self.worker.wanted_role()
@@ -306,16 +309,16 @@ impl Member {
             {
                 if let Err(error) = self.change_role(wanted).await {
                     let error = format!("{error:#}");
+                    let pause = pauses.next().unwrap_or(ROLE_PAUSE_MAX);
                     tracing::warn!(role = ?wanted, error, retry_after = ?pause, "the role of this node could not be changed");
                     if self.stop.run_until_cancelled(self.pause_while_wanted(wanted, pause)).await.is_none() {
                         return;
                     }
-                    pause = (pause * 2).min(ROLE_BACKOFF.1);
                     continue;
                 }
                 tracing::info!(role = ?wanted, "this node has a new role");
             }
-            pause = ROLE_BACKOFF.0;
+            pauses = ROLE_BACKOFF.build();
             if !matches!(self.stop.run_until_cancelled(assigned.changed()).await, Some(Ok(()))) {
                 return;
             }

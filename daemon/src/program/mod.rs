@@ -254,7 +254,7 @@ fn digest_of(path: &Path) -> io::Result<Digest> {
 }
 
 fn finish(hash: Context) -> String {
-    let hex: String = hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(hash.finish());
     format!("sha256:{hex}")
 }
 

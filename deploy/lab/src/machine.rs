@@ -142,14 +142,8 @@ fn wait_for_end(fd: std::os::fd::BorrowedFd<'_>, deadline: Duration) -> Result<(
 
 /// When a process was started, in clock ticks since boot; `None` if there is no such process, or it is a zombie.
 pub fn started(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may hold anything; the fields are counted after it.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    if state == "Z" || state == "X" {
-        return None;
-    }
-    fields.nth(18)?.parse().ok()
+    let stat = procfs::process::Process::new(pid).ok()?.stat().ok()?;
+    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.starttime)
 }
 
 fn ready_file(file: &Path) -> PathBuf {

@@ -11,6 +11,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
+use procfs::net::DeviceStatus;
+use procfs::process::Process;
 use serde_json::{Map, Value, json};
 use skep_engine::{ContainerInfo, Engine, Phase};
 use skep_proto::v1::LocalContainer;
@@ -156,14 +158,12 @@ async fn reading(
 
 /// The traffic counters of a process's network namespace, without loopback.
 pub(crate) fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-    let link = |line: &str| {
-        let (name, numbers) = line.split_once(':')?;
-        let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let part = |from: usize| numbers.get(from..from + 4)?.try_into().ok();
-        Some((name.trim().to_owned(), NetworkUse { received: part(0)?, sent: part(8)? }))
+    let links = Process::new(pid).and_then(|process| process.dev_status()).unwrap_or_default();
+    let counters = |link: DeviceStatus| NetworkUse {
+        received: [link.recv_bytes, link.recv_packets, link.recv_errs, link.recv_drop],
+        sent: [link.sent_bytes, link.sent_packets, link.sent_errs, link.sent_drop],
     };
-    text.lines().filter_map(link).filter(|(name, _)| name != "lo").collect()
+    links.into_iter().filter(|(name, _)| name != "lo").map(|(name, link)| (name, counters(link))).collect()
 }
 
 /// CPU time of the whole machine so far: what `docker stats` divides by.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use procfs::{Current as _, Meminfo, Uptime};
 use serde_json::{Value, json};
 use skep_engine::{Engine, Process};
 
@@ -191,13 +192,11 @@ fn machine() -> Machine {
     };
     // If a uid has several names, the first one is used.
     let users = read("/etc/passwd").lines().rev().filter_map(user).collect();
-    let uptime = read("/proc/uptime").split_whitespace().next().and_then(|text| text.parse().ok()).unwrap_or(0.0);
-    let memory = read("/proc/meminfo").split_whitespace().nth(1).and_then(|text| text.parse().ok());
     Machine {
         users,
-        uptime: Duration::from_secs_f64(uptime),
+        uptime: Uptime::current().map(|uptime| uptime.uptime_duration()).unwrap_or_default(),
         now: jiff::Timestamp::now().as_second(),
-        memory_kib: memory.unwrap_or(0),
+        memory_kib: Meminfo::current().map_or(0, |memory| memory.mem_total / 1024),
     }
 }
 

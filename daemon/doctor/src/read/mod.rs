@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::SystemTime;
 
+use procfs::{Current as _, Meminfo};
+
 use crate::Settings;
 use crate::machine::{CgroupVersion, Clock, Machine, Memory};
 
@@ -28,7 +30,7 @@ impl Machine {
             clock: clock(&settings.data_dir),
             routes: network.routes,
             disk: disk::read(&settings.data_dir, is_root),
-            memory: memory(&text("/proc/meminfo")),
+            memory: memory(),
         }
     }
 }
@@ -61,23 +63,7 @@ fn clock(data_dir: &Path) -> Clock {
     }
 }
 
-fn memory(meminfo: &str) -> Memory {
-    let bytes = |name: &str| {
-        let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let kib = line.and_then(|line| line.split_whitespace().next()).and_then(|n| n.parse::<u64>().ok());
-        kib.unwrap_or_default().saturating_mul(1024)
-    };
-    Memory { total: bytes("MemTotal"), available: bytes("MemAvailable") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn memory_is_read_in_bytes() {
-        let text = "MemTotal:       24576 kB\nMemFree: 1 kB\nMemAvailable:    2048 kB\n";
-        assert_eq!(memory(text), Memory { total: 24576 << 10, available: 2 << 20 });
-        assert_eq!(memory(""), Memory::default());
-    }
+fn memory() -> Memory {
+    let Ok(memory) = Meminfo::current() else { return Memory::default() };
+    Memory { total: memory.mem_total, available: memory.mem_available.unwrap_or_default() }
 }

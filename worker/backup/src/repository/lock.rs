@@ -7,6 +7,7 @@ use std::io::{self, Read as _};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use rustic_core::Id;
@@ -100,7 +101,12 @@ impl Repository {
     /// Waits for the lock: nodes that share a repository often have the same schedule.
     fn acquire(&self, exclusive: bool) -> io::Result<OwnLock<'_>> {
         let (context, started) = (&self.backend.context, Instant::now());
-        let (mut pause, mut first_seen) = (FIRST_PAUSE, HashMap::new());
+        let mut pauses = ExponentialBuilder::new()
+            .with_min_delay(FIRST_PAUSE)
+            .with_max_delay(LAST_PAUSE)
+            .without_max_times()
+            .build();
+        let mut first_seen = HashMap::new();
         loop {
             self.backend.check()?;
             let own = self.write_lock(exclusive)?;
@@ -116,12 +122,12 @@ impl Repository {
             if started.elapsed() > MAX_WAIT {
                 return Err(io::Error::other(waiting.to_string()));
             }
-            if pause == FIRST_PAUSE {
+            let pause = pauses.next().unwrap_or(LAST_PAUSE);
+            if pause <= FIRST_PAUSE {
                 tracing::warn!(reason = waiting.message, "a backup or restore waits");
             }
             context.progress.send_modify(|progress| progress.waiting = Some(waiting.to_string()));
             context.pause(pause)?;
-            pause = (pause * 2).min(LAST_PAUSE);
         }
     }
 
@@ -185,9 +191,7 @@ impl Repository {
 
 /// The boot and the moment in which a process has started. `None`: it does not exist.
 fn process_start(pid: u32) -> Option<String> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The fields are counted after the name, which may contain spaces and parentheses.
-    let ticks = stat.rsplit_once(')')?.1.split_whitespace().nth(19)?;
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let ticks = procfs::process::Process::new(pid.try_into().ok()?).ok()?.stat().ok()?.starttime;
+    let boot = procfs::sys::kernel::random::boot_id().unwrap_or_default();
     Some(format!("{} {ticks}", boot.trim()))
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
+use procfs::FromRead as _;
+use procfs::process::Stat;
 use tokio::task::spawn_blocking;
 
 use crate::engine::Engine;
@@ -94,38 +96,34 @@ fn read(pid: i32) -> Option<Process> {
 
 /// Parses proc_pid_stat(5), proc_pid_status(5) and proc_pid_cmdline(5).
 fn parse(stat: &str, status: &str, command: &[u8]) -> Option<Process> {
-    // The name can contain any character, including `)`.
-    let (pid, rest) = stat.split_once(" (")?;
-    let (name, rest) = rest.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    let number = |at: usize| fields.get(at).and_then(|text| text.parse::<i64>().ok()).unwrap_or(0);
-    let ticks = |ticks: i64| Duration::from_millis(u64::try_from(ticks).unwrap_or(0) * 1000 / TICKS);
+    let stat = Stat::from_read(stat.as_bytes()).ok()?;
+    let ticks = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS);
+    // procfs refuses a status or a command line that is not UTF-8, so a process could hide itself.
     let line = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
-    let small = |number: i64| i32::try_from(number).unwrap_or(0);
     let command = String::from_utf8_lossy(command).trim_end_matches('\0').replace('\0', " ");
     Some(Process {
-        pid: pid.parse().ok()?,
-        parent: small(number(1)),
+        pid: stat.pid,
+        parent: stat.ppid,
         uid: line("Uid:")?.parse().ok()?,
         gid: line("Gid:")?.parse().ok()?,
-        process_group: small(number(2)),
-        session: small(number(3)),
-        foreground: small(number(5)),
-        flags: number(6),
-        priority: small(number(15)),
-        processor: small(number(36)),
-        state: fields.first()?.chars().next()?,
-        terminal: small(number(4)),
-        nice: small(number(16)),
-        threads: u32::try_from(number(17)).unwrap_or(1),
-        cpu: ticks(number(11) + number(12)),
-        started: ticks(number(19)),
+        process_group: stat.pgrp,
+        session: stat.session,
+        foreground: stat.tpgid,
+        flags: stat.flags.into(),
+        priority: i32::try_from(stat.priority).unwrap_or(0),
+        processor: stat.processor.unwrap_or(0),
+        state: stat.state,
+        terminal: stat.tty_nr,
+        nice: i32::try_from(stat.nice).unwrap_or(0),
+        threads: u32::try_from(stat.num_threads).unwrap_or(1),
+        cpu: ticks(stat.utime + stat.stime),
+        started: ticks(stat.starttime),
         memory: ProcessMemory {
-            virtual_kib: u64::try_from(number(20)).unwrap_or(0) / 1024,
+            virtual_kib: stat.vsize / 1024,
             resident_kib: line("VmRSS:").and_then(|text| text.parse().ok()).unwrap_or(0),
         },
-        name: name.to_owned(),
-        command: if command.is_empty() { format!("[{name}]") } else { command },
+        command: if command.is_empty() { format!("[{}]", stat.comm) } else { command },
+        name: stat.comm,
     })
 }
 
@@ -135,7 +133,8 @@ mod tests {
 
     #[test]
     fn a_process_is_read_whatever_its_name() {
-        let stat = "7 (a) b (c) S 1 7 7 34816 7 4194304 1 0 0 0 150 50 0 0 20 5 3 0 12345 2097152 300 1 1 1";
+        let stat = "7 (a) b (c) S 1 7 7 34816 7 4194304 1 0 0 0 150 50 0 0 20 5 3 0 12345 2097152 300 1 1 1 \
+                    0 0 0 0 0 0 0 0 0 0";
         let process = parse(stat, "Name:\ta\nUid:\t33\t33\t33\t33\nGid:\t34\nVmRSS:\t  812 kB\n", b"sh\0-c\0x\0");
         let expected = Process {
             pid: 7,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use skep_common::Hinted;
 use skep_lifecycle::{Check, Exit, Owner, Phase, Process, Request};
 use skep_proto::v1::LocalContainer;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
@@ -108,9 +109,13 @@ impl ContainerEntry {
             let name = &self.record().name;
             Err(match self.phase() {
                 Phase::Removed => Error::container(name),
-                _ => Error::Failed(format!(
-                    "container {name} is not supervised now\nHint: wait for the daemon, and try again"
-                )),
+                _ => Error::Failed(
+                    Hinted::new(
+                        format!("container {name} is not supervised now"),
+                        "wait for the daemon, and try again",
+                    )
+                    .into(),
+                ),
             })
         })
     }

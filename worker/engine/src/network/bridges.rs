@@ -340,8 +340,8 @@ impl LocalNetworks {
 
 /// Refuses a network whose parent link does not exist.
 pub(crate) fn check_parent(parent: &str) -> Result<()> {
-    let links = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
-    let exists = |wanted| links.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name.trim() == wanted));
+    let links = procfs::net::dev_status().unwrap_or_default();
+    let exists = |wanted: &str| links.contains_key(wanted);
     // A missing VLAN link of an existing parent is created for the first container.
     if exists(parent) || skep_netdrv::vlan_parts(parent).is_some_and(|(below, _)| exists(below)) {
         return Ok(());

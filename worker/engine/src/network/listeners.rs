@@ -8,6 +8,7 @@ use std::fs;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use procfs::process::{FDTarget, Process};
 use skep_net_plan::Protocol;
 
 /// Maximum number of bytes read from a socket list. Listening sockets come first in the list.
@@ -167,16 +168,14 @@ fn owners_at(ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16),
 
 /// The process that owns a socket, for a message: `nginx (pid 12)`, or "another process" when that can't be seen.
 fn holder(socket: u64) -> String {
-    let wanted = format!("socket:[{socket}]");
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else { continue };
-        let held = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        if held.into_iter().any(|fd| fs::read_link(fd.path()).is_ok_and(|to| to.as_os_str() == wanted.as_str())) {
-            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            return format!("{} (pid {pid})", name.trim());
-        }
+    let has_it = |process: &Process| {
+        process.fd().into_iter().flatten().flatten().any(|fd| matches!(fd.target, FDTarget::Socket(it) if it == socket))
+    };
+    let found = procfs::process::all_processes().into_iter().flatten().flatten().find(has_it);
+    match found.and_then(|process| process.stat().ok()) {
+        Some(stat) => format!("{} (pid {})", stat.comm, stat.pid),
+        None => "another process".to_owned(),
     }
-    "another process".to_owned()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::BackoffBuilder as _;
 use skep_lifecycle::{Command, Container, Desired, Facts, Failure, Goal, Lifecycle, Sandbox};
 use skep_proto::v1::TaskStatus;
 use tokio::sync::watch;
@@ -111,7 +112,7 @@ impl ManagerLink {
     /// daemon stops.
     pub(super) async fn find(&mut self, steps: &impl TaskSteps, entry: &Arc<ContainerEntry>) -> Option<Facts> {
         let begun = Instant::now();
-        let mut pause = RETRY;
+        let mut pauses = RETRY.build();
         loop {
             let task = self.task();
             let error = match Box::pin(steps.find(entry, &task)).await {
@@ -131,7 +132,7 @@ impl ManagerLink {
             }
             tracing::warn!(task.id = id, %error, "the task's state is unreadable; trying again");
             tokio::select! {
-                () = sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
+                () = sleep(pauses.next().unwrap_or(RETRY_MAX)) => {}
                 changed = self.wanted.changed() => changed.ok()?,
                 () = self.context.stop.cancelled() => return None,
             }

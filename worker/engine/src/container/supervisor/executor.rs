@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness, Request};
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
@@ -240,7 +241,11 @@ impl<S: Steps + TaskSteps> Executor<S> {
     async fn await_ready(&self, task: &TaskContainer, started_ns: i64) -> Readiness {
         let running = skep_proto::time::duration(unix_ns(SystemTime::now()).saturating_sub(started_ns));
         let until = Instant::now() + task.ready_within.unwrap_or_default().saturating_sub(running);
-        let mut pause = PROBE_INTERVAL;
+        let mut pauses = ExponentialBuilder::new()
+            .with_min_delay(PROBE_INTERVAL)
+            .with_max_delay(PROBE_INTERVAL_MAX)
+            .without_max_times()
+            .build();
         loop {
             let readiness = self.readiness(task).await;
             if readiness != Readiness::Pending {
@@ -253,8 +258,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 );
                 return Readiness::TimedOut;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PROBE_INTERVAL_MAX);
+            sleep(pauses.next().unwrap_or(PROBE_INTERVAL_MAX)).await;
         }
     }
 

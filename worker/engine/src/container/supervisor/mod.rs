@@ -12,6 +12,7 @@ pub(crate) mod steps;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use skep_lifecycle::{Command, Container, Failure, Lifecycle, Policy, Request};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
@@ -26,8 +27,9 @@ use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::tasks::{AssignedTask, ManagerLink, TaskSteps};
 
-/// First pause before a failed command is repeated. It doubles up to [`RETRY_MAX`].
-pub(crate) const RETRY: Duration = Duration::from_millis(200);
+/// The pauses before a failed command is repeated.
+pub(crate) const RETRY: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(200)).with_max_delay(RETRY_MAX).without_max_times();
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// Why a supervisor has ended.
@@ -93,7 +95,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             // Before the first report, or else the balancers would remove a task that an earlier daemon has started.
             self.lifecycle.facts.readiness = self.executor.readiness(&task.container).await;
         }
-        let mut pause = RETRY;
+        let mut pauses = RETRY.build();
         loop {
             if let Ok(request) = self.requests.try_recv() {
                 self.accept(*request);
@@ -118,13 +120,12 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
             match outcome {
                 CommandOutcome::DaemonStops => return Ended::DaemonStops,
                 CommandOutcome::Interrupted => {}
-                CommandOutcome::Done(Ok(())) => pause = RETRY,
+                CommandOutcome::Done(Ok(())) => pauses = RETRY.build(),
                 CommandOutcome::Done(Err(error)) => {
                     self.failed(command, error);
                     if !command.is_part_of_start() {
                         self.finish_transition();
-                        self.stop.run_until_cancelled(sleep(pause)).await;
-                        pause = (pause * 2).min(RETRY_MAX);
+                        self.stop.run_until_cancelled(sleep(pauses.next().unwrap_or(RETRY_MAX))).await;
                     }
                 }
             }
