@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
+use tracing::Instrument as _;
 
 use crate::assignments::PartialChange;
 use crate::{Connector, logs};
@@ -97,8 +98,9 @@ pub(crate) async fn run<O: SessionHandler>(
         for _ in 0..addresses.len() {
             let address = &addresses[next_manager % addresses.len()];
             next_manager = next_manager.wrapping_add(1);
+            let span = tracing::info_span!("session", manager.address = address, session.id = tracing::field::Empty);
             let outcome = tokio::select! {
-                outcome = run_session(owner, connector, address, connected) => outcome,
+                outcome = run_session(owner, connector, address, connected).instrument(span) => outcome,
                 () = stop.cancelled() => return,
             };
             connected.send_replace(None);
@@ -158,7 +160,8 @@ async fn run_session<O: SessionHandler>(
     };
     let route = connector.route(address);
     let (registered, messages) = wait_for_answer(&route, SESSION_TIMEOUT, opened).await?;
-    tracing::info!(manager.address = address, session.id = registered.session_id, "session open");
+    tracing::Span::current().record("session.id", &registered.session_id);
+    tracing::info!("session open");
     let begun = Instant::now();
     connected.send_replace(Some(address.to_owned()));
     owner.known(true);
@@ -172,7 +175,7 @@ async fn run_session<O: SessionHandler>(
         () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
     };
     update_known(owner, connector, &ended);
-    tracing::info!(manager.address = address, why = ended.message(), "session ended");
+    tracing::info!(why = ended.message(), "session ended");
     Ok(begun.elapsed())
 }
 

@@ -21,7 +21,7 @@ pub(crate) mod state;
 pub(crate) mod streams;
 pub(crate) mod supervisor;
 pub(crate) mod update;
-mod volumes;
+mod volume_users;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! local containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,8 +11,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use skep_common::Subnet as _;
 use skep_net_plan::{
-    Attachment, BoundPort, Bridge, Desired, Direct, HostPort, Network, Overlay, Protocol, PublishedPort, Sandbox,
-    Service, Underlay, Upstream,
+    Attachment, Bridge, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service, Underlay,
+    Upstream,
 };
 use skep_netdrv::{Config, Driver, Namespace, NamespaceError, SandboxState};
 use skep_proto::v1::{LocalContainer, SwarmAttachment};
@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::is_local;
 use crate::network::local::{Local, Publisher, owner};
 use crate::network::managers::SwarmNetworks;
-use crate::network::{attach, ipv6, proxy};
+use crate::network::{attach, proxy};
 
 /// The underlay MTU that is assumed outside of a swarm.
 const LOCAL_MTU: u32 = 1500;

@@ -155,7 +155,21 @@ impl ManagerLink {
         }
         // Managers do not need the status of a task that is being removed.
         let is_needed = lifecycle.goal.desired != Desired::Gone;
-        self.status = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts));
+        debug_assert!(
+            !(is_needed && state.is_terminal() && lifecycle.facts.sandbox.is_open()),
+            "managers give the addresses of an ended task to others, so its namespace must be gone: {lifecycle:?}"
+        );
+        let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts));
+        if let Some(next) =
+            next.as_ref().filter(|next| self.status.as_ref().is_none_or(|last| last.state != next.state))
+        {
+            tracing::info!(
+                ?state,
+                error = Some(next.error.as_str()).filter(|error| !error.is_empty()),
+                "the task has a new state"
+            );
+        }
+        self.status = next;
         self.send_status(&self.retry_reason);
     }
 

@@ -23,6 +23,7 @@ use skep_runtime::InjectedFile;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
 
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::executor::Executor;
@@ -194,19 +195,21 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         let id = task.task_id.clone();
         let goal = Goal::new(Owner::Task(id.clone()), task.desired);
         let entry = Arc::new(ContainerEntry::new(goal.owner.clone(), task.container.clone()));
+        let span = tracing::info_span!(parent: None, "task", task.id = id, container.name = task.container.name);
         let (sender, receiver) = watch::channel(task);
         wanted.insert(id.clone(), sender);
         let mut link = ManagerLink::new(receiver, self.connected.clone(), Arc::clone(&self.context));
         let executor = Executor::new(Arc::clone(&self.steps), Arc::clone(&self.observer), Arc::clone(&entry));
         let (steps, context, all) = (Arc::clone(&self.steps), Arc::clone(&self.context), Arc::clone(&self.wanted));
-        self.tasks.spawn(async move {
+        let life = async move {
             let Some(facts) = link.find(steps.as_ref(), &entry).await else { return };
             let supervisor = Supervisor::new(executor, Lifecycle { goal, facts }, Some(link), context.stop.clone());
             if supervisor.run().await == Ended::Gone {
                 context.agent.forget(&id);
                 all.lock().remove(&id);
             }
-        });
+        };
+        self.tasks.spawn(life.instrument(span));
     }
 }
 

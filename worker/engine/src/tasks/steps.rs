@@ -116,7 +116,7 @@ impl TaskSteps for NodeSteps {
         if task.ready_at.is_empty() {
             return true;
         }
-        let (path, addresses) = (self.0.networks.node().sandboxes().join(&task.task_id), task.ready_at.clone());
+        let (path, addresses) = (self.0.network().sandboxes().join(&task.task_id), task.ready_at.clone());
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
@@ -145,7 +145,7 @@ impl TaskSteps for NodeSteps {
                 left.extend(spec::label(&record.labels, spec::TASK_LABEL).map(str::to_owned));
             }
         }
-        if let Ok(entries) = std::fs::read_dir(self.0.networks.node().sandboxes()) {
+        if let Ok(entries) = std::fs::read_dir(self.0.network().sandboxes()) {
             left.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
         }
         // The sandboxes of users' containers are named after the container id.
@@ -162,7 +162,7 @@ impl TaskSteps for NodeSteps {
             let label = |name| spec::label(&record.labels, name);
             let (Some(task), Some(items)) = (label(spec::TASK_LABEL), label(EXCLUSIVE_LABEL)) else { continue };
             let ended = matches!(runtime.state(&id).await, Ok(State::Exited(_) | State::Missing));
-            if !ended || self.0.networks.node().sandboxes().join(task).exists() {
+            if !ended || self.0.network().sandboxes().join(task).exists() {
                 used.insert(task.to_owned(), items.lines().map(str::to_owned).collect());
             }
         }

@@ -113,7 +113,13 @@ impl<S: Steps + TaskSteps> Executor<S> {
             (Command::BeginRun, _) => steps.begin_run(entry, lifecycle.restarts_of_next_run())?,
             (Command::EnsureImage, Some(task)) => steps.ensure_image(entry, task).await?,
             (Command::Reserve, Some(task)) => task.reserve(steps).await,
-            (Command::OpenSandbox, _) => steps.open_sandbox(entry, task).await?,
+            (Command::OpenSandbox, _) => {
+                debug_assert!(
+                    !entry.owner.is_task() || lifecycle.facts.reserved,
+                    "a task reserves its volumes, ports and addresses before it uses them"
+                );
+                steps.open_sandbox(entry, task).await?;
+            }
             (Command::AwaitNetworks, _) => steps.await_networks(entry).await?,
             (Command::CreateContainer, _) => {
                 steps.create(entry, task).await?;
@@ -121,7 +127,8 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 task.inspect(|_| self.emit(Action::Create));
             }
             (Command::RenewContainer, _) => {
-                tracing::info!(task.id = entry.sandbox_id(), "no manager is reachable; restarting the container");
+                debug_assert!(lifecycle.goal.without_manager, "a node with a session lets the managers replace a task");
+                tracing::info!("no manager is reachable; restarting the container");
                 steps.renew(entry, task).await?;
             }
             (Command::StartContainer, _) => {

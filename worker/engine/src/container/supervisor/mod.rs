@@ -17,6 +17,7 @@ use skep_lifecycle::{Command, Container, Failure, Lifecycle, Policy, Request};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::container::state::ContainerEntry;
 use crate::container::state::ContainerLock;
@@ -74,8 +75,13 @@ struct Transition {
 impl Engine {
     /// Starts the supervisor of a user's container.
     pub(crate) fn supervise(&self, entry: Arc<ContainerEntry>, lifecycle: Lifecycle) {
+        // Without a parent: the container outlives the request that has created it.
+        let span = tracing::info_span!(parent: None, "container", container.id = entry.record().id);
         let executor = Executor::new(Arc::new(NodeSteps(self.clone())), Arc::clone(&self.0.observer), entry);
-        self.0.jobs.tasks.spawn(Supervisor::new(executor, lifecycle, None, self.0.jobs.stop.clone()).run());
+        self.0
+            .jobs
+            .tasks
+            .spawn(Supervisor::new(executor, lifecycle, None, self.0.jobs.stop.clone()).run().instrument(span));
     }
 }
 
@@ -176,6 +182,7 @@ impl<S: Steps + TaskSteps> Supervisor<S> {
     /// Carries out a command. Requests interrupt only an idle container.
     async fn perform(&mut self, command: Command, task: Option<&AssignedTask>) -> CommandOutcome {
         let (request, options) = self.transition.as_ref().map(|it| (it.request, it.options)).unwrap_or_default();
+        tracing::debug!(?command, ?request, "next step");
         let work = self.executor.carry_out(command, &mut self.lifecycle, task, request, options);
         let work = async {
             match &mut self.link {

@@ -131,7 +131,7 @@ impl Steps for NodeSteps {
             None => {}
         }
         if has_sandbox {
-            let opened = self.0.networks.node().driver().open_sandbox(&entry.sandbox_id()).await;
+            let opened = self.0.network().driver().open_sandbox(&entry.sandbox_id()).await;
             opened.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
             task.inspect(|task| task.set_sandbox_open(true));
         }
@@ -139,7 +139,7 @@ impl Steps for NodeSteps {
     }
 
     async fn await_networks(&self, entry: &ContainerEntry) -> Result<()> {
-        if entry.has_own_network() { self.0.networks.node().attached(&entry.sandbox_id()).await } else { Ok(()) }
+        if entry.has_own_network() { self.0.network().attached(&entry.sandbox_id()).await } else { Ok(()) }
     }
 
     async fn create(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> Result<()> {
@@ -209,7 +209,7 @@ impl Steps for NodeSteps {
             return Ok(());
         };
         task.set_sandbox_open(false);
-        let closed = self.0.networks.node().driver().close_sandbox(&entry.sandbox_id()).await;
+        let closed = self.0.network().driver().close_sandbox(&entry.sandbox_id()).await;
         // The managers give the task's addresses away after this step, so it is repeated until it succeeds.
         closed.map_err(|e| Error::failed("the container's network namespace can't be removed", &e))?;
         self.0.0.networks.leave_node_networks(&entry.sandbox_id());
