@@ -4,8 +4,28 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 use skep_image::Digest;
 
+use crate::StepError;
 use crate::dockerfile::{Dockerfile, Instruction};
+use crate::dockerfile::{SyntaxError, words};
 use crate::image::Image;
+
+/// Why the configuration of a new image can't be made.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum CommitError {
+    #[error("the image of the container is malformed: {0}")]
+    Image(serde_json::Error),
+    #[error("invalid configuration of the image: {0}")]
+    Configuration(serde_json::Error),
+    #[error("change {change:?}: {error}")]
+    Syntax { change: String, error: SyntaxError },
+    #[error("change {change:?}: {error}")]
+    Variables { change: String, error: words::Error },
+    #[error("{0} is not a valid change command")]
+    NotAChange(&'static str),
+    #[error(transparent)]
+    Step(#[from] StepError),
+}
 
 /// Settings of a container, and changes for the new image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,14 +45,13 @@ pub struct Commit {
 ///
 /// # Errors
 /// A change is invalid.
-pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timestamp) -> Result<Vec<u8>, String> {
-    let mut document: Map<String, Value> = serde_json::from_slice(document)
-        .map_err(|error| format!("the image of the container is malformed: {error}"))?;
+pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timestamp) -> Result<Vec<u8>, CommitError> {
+    let mut document: Map<String, Value> = serde_json::from_slice(document).map_err(CommitError::Image)?;
     let mut config = document.get("config").and_then(Value::as_object).cloned().unwrap_or_default();
     config.extend(commit.settings.clone().into_iter().filter(|(name, _)| name != "Env"));
     document.insert("config".to_owned(), config.into());
     let image = Image::parse(Value::from(document).to_string().as_bytes());
-    let mut image = image.map_err(|error| format!("invalid configuration of the image: {error}"))?;
+    let mut image = image.map_err(CommitError::Configuration)?;
     let new_layer = layers.len() > image.layers();
     let texts = |name: &str| {
         commit.settings.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
@@ -40,9 +59,14 @@ pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timest
     let pair = |entry: &str| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut instructions = vec![Instruction::Env(texts("Env").filter_map(pair).collect())];
     for change in &commit.changes {
-        let step = Dockerfile::parse_step(change).map_err(|why| format!("change {change:?}: {why}"))?;
+        let step =
+            Dockerfile::parse_step(change).map_err(|error| CommitError::Syntax { change: change.clone(), error })?;
         let lookup = |name: &str| image.env(name);
-        instructions.push(step.instruction.expand('\\', &lookup).map_err(|why| format!("change {change:?}: {why}"))?);
+        instructions.push(
+            step.instruction
+                .expand('\\', &lookup)
+                .map_err(|error| CommitError::Variables { change: change.clone(), error })?,
+        );
     }
     let steps = image.steps();
     for instruction in &instructions {
@@ -56,7 +80,7 @@ pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timest
             | Instruction::Copy(_)
             | Instruction::Arg(_)
             | Instruction::Shell(_) => {
-                return Err(format!("{} is not a valid change command", instruction.name()));
+                return Err(CommitError::NotAChange(instruction.name()));
             }
             other => image.apply(other)?,
         }
@@ -65,7 +89,7 @@ pub fn commit(document: &[u8], commit: &Commit, layers: Vec<Digest>, now: Timest
     image.truncate_history(steps);
     let command = texts("Entrypoint").chain(texts("Cmd")).collect::<Vec<_>>().join(" ");
     image.add_commit(command, &commit.comment, &commit.author, now, new_layer);
-    image.finish(layers, now, None).map_err(|error| error.to_string())
+    image.finish(layers, now, None).map_err(CommitError::Configuration)
 }
 
 #[cfg(test)]
@@ -104,6 +128,6 @@ mod tests {
             assert_eq!((&image["config"]["Entrypoint"], &image["config"]["Cmd"]), (&serde_json::json!(["app"]), &cmd));
         }
         let wrong = Commit { changes: vec!["RUN x".to_owned()], ..Commit::default() };
-        assert!(commit(base, &wrong, layers, Timestamp::UNIX_EPOCH).unwrap_err().contains("RUN is not a valid change"));
+        assert!(commit(base, &wrong, layers, Timestamp::UNIX_EPOCH).unwrap_err().to_string().contains("RUN is not a valid change"));
     }
 }

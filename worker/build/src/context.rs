@@ -17,27 +17,27 @@ use skep_tree::root::{self, Root, clean};
 ///
 /// # Errors
 /// The file can't be read, or is not UTF-8.
-pub fn read(directory: &Path, name: &str) -> Result<Option<String>, String> {
-    let root = Root::open_path(directory).map_err(|error| error.to_string())?;
-    let file = root.read(Path::new(&clean(name)), MAX_BYTES as u64).map_err(|error| error.to_string())?;
-    file.map(String::from_utf8).transpose().map_err(|_| format!("{name} is not UTF-8 text"))
+pub fn read(directory: &Path, name: &str) -> io::Result<Option<String>> {
+    let root = Root::open_path(directory)?;
+    let file = root.read(Path::new(&clean(name)), MAX_BYTES as u64)?;
+    file.map(String::from_utf8).transpose().map_err(|_| io::Error::other(format!("{name} is not UTF-8 text")))
 }
 
 /// Reads the Dockerfile of a context, and removes the files in its `.dockerignore` from the context.
 ///
 /// # Errors
 /// The Dockerfile does not exist, or a file can't be read.
-pub fn prepare(directory: &Path, dockerfile: &str) -> Result<String, String> {
-    let text = |error: io::Error| error.to_string();
-    let missing = || format!("Cannot locate specified Dockerfile: {dockerfile}");
+pub fn prepare(directory: &Path, dockerfile: &str) -> io::Result<String> {
+    let missing =
+        || io::Error::new(io::ErrorKind::NotFound, format!("Cannot locate specified Dockerfile: {dockerfile}"));
     let file = read(directory, dockerfile)?.ok_or_else(missing)?;
     let own = read(directory, &format!("{dockerfile}.dockerignore"))?;
     let ignore = if own.is_some() { own } else { read(directory, ".dockerignore")? };
     if let Some(ignore) = ignore {
-        let excluded = Excluded::parse(&ignore).map_err(|why| format!(".dockerignore: {why}"))?;
+        let excluded = Excluded::parse(&ignore).map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
         if !excluded.is_empty() {
-            let directory = fs::File::open(directory).map_err(text)?;
-            exclude(directory.as_fd(), "", &excluded, 0).map_err(text)?;
+            let directory = fs::File::open(directory)?;
+            exclude(directory.as_fd(), "", &excluded, 0)?;
         }
     }
     Ok(file)

@@ -14,6 +14,7 @@ use crate::dockerfile::Copy;
 use crate::files::CopyRules;
 use crate::mode::ModeChange;
 use crate::patterns::{Excluded, Pattern, has_wildcards};
+use crate::step_error::StepError;
 use skep_tree::root::{self, Root, clean, names};
 
 /// A source file or directory.
@@ -38,18 +39,16 @@ pub(crate) struct Task {
 
 impl Task {
     /// Validates the instruction.
-    pub(crate) fn new(copy: Copy, destination: String, is_add: bool) -> Result<Self, String> {
+    pub(crate) fn new(copy: Copy, destination: String, is_add: bool) -> Result<Self, StepError> {
         let name = if is_add { "ADD" } else { "COPY" };
         if copy.sources.len() + copy.inline.len() > 1 && !destination.ends_with('/') {
-            return Err(format!(
-                "When using {name} with more than one source file, the destination must be a directory and end with a /"
-            ));
+            return Err(StepError::SeveralSources(name));
         }
         Ok(Self { copy, destination, is_add })
     }
 
     /// Finds the sources in a context, a stage or an image.
-    pub(crate) fn find(&self, from: &Root) -> Result<Vec<SourceFile>, String> {
+    pub(crate) fn find(&self, from: &Root) -> Result<Vec<SourceFile>, StepError> {
         let mut all = Vec::new();
         for source in &self.copy.sources {
             // Parent directories before `/./` are not kept.
@@ -60,12 +59,12 @@ impl Task {
             let found =
                 if has_wildcards(&path) { wildcard(from, &path, self.copy.parents)? } else { vec![path.clone()] };
             if found.is_empty() {
-                return Err(format!("no source files were specified: no file matches {source}"));
+                return Err(StepError::NoMatch(source.to_owned()));
             }
             for path in found {
-                let there = from.find(Path::new(&path)).map_err(|error| error.to_string())?;
+                let there = from.find(Path::new(&path))?;
                 if there.is_none() {
-                    return Err(format!("{path:?}: not found"));
+                    return Err(StepError::NoSource(path));
                 }
                 let inner = path.strip_prefix(&base).unwrap_or(&path).trim_start_matches('/');
                 let parents = inner.rsplit_once('/').map_or("", |(parents, _)| parents);
@@ -88,7 +87,7 @@ impl Task {
         from: &Root,
         found: &[SourceFile],
         owner: Option<Owner>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepError> {
         let excluded = self.excluded()?;
         key.add(self.destination.as_bytes());
         key.add(
@@ -104,18 +103,18 @@ impl Task {
             key.add(source.parents.as_deref().unwrap_or_default().as_bytes());
             let host;
             let root = if source.downloaded {
-                host = Root::open_path(Path::new("/")).map_err(|error| error.to_string())?;
+                host = Root::open_path(Path::new("/"))?;
                 &host
             } else {
                 from
             };
-            key.add_files(root, &source.path, &excluded, owner).map_err(|error| error.to_string())?;
+            key.add_files(root, &source.path, &excluded, owner)?;
         }
         Ok(())
     }
 
-    fn excluded(&self) -> Result<Excluded, String> {
-        Excluded::new(self.copy.exclude.iter().map(String::as_str))
+    fn excluded(&self) -> Result<Excluded, StepError> {
+        Ok(Excluded::new(self.copy.exclude.iter().map(String::as_str))?)
     }
 
     /// Copies all sources into a file system. `owner`: owner of copies without `--chown`; `None` = that of the
@@ -127,11 +126,10 @@ impl Task {
         found: &[SourceFile],
         into: &Root,
         owner: Option<Owner>,
-    ) -> Result<(), String> {
-        let text = |error: std::io::Error| error.to_string();
+    ) -> Result<(), StepError> {
         let owner = match &self.copy.chown {
             None => owner,
-            Some(owner) => Some(user::owner(owner, into).map_err(text)?),
+            Some(owner) => Some(user::owner(owner, into)?),
         };
         let mode = self.copy.chmod.as_deref().map(ModeChange::parse).transpose()?;
         let rules = CopyRules { owner, mode, excluded: self.excluded()? };
@@ -146,13 +144,12 @@ impl Task {
                 &to,
                 inline.content.as_bytes(),
                 &CopyRules { owner: rules.owner.or(Some(Owner::default())), ..rules.clone() },
-            )
-            .map_err(text)?;
+            )?;
         }
         for source in found {
             let host;
             let root = if source.downloaded {
-                host = Root::open_path(Path::new("/")).map_err(text)?;
+                host = Root::open_path(Path::new("/"))?;
                 &host
             } else {
                 from
@@ -161,12 +158,12 @@ impl Task {
                 continue;
             }
             match &source.parents {
-                None => skep_tree::copy(root, &source.path, into, &self.destination, &rules).map_err(text)?,
+                None => skep_tree::copy(root, &source.path, into, &self.destination, &rules)?,
                 Some(parents) => {
                     let name = source.path.file_name().unwrap_or_default().to_string_lossy();
                     let directory = format!("{}/{parents}", self.destination.trim_end_matches('/'));
-                    into.make_directory(Path::new(&directory), rules.owner.unwrap_or_default()).map_err(text)?;
-                    skep_tree::copy(root, &source.path, into, &format!("{directory}/{name}"), &rules).map_err(text)?;
+                    into.make_directory(Path::new(&directory), rules.owner.unwrap_or_default())?;
+                    skep_tree::copy(root, &source.path, into, &format!("{directory}/{name}"), &rules)?;
                 }
             }
         }
@@ -181,29 +178,28 @@ impl Task {
         source: &SourceFile,
         into: &Root,
         rules: &CopyRules,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, StepError> {
         if !self.is_add || !self.copy.unpack.unwrap_or(!source.downloaded) {
             return Ok(false);
         }
         let Ok(file) = root.open(&source.path, OFlags::RDONLY | OFlags::NONBLOCK) else { return Ok(false) };
         let file = File::from(file);
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        if !is_file || !skep_image::is_archive(&file).map_err(|error| error.to_string())? {
+        if !is_file || !skep_image::is_archive(&file)? {
             return Ok(false);
         }
         let target = Path::new(&self.destination);
-        let directory =
-            into.make_directory(target, rules.owner.unwrap_or_default()).map_err(|error| error.to_string())?;
+        let directory = into.make_directory(target, rules.owner.unwrap_or_default())?;
         // Unpacked files keep their owners, also with `--chown`, like in BuildKit.
-        workspace.extract(file, directory, None, &Limits::default()).map_err(|error| error.to_string())?;
+        workspace.extract(file, directory, None, &Limits::default())?;
         Ok(true)
     }
 }
 
 /// Sorted paths that match a pattern. A matching directory includes its content.
-fn wildcard(from: &Root, pattern: &str, deep: bool) -> Result<Vec<String>, String> {
+fn wildcard(from: &Root, pattern: &str, deep: bool) -> Result<Vec<String>, StepError> {
     let wanted = pattern.trim_start_matches('/');
-    let parsed = Pattern::parse(wanted, deep).ok_or_else(|| format!("invalid pattern {pattern:?}"))?;
+    let parsed = Pattern::parse(wanted, deep).ok_or_else(|| crate::InvalidPattern(pattern.to_owned()))?;
     // Only files below the part without wildcards can match.
     let fixed: Vec<&str> = wanted.split('/').take_while(|part| !has_wildcards(part)).collect();
     let levels = if deep && wanted.contains("**") { skep_tree::MAX_DEPTH } else { wanted.split('/').count() };
@@ -211,7 +207,7 @@ fn wildcard(from: &Root, pattern: &str, deep: bool) -> Result<Vec<String>, Strin
     while let Some(directory) = open.pop() {
         let Ok(entries) = from.directory(Path::new(&directory)) else { continue };
         let mut inner = Vec::new();
-        for name in names(&entries).map_err(|error| error.to_string())? {
+        for name in names(&entries)? {
             let name = name.to_string_lossy();
             let path = if directory.is_empty() { name.into_owned() } else { format!("{directory}/{name}") };
             if parsed.matches(&path) {

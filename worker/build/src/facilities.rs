@@ -102,26 +102,25 @@ pub trait Facilities: Send + Sync + 'static {
     fn merge(&self, layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedFd>;
 
     /// Runs a command and returns its exit code. If it is 0, the changes of the file system are moved to `changes`.
-    fn run<'a>(&'a self, command: Execution, changes: &'a Path, printer: Printer)
-    -> BoxFuture<'a, Result<i32, String>>;
+    fn run<'a>(&'a self, command: Execution, changes: &'a Path, printer: Printer) -> BoxFuture<'a, io::Result<i32>>;
 
     /// The id of an image that the node lists under this name, although its store does not have the name.
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>>;
 
     /// Pulls an image. `always`: also if the node has it, because the registry can have a newer one. `platform`: for
     /// example `linux/arm64`; empty = that of this machine.
-    fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>>;
+    fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, io::Result<()>>;
 
     /// Downloads a file to the new path `to`. Returns the file name from the server, if there is one.
-    fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, Result<Option<String>, String>>;
+    fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>>;
 
     /// Writes the files of a Git repository to an empty directory. Returns the id of the commit.
-    fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, Result<String, String>>;
+    fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>>;
 
     /// Gets a secret of the client. `None` if the client has no secret with this id.
-    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>>;
+    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>>;
 
     /// A socket that forwards to an SSH agent of the client. `None` if the client does not forward an agent with this
     /// id.
-    fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<PathBuf>, String>>;
+    fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<PathBuf>>>;
 }

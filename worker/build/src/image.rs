@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use skep_image::{Digest, Healthcheck};
 
 use crate::dockerfile::{CommandLine, Instruction};
+use crate::step_error::StepError;
 
 /// The default `PATH`.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -183,7 +184,7 @@ impl Image {
     ///
     /// # Errors
     /// A value is invalid.
-    pub(crate) fn apply(&mut self, instruction: &Instruction) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, instruction: &Instruction) -> Result<(), StepError> {
         let by = match instruction {
             Instruction::Env(pairs) => {
                 for (name, value) in pairs {
@@ -229,7 +230,7 @@ impl Image {
             }
             Instruction::Arg(args) => format!("ARG{}", args.iter().map(shown_arg).collect::<String>()),
             Instruction::Workdir(_) | Instruction::Run(_) | Instruction::Copy(_) | Instruction::Add(_) => {
-                return Err(format!("{} needs a file system", instruction.name()));
+                return Err(StepError::NeedsFiles(instruction.name()));
             }
         };
         self.history.push(History {
@@ -260,7 +261,7 @@ impl Image {
         by
     }
 
-    fn expose(&mut self, ports: &[String]) -> Result<String, String> {
+    fn expose(&mut self, ports: &[String]) -> Result<String, StepError> {
         let mut ports = ports.iter().map(|port| exposed(port)).collect::<Result<Vec<_>, _>>()?.concat();
         let set = self.config.exposed_ports.get_or_insert_default();
         set.extend(ports.iter().map(|port| (port.clone(), Map::new())));
@@ -382,9 +383,8 @@ fn quoted(args: &[String]) -> String {
 }
 
 /// Parses ports: `80`, `53/udp` or `8000-8010`. Returns each port separately.
-fn exposed(text: &str) -> Result<Vec<String>, String> {
-    let invalid =
-        || format!("invalid containerPort: {text}: use a port from 1 to 65535 or a range, with /tcp, /udp or /sctp");
+fn exposed(text: &str) -> Result<Vec<String>, StepError> {
+    let invalid = || StepError::Port(text.to_owned());
     // In `host:container`, only the container's port is used.
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let ports = ports.rsplit(':').next().unwrap_or(ports);

@@ -26,6 +26,7 @@ mod progress;
 mod repository;
 mod run;
 mod solve;
+mod step_error;
 mod steps;
 mod variables;
 
@@ -35,17 +36,18 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 use skep_image::Reference;
 
-pub use commit::{Commit, commit};
+pub use commit::{Commit, CommitError, commit};
 pub use dockerfile::{Dockerfile, RunNetwork};
 pub use facilities::{Directory, Execution, Facilities, LayerMount, Memory, Printer, SecretFile};
 pub use incoming::{Entry, Incoming};
 pub use outgoing::Outgoing;
 pub use outline::{Input, Outline};
-pub use patterns::{Excluded, Pattern};
+pub use patterns::{Excluded, InvalidPattern, Pattern};
 pub use plan::{Plan, PlannedStep};
 pub use progress::{Event, Output, Progress};
 pub use repository::Repository;
 pub use solve::{Built, build};
+pub use step_error::StepError;
 
 /// Options of a build.
 #[derive(Clone, Debug, Default)]
@@ -164,6 +166,12 @@ pub enum Error {
         /// The command and its exit code, if a command failed.
         command: Option<(String, i32)>,
     },
+}
+
+impl From<StepError> for Error {
+    fn from(error: StepError) -> Self {
+        Self::Invalid(error.to_string())
+    }
 }
 
 /// The time in `SOURCE_DATE_EPOCH`, for reproducible builds.

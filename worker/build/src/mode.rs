@@ -1,5 +1,7 @@
 //! Parses `--chmod`: an octal number, or symbolic permissions as in `chmod`. Pure.
 
+use crate::step_error::StepError;
+
 /// A change of permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ModeChange {
@@ -20,12 +22,8 @@ pub(crate) struct Clause {
 
 impl ModeChange {
     /// Parses the value of `--chmod`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            format!(
-                "invalid chmod parameter: '{text}'. it should be octal string and between 0 and 07777, or like u=rwX,go=rX"
-            )
-        };
+    pub(crate) fn parse(text: &str) -> Result<Self, StepError> {
+        let invalid = || StepError::Mode(text.to_owned());
         if text.starts_with(|c: char| c.is_ascii_digit()) {
             let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
             return mode.map(Self::Exactly).ok_or_else(invalid);

@@ -1,5 +1,10 @@
 //! Patterns of file names: wildcards of `COPY` and `ADD`, `--exclude`, the lines of `.dockerignore`, and image filters. Pure.
 
+/// A pattern that can't be parsed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid pattern {0:?}")]
+pub struct InvalidPattern(pub String);
+
 /// A pattern with `*`, `?`, `[a-z]` and escapes. `**` matches any number of directories, if it is enabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern(Vec<PatternToken>);
@@ -154,7 +159,7 @@ impl Excluded {
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidPattern> {
         Self::new(Self::lines(text).iter().map(String::as_str))
     }
 
@@ -162,7 +167,7 @@ impl Excluded {
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
+    pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self, InvalidPattern> {
         let mut all = Vec::new();
         for line in patterns {
             let line = line.trim();
@@ -174,7 +179,7 @@ impl Excluded {
                 continue;
             }
             let pattern = Pattern::parse(text, true).filter(|_| !text.is_empty());
-            all.push((pattern.ok_or_else(|| format!("invalid pattern {line:?}"))?, exclude));
+            all.push((pattern.ok_or_else(|| InvalidPattern(line.to_owned()))?, exclude));
         }
         Ok(Self(all))
     }

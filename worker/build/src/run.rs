@@ -13,6 +13,7 @@ use crate::image::Image;
 use crate::patterns::Excluded;
 use crate::plan::Origin;
 use crate::solve::{Context, Files, blocking};
+use crate::step_error::StepError;
 use crate::{Execution, Options, StepNetwork, dockerfile::CommandLine};
 use skep_tree::root::{Root, clean};
 
@@ -53,7 +54,7 @@ pub(crate) fn digest(
     run: &Run,
     network: &StepNetwork,
     mounted: &[Option<Files>],
-) -> Result<(), String> {
+) -> Result<(), StepError> {
     key.add(format!("{:?} {network:?} {}", run.script, run.insecure).as_bytes());
     for (mount, files) in run.mounts.iter().zip(mounted) {
         // The content of secrets and caches is not an input, only their existence.
@@ -61,21 +62,19 @@ pub(crate) fn digest(
         if let (MountKind::Bind, Some(files)) = (mount.kind, files) {
             let root = files.open()?;
             let source = PathBuf::from(clean(mount.source.as_deref().unwrap_or_default()));
-            key.add_files(&root, &source, &Excluded::default(), None).map_err(|error| error.to_string())?;
+            key.add_files(&root, &source, &Excluded::default(), None)?;
         }
     }
     Ok(())
 }
 
 /// Network of an instruction. A Dockerfile alone does not get the node's own network: the client has to allow it.
-pub(crate) fn network(wanted: RunNetwork, options: &Options) -> Result<StepNetwork, String> {
+pub(crate) fn network(wanted: RunNetwork, options: &Options) -> Result<StepNetwork, StepError> {
     match wanted {
         RunNetwork::Default => Ok(options.network.clone()),
         RunNetwork::None => Ok(StepNetwork::None),
         RunNetwork::Host if options.allow_host_network || options.network == StepNetwork::Host => Ok(StepNetwork::Host),
-        RunNetwork::Host => Err("RUN --network=host: network.host is not allowed; build with --allow network.host, \
-                                 or with --network host"
-            .to_owned()),
+        RunNetwork::Host => Err(StepError::HostNetwork),
     }
 }
 
@@ -101,7 +100,7 @@ pub(crate) async fn prepare(
     run: &Run,
     mounted: Vec<Option<Files>>,
     mut command: Execution,
-) -> Result<Prepared, String> {
+) -> Result<Prepared, StepError> {
     let caches = open_caches(context, run, &command.dir, &mounted).await?;
     let workspace = &context.workspace;
     if let Some((name, script)) = &run.script {
@@ -115,7 +114,7 @@ pub(crate) async fn prepare(
         let made = match mount.kind {
             MountKind::Bind => {
                 let Some(files) = files else { continue };
-                let scratch = workspace.directory().map_err(|error| error.to_string())?;
+                let scratch = workspace.directory()?;
                 command.sources.push(LayerMount {
                     layers: files.layers(),
                     scratch,
@@ -163,7 +162,7 @@ async fn open_caches(
     run: &Run,
     dir: &str,
     mounted: &[Option<Files>],
-) -> Result<BTreeMap<String, CacheMount>, String> {
+) -> Result<BTreeMap<String, CacheMount>, StepError> {
     let mut wanted = BTreeMap::new();
     for (mount, files) in run.mounts.iter().zip(mounted).filter(|(mount, _)| mount.kind == MountKind::Cache) {
         wanted.entry(cache_id(mount, &target(mount, dir))).or_insert((mount, files));
@@ -182,14 +181,14 @@ async fn add_secret(
     mount: &Mount,
     target: &Path,
     command: &mut Execution,
-) -> Result<Option<PathBuf>, String> {
+) -> Result<Option<PathBuf>, StepError> {
     let id = secret_id(mount);
     let Some(content) = context.facilities.secret(&id).await? else {
-        return if mount.required { Err(format!("secret {id}: not found")) } else { Ok(None) };
+        return if mount.required { Err(StepError::NoSecret(id)) } else { Ok(None) };
     };
     if let Some(name) = &mount.env {
         let value = std::str::from_utf8(&content);
-        let value = value.map_err(|_| format!("secret {id} is no text, so it can't be a variable"))?;
+        let value = value.map_err(|_| StepError::BinarySecret(id.clone()))?;
         command.env.push(format!("{name}={value}"));
         if mount.target.is_none() {
             return Ok(None);
@@ -208,10 +207,10 @@ async fn add_ssh_agent(
     number: usize,
     target: PathBuf,
     command: &mut Execution,
-) -> Result<Option<PathBuf>, String> {
+) -> Result<Option<PathBuf>, StepError> {
     let id = mount.id.clone().unwrap_or_else(|| "default".to_owned());
     let Some(source) = context.facilities.ssh_agent(&id).await? else {
-        return if mount.required { Err(format!("no SSH key {id:?} forwarded from the client")) } else { Ok(None) };
+        return if mount.required { Err(StepError::NoSshKey(id.to_owned())) } else { Ok(None) };
     };
     let target = if mount.target.is_some() { target } else { format!("/run/buildkit/ssh_agent.{number}").into() };
     command.env.push(format!("SSH_AUTH_SOCK={}", target.display()));
@@ -219,13 +218,13 @@ async fn add_ssh_agent(
     Ok(Some(target))
 }
 
-fn script_directory(workspace: &Workspace, name: &str, script: &str) -> Result<PathBuf, String> {
-    let directory = workspace.directory().map_err(|error| error.to_string())?;
+fn script_directory(workspace: &Workspace, name: &str, script: &str) -> Result<PathBuf, StepError> {
+    let directory = workspace.directory()?;
     let path = directory.join(name);
     let written = std::fs::write(&path, script);
     written
         .and_then(|()| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)))
-        .map_err(|error| format!("the script {name} can't be written: {error}"))?;
+        .map_err(|error| StepError::Script { name: name.to_owned(), error })?;
     Ok(directory)
 }
 
@@ -248,7 +247,7 @@ fn secret_file(mount: &Mount, id: &str, target: &Path, content: Vec<u8>) -> Secr
 }
 
 /// Opens a cache directory. A new one gets initial files if the mount has `from`.
-async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>) -> Result<CacheMount, String> {
+async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>) -> Result<CacheMount, StepError> {
     let (uid, gid, mode) =
         (mount.access.uid.unwrap_or(0), mount.access.gid.unwrap_or(0), mount.access.mode.unwrap_or(0o755));
     let (private, alone) = (mount.sharing == Sharing::Private, mount.sharing == Sharing::Locked);
@@ -256,7 +255,7 @@ async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>)
         let (workspace, id) = (context.workspace.clone(), id.to_owned());
         let opened = blocking(move || {
             let opened = workspace.cache_mount(&id, private, alone, (uid, gid, mode));
-            opened.map_err(|error| error.to_string())
+            opened.map_err(StepError::from)
         });
         match opened.await? {
             Some(cache) => {
@@ -272,13 +271,12 @@ async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>)
 /// Time between two attempts to open a cache that another step uses.
 const CACHE_POLL: std::time::Duration = std::time::Duration::from_millis(50);
 
-fn fill(cache: CacheMount, files: Option<Files>, source: &str) -> Result<CacheMount, String> {
-    let text = |error: std::io::Error| error.to_string();
-    let is_new = std::fs::read_dir(cache.path()).map_err(text)?.next().is_none();
+fn fill(cache: CacheMount, files: Option<Files>, source: &str) -> Result<CacheMount, StepError> {
+    let is_new = std::fs::read_dir(cache.path())?.next().is_none();
     if let Some(files) = files.filter(|_| is_new) {
-        let into = Root::open_path(cache.path()).map_err(text)?;
+        let into = Root::open_path(cache.path())?;
         let rules = crate::files::CopyRules::default();
-        skep_tree::copy(&files.open()?, Path::new(&clean(source)), &into, "/", &rules).map_err(text)?;
+        skep_tree::copy(&files.open()?, Path::new(&clean(source)), &into, "/", &rules)?;
     }
     Ok(cache)
 }

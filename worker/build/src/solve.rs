@@ -19,6 +19,7 @@ use crate::dockerfile::{Arg, Dockerfile, Instruction, Step};
 use crate::image::{CachedStep, Image};
 use crate::plan::{Origin, Plan};
 use crate::progress::{Event, Progress};
+use crate::step_error::StepError;
 use crate::{Error, Facilities, NamedContext, Options, fixed_time, variables};
 use skep_tree::Root;
 
@@ -93,11 +94,11 @@ pub(crate) enum Files {
 
 impl Files {
     /// Opens the root directory.
-    pub(crate) fn open(&self) -> Result<Root, String> {
+    pub(crate) fn open(&self) -> Result<Root, StepError> {
         match self {
-            Self::Directory(path) => Root::open_path(path).map_err(|error| error.to_string()),
+            Self::Directory(path) => Root::open_path(path).map_err(StepError::from),
             Self::Layers { workspace, facilities, snapshot } => {
-                let scratch = workspace.directory().map_err(|error| error.to_string())?;
+                let scratch = workspace.directory()?;
                 merge(workspace, &**facilities, snapshot, &scratch).map(Root::new)
             }
         }
@@ -118,22 +119,21 @@ pub(crate) fn merge(
     facilities: &dyn Facilities,
     files: &Snapshot,
     upper: &Path,
-) -> Result<OwnedFd, String> {
-    let text = |error: skep_image::Error| error.to_string();
+) -> Result<OwnedFd, StepError> {
     let mut layers = workspace.layers(files);
     if layers.is_empty() {
-        layers.push(workspace.directory().map_err(text)?);
+        layers.push(workspace.directory()?);
     }
-    let merged = facilities.merge(&layers, upper, &workspace.directory().map_err(text)?);
-    merged.map_err(|error| format!("the layers can't be mounted: {error}"))
+    let merged = facilities.merge(&layers, upper, &workspace.directory()?);
+    merged.map_err(StepError::Mount)
 }
 
 /// Runs blocking work on another thread. Unlike with `spawn_blocking`, the work starts only when it is awaited: a step that is
 /// found in the cache drops its work unstarted.
 pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(format!("the work was aborted: {error}")))
+    work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
+) -> Result<T, StepError> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(StepError::Aborted(error)))
 }
 
 /// Builds an image. `directory`: the build context, which must be in the workspace.
@@ -191,7 +191,7 @@ pub async fn build(
     let finished = Arc::clone(&context);
     let built = blocking(move || Ok(finished.finish(target))).await;
     guard.disarm();
-    built.map_err(Error::Invalid)?
+    built?
 }
 
 /// Drops the stages when the build ends. Needed because the stages and the context refer to each other.
@@ -299,15 +299,15 @@ impl Context {
             blocking(move || match workspace.image(&name) {
                 Ok((_, files, document)) => Ok(Some((files, document))),
                 Err(skep_image::Error::NotFound(_)) => Ok(None),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(error.into()),
             })
         };
         let find = async || -> Result<Option<(Image, Snapshot)>, Error> {
-            let mut found = find(name.to_owned()).await.map_err(Error::Invalid)?;
+            let mut found = find(name.to_owned()).await?;
             if found.is_none()
                 && let Some(id) = self.facilities.listed_image(name).await
             {
-                found = find(id).await.map_err(Error::Invalid)?;
+                found = find(id).await?;
             }
             let Some((files, document)) = found else { return Ok(None) };
             let malformed = |error| Error::Invalid(format!("image {name} is malformed: {error}"));
@@ -319,7 +319,7 @@ impl Context {
         let is_id = name.starts_with("sha256:");
         let mut found = if self.options.pull && !is_id { None } else { find().await? };
         if found.is_none() {
-            self.facilities.fetch_image(name, self.options.pull, platform).await.map_err(Error::Invalid)?;
+            self.facilities.fetch_image(name, self.options.pull, platform).await.map_err(StepError::from)?;
             found = find().await?;
         }
         found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
@@ -408,7 +408,7 @@ impl Context {
                 Self::check_variables(state).map(|()| true)
             }
             other => {
-                state.image.apply(&other).map_err(Error::Invalid)?;
+                state.image.apply(&other)?;
                 Self::check_variables(state).map(|()| true)
             }
         }
@@ -427,7 +427,7 @@ impl Context {
             }
             declared.push(Arg { name: arg.name, default: given });
         }
-        state.image.apply(&Instruction::Arg(declared)).map_err(Error::Invalid)
+        state.image.apply(&Instruction::Arg(declared)).map_err(Error::from)
     }
 
     /// Checks the total size of the variables.
@@ -477,8 +477,8 @@ impl Context {
     ) -> Result<(CacheEntry, bool), Error> {
         if self.uses_cache(stage) {
             let (workspace, given, key) = (Arc::clone(&self.workspace), key.clone(), key.clone());
-            let found = blocking(move || workspace.recall(&key).map_err(|error| error.to_string())).await;
-            if let Some(entry) = found.map_err(Error::Invalid)? {
+            let found = blocking(move || workspace.recall(&key).map_err(StepError::from)).await;
+            if let Some(entry) = found? {
                 return Ok((entry, true));
             }
             if let Some(entry) = self.imported.get_or_init(|| self.import_cache()).await.get(&given) {

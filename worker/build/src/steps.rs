@@ -11,17 +11,16 @@ use crate::image::Image;
 use crate::plan::Origin;
 use crate::progress::Event;
 use crate::solve::{Context, Files, StageState, VERSION, blocking, merge};
+use crate::step_error::StepError;
 use crate::{Error, Execution, Repository, copy, files, run, variables};
 use skep_tree::root::{Root, clean};
 
 /// Several sources need a directory as destination.
-fn check_destination(name: &str, sources: usize, destination: &str) -> Result<(), Error> {
+fn check_destination(name: &'static str, sources: usize, destination: &str) -> Result<(), Error> {
     if sources <= 1 || destination.ends_with('/') {
         return Ok(());
     }
-    Err(Error::Invalid(format!(
-        "When using {name} with more than one source file, the destination must be a directory and end with a /"
-    )))
+    Err(StepError::SeveralSources(name).into())
 }
 
 impl Context {
@@ -37,7 +36,7 @@ impl Context {
                 "--security=insecure is not allowed: steps have the rights of other containers".to_owned(),
             ));
         }
-        let network = run::network(run.network, &self.options).map_err(Error::Invalid)?;
+        let network = run::network(run.network, &self.options)?;
         let mounted = run::sources(self, stage, run).await?;
         let args = run::command(run, &state.image);
         let mut env = state.image.config.env.clone();
@@ -73,7 +72,7 @@ impl Context {
             ..Execution::default()
         };
         let work = self.execute(number, run, mounted, command, &state.files);
-        let key = key.map_err(Error::Invalid)?;
+        let key = key?;
         let (entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         state.advance(key, shown, entry);
         Ok(cached)
@@ -89,23 +88,22 @@ impl Context {
     ) -> Result<Snapshot, Error> {
         let _one = self.commands.acquire().await.map_err(|error| Error::Invalid(error.to_string()))?;
         let shown = command.args.join(" ");
-        let prepared = run::prepare(self, run, mounted, command).await.map_err(Error::Invalid)?;
+        let prepared = run::prepare(self, run, mounted, command).await?;
         let changes = self.workspace.path();
         let progress = Arc::clone(&self.progress);
         let printer =
             Box::new(move |output, text: &[u8]| progress.event(number, Event::Printed(output, text.to_vec())));
-        let code = self.facilities.run(prepared.command, &changes, printer).await.map_err(Error::Invalid)?;
+        let code = self.facilities.run(prepared.command, &changes, printer).await.map_err(StepError::from)?;
         if code != 0 {
             let message = format!("process {shown:?} did not complete successfully: exit code: {code}");
             return Err(Error::Step { line: 0, message, command: Some((shown, code)) });
         }
         let (workspace, below, targets) = (Arc::clone(&self.workspace), below.clone(), prepared.targets);
         let snapshot = blocking(move || {
-            files::remove_mount_points(&changes, &workspace.layers(&below), &targets)
-                .map_err(|error| error.to_string())?;
-            workspace.add_layer(&below, &changes).map_err(|error| error.to_string())
+            files::remove_mount_points(&changes, &workspace.layers(&below), &targets)?;
+            workspace.add_layer(&below, &changes).map_err(StepError::from)
         });
-        snapshot.await.map_err(Error::Invalid)
+        snapshot.await.map_err(Error::from)
     }
 
     pub(crate) async fn copy(
@@ -130,7 +128,7 @@ impl Context {
         check_destination(name, copy.sources.len() + copy.inline.len() + downloads.len(), &destination)?;
         let link = copy.link && copy.chown.as_deref().is_none_or(|owner| !owner.contains(|c: char| c.is_alphabetic()));
         let below = if link { Snapshot::default() } else { state.files.clone() };
-        let task = Arc::new(copy::Task::new(copy, destination, is_add).map_err(Error::Invalid)?);
+        let task = Arc::new(copy::Task::new(copy, destination, is_add)?);
         let mut key = CacheKey::new(VERSION);
         key.add(b"copy");
         key.add(chain(&below).as_bytes());
@@ -142,19 +140,19 @@ impl Context {
             of_task.digest(&mut key, &root, &found, owner)?;
             Ok((found, key.finish()))
         });
-        let (found, key) = found.await.map_err(Error::Invalid)?;
+        let (found, key) = found.await?;
         let work = {
             let (workspace, facilities, below) =
                 (Arc::clone(&self.workspace), Arc::clone(&self.facilities), below.clone());
             blocking(move || {
-                let upper = workspace.directory().map_err(|error| error.to_string())?;
+                let upper = workspace.directory()?;
                 let into = Root::new(merge(&workspace, &*facilities, &below, &upper)?);
                 task.execute(&workspace, &source.open()?, &found, &into, owner)?;
                 drop(into);
-                workspace.add_layer(&below, &upper).map_err(|error| error.to_string())
+                workspace.add_layer(&below, &upper).map_err(StepError::from)
             })
         };
-        let work = async { work.await.map_err(Error::Invalid) };
+        let work = async { work.await.map_err(Error::from) };
         let (mut entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         if link {
             entry.snapshot = self.rebase(entry.snapshot, state.files.clone()).await?;
@@ -179,11 +177,11 @@ impl Context {
         let mut downloads = Vec::new();
         for url in &urls {
             let found = match Repository::parse(url) {
-                Some(_) if copy.keep_git_dir => Err("--keep-git-dir is not supported: clone the repository".to_owned()),
+                Some(_) if copy.keep_git_dir => Err(StepError::KeepGitDir),
                 Some(repository) => self.checkout(&repository, copy.checksum.as_deref()).await,
                 None => self.download(url, copy.checksum.as_deref()).await,
             };
-            downloads.push(found.map_err(Error::Invalid)?);
+            downloads.push(found?);
         }
         Ok(downloads)
     }
@@ -191,42 +189,42 @@ impl Context {
     /// Puts the layers of `linked` on top of those of `below`.
     async fn rebase(&self, linked: Snapshot, below: Snapshot) -> Result<Snapshot, Error> {
         let workspace = Arc::clone(&self.workspace);
-        let rebased = blocking(move || workspace.rebase(&linked, &below).map_err(|error| error.to_string()));
-        rebased.await.map_err(Error::Invalid)
+        let rebased = blocking(move || workspace.rebase(&linked, &below).map_err(StepError::from));
+        rebased.await.map_err(Error::from)
     }
 
-    async fn checkout(&self, repository: &Repository, checksum: Option<&str>) -> Result<PathBuf, String> {
-        let directory = self.workspace.directory().map_err(|error| error.to_string())?;
+    async fn checkout(&self, repository: &Repository, checksum: Option<&str>) -> Result<PathBuf, StepError> {
+        let directory = self.workspace.directory()?;
         let directory = directory.join(repository.name());
-        std::fs::create_dir(&directory).map_err(|error| error.to_string())?;
+        std::fs::create_dir(&directory)?;
         let commit = self.facilities.checkout(repository, &directory).await?;
         match checksum {
             Some(checksum) if !commit.starts_with(checksum) => {
-                Err(format!("{}: digest mismatch {commit}: {checksum}", repository.url))
+                Err(StepError::Checksum { url: repository.url.clone(), actual: commit, expected: checksum.to_owned() })
             }
             _ => Ok(directory),
         }
     }
 
-    async fn download(&self, url: &str, checksum: Option<&str>) -> Result<PathBuf, String> {
-        let directory = self.workspace.directory().map_err(|error| error.to_string())?;
+    async fn download(&self, url: &str, checksum: Option<&str>) -> Result<PathBuf, StepError> {
+        let directory = self.workspace.directory()?;
         let file = directory.join("download");
         let named = self.facilities.download(url, &file).await?;
         let name = named.map(Into::into).or_else(|| files::file_name(url));
-        let name = name.ok_or_else(|| format!("cannot determine filename from url: {url}"))?;
+        let name = name.ok_or_else(|| StepError::NoFileName(url.to_owned()))?;
         let target = directory.join(Path::new(&name).file_name().unwrap_or(&name));
         let (url, checksum) = (url.to_owned(), checksum.map(str::to_owned));
         blocking(move || {
             use std::os::unix::fs::PermissionsExt;
-            let text = |error: std::io::Error| format!("{url}: {error}");
+            let failed = |error| StepError::Download { url: url.clone(), error };
             if let Some(checksum) = checksum {
-                let actual = skep_image::digest_of(&file).map_err(text)?;
+                let actual = skep_image::digest_of(&file).map_err(failed)?;
                 if actual.as_str() != checksum {
-                    return Err(format!("{url}: digest mismatch {actual}: {checksum}"));
+                    return Err(StepError::Checksum { url, actual: actual.as_str().to_owned(), expected: checksum });
                 }
             }
-            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).map_err(text)?;
-            std::fs::rename(&file, &target).map_err(text)?;
+            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
+            std::fs::rename(&file, &target).map_err(failed)?;
             Ok(target)
         })
         .await
@@ -246,18 +244,18 @@ impl Context {
         let (workspace, facilities) = (Arc::clone(&self.workspace), Arc::clone(&self.facilities));
         let (below, user) = (state.files.clone(), state.image.config.user.clone());
         let work = blocking(move || {
-            let upper = workspace.directory().map_err(|error| error.to_string())?;
+            let upper = workspace.directory()?;
             let into = Root::new(merge(&workspace, &*facilities, &below, &upper)?);
-            let is_there = into.find(Path::new(&path)).map_err(|error| error.to_string())?.is_some();
+            let is_there = into.find(Path::new(&path))?.is_some();
             if is_there {
                 return Ok(below);
             }
-            let owner = skep_tree::user::owner(&user, &into).map_err(|error| error.to_string())?;
-            into.make_directory(Path::new(&clean(&path)), owner).map_err(|error| error.to_string())?;
+            let owner = skep_tree::user::owner(&user, &into)?;
+            into.make_directory(Path::new(&clean(&path)), owner)?;
             drop(into);
-            workspace.add_layer(&below, &upper).map_err(|error| error.to_string())
+            workspace.add_layer(&below, &upper).map_err(StepError::from)
         });
-        let work = async { work.await.map_err(Error::Invalid) };
+        let work = async { work.await.map_err(Error::from) };
         let key = key.finish();
         let (entry, cached) = self.cached(stage, key.clone(), shown.clone(), work).await?;
         state.advance(key, shown, entry);

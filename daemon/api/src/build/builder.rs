@@ -29,7 +29,8 @@ use crate::{ApiError, Images};
 
 /// Prepares a build context whose files are in a directory.
 fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, ApiError> {
-    let dockerfile = context::prepare(&directory, dockerfile).map_err(ApiError::bad_request)?;
+    let dockerfile =
+        context::prepare(&directory, dockerfile).map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(BuildContext { workspace, directory, dockerfile })
 }
 
@@ -86,7 +87,9 @@ impl Builder {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
             }
-            let text = context::read(&directory, SINGLE_FILE).map_err(ApiError::bad_request)?.unwrap_or_default();
+            let text = context::read(&directory, SINGLE_FILE)
+                .map_err(|error| ApiError::bad_request(error.to_string()))?
+                .unwrap_or_default();
             let directory = workspace.directory()?;
             Ok(BuildContext { workspace, directory, dockerfile: text })
         })
@@ -232,7 +235,7 @@ impl Facilities for Sandbox {
         command: Execution,
         changes: &'a Path,
         mut printer: Printer,
-    ) -> BoxFuture<'a, Result<i32, String>> {
+    ) -> BoxFuture<'a, io::Result<i32>> {
         Box::pin(async move {
             let exit = self.images.engine.run_step(
                 BuildStep { limits: self.limits.clone(), ..step(command) },
@@ -243,7 +246,7 @@ impl Facilities for Sandbox {
                     printer(output, &[&line.bytes, end].concat());
                 },
             );
-            exit.await.map(|exit| exit.code).map_err(|error| error.to_string())
+            exit.await.map(|exit| exit.code).map_err(io::Error::other)
         })
     }
 
@@ -253,30 +256,27 @@ impl Facilities for Sandbox {
 
     /// Pulls an image from its registry, or else from a manager. Uses the local image if the registry can't be asked
     /// for a newer version.
-    fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let registries = &self.images.registries;
             let pulled = async {
-                let reference = Reference::parse(name).map_err(|error| error.to_string())?;
+                let reference = Reference::parse(name).map_err(io::Error::other)?;
                 let credentials = self.client.credentials(reference.domain()).await;
                 let platform = (!platform.is_empty()).then(|| Platform::parse(platform)).transpose();
-                let platform = platform.map_err(|error| error.to_string())?;
+                let platform = platform.map_err(io::Error::other)?;
                 let found = registries.find(&reference, platform.as_ref(), &credentials).await;
-                let found = found.map_err(|error| error.to_string())?;
-                registries.pull(found, &Transfer::default()).await.map(drop).map_err(|error| error.to_string())
+                let found = found.map_err(io::Error::other)?;
+                registries.pull(found, &Transfer::default()).await.map(drop).map_err(io::Error::other)
             };
             match pulled.await {
                 // The user has requested the registry's version of the image.
                 Err(error) if always && self.images.inspect(name).await.is_ok() => {
-                    Err(format!("{error}; this node has {name}: build without --pull to use it"))
+                    Err(io::Error::other(format!("{error}; this node has {name}: build without --pull to use it")))
                 }
                 Err(error) => match self.images.nodes.find_image(name).await {
-                    Some(found) => self
-                        .images
-                        .nodes
-                        .fetch_image(name, &found.descriptor.digest)
-                        .await
-                        .map_err(|error| error.to_string()),
+                    Some(found) => {
+                        self.images.nodes.fetch_image(name, &found.descriptor.digest).await.map_err(io::Error::other)
+                    }
                     None => Err(error),
                 },
                 pulled => pulled,
@@ -284,22 +284,22 @@ impl Facilities for Sandbox {
         })
     }
 
-    fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, Result<Option<String>, String>> {
-        Box::pin(download(url, to).map_err(|error| error.to_string()))
+    fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>> {
+        Box::pin(download(url, to).map_err(io::Error::other))
     }
 
-    fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, Result<String, String>> {
-        Box::pin(checkout(&self.workspace, repository, &*self.client, to).map_err(|error| error.to_string()))
+    fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>> {
+        Box::pin(checkout(&self.workspace, repository, &*self.client, to).map_err(io::Error::other))
     }
 
-    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, String>> {
-        Box::pin(self.client.secret(id).map_err(|error| error.to_string()))
+    fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>> {
+        Box::pin(self.client.secret(id).map_err(io::Error::other))
     }
 
-    fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Option<PathBuf>, String>> {
+    fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
         Box::pin(async move {
-            let directory = self.workspace.directory().map_err(|error| error.to_string())?;
-            self.client.ssh_agent(id, &directory).await.map_err(|error| error.to_string())
+            let directory = self.workspace.directory().map_err(io::Error::other)?;
+            self.client.ssh_agent(id, &directory).await.map_err(io::Error::other)
         })
     }
 }

@@ -135,8 +135,9 @@ async fn read_file(
         ..DirectoryRequest::default()
     };
     let directory = copy(session, workspace, directory_request).await?;
-    let read =
-        |directory: &PathBuf, name: &str| skep_build::context::read(directory, name).map_err(Status::invalid_argument);
+    let read = |directory: &PathBuf, name: &str| {
+        skep_build::context::read(directory, name).map_err(|error| Status::invalid_argument(error.to_string()))
+    };
     let missing = || {
         Status::not_found(format!("failed to read dockerfile: open {}: no such file or directory", build_request.file))
     };

@@ -55,7 +55,7 @@ pub(crate) async fn commit(
             files = workspace.copy_layer(&files, &changes)?;
         }
         let document = skep_build::commit(&document, &wanted, files.diff_ids(), jiff::Timestamp::now());
-        let document = document.map_err(ApiError::bad_request)?;
+        let document = document.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let names: Vec<Reference> = reference.into_iter().collect();
         let made = workspace.create_image(&document, &files, &names)?;
         store.set_parent(&made.id, &image_id, container_id)?;

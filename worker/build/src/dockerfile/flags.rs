@@ -1,5 +1,7 @@
 //! Parses flags of instructions: `--name=value`. Pure.
 
+use super::syntax::SyntaxError;
+
 use super::words;
 
 /// Flags of an instruction. Each method removes the flag that it reads, so the remaining ones are unknown.
@@ -23,26 +25,26 @@ impl Flags {
     }
 
     /// All values of a flag that can be repeated.
-    pub(super) fn list(&mut self, name: &str) -> Result<Vec<String>, String> {
+    pub(super) fn list(&mut self, name: &str) -> Result<Vec<String>, SyntaxError> {
         let (found, left) = std::mem::take(&mut self.0).into_iter().partition(|(other, _)| other == name);
         self.0 = left;
         let found: Vec<(String, Option<String>)> = found;
         let value =
-            |(_, value): (String, Option<String>)| value.ok_or_else(|| format!("missing a value on flag: {name}"));
+            |(_, value): (String, Option<String>)| value.ok_or_else(|| SyntaxError::FlagWithoutValue(name.to_owned()));
         found.into_iter().map(value).collect()
     }
 
     /// The value of a flag that can't be repeated.
-    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, String> {
+    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, SyntaxError> {
         let mut values = self.list(name)?;
         if values.len() > 1 {
-            return Err(format!("duplicate flag specified: {name}"));
+            return Err(SyntaxError::DuplicateFlag(name.to_owned()));
         }
         Ok(values.pop().filter(|value| !value.is_empty()))
     }
 
     /// The value of a boolean flag. Without a value, it is true.
-    pub(super) fn truth(&mut self, name: &str) -> Result<Option<bool>, String> {
+    pub(super) fn truth(&mut self, name: &str) -> Result<Option<bool>, SyntaxError> {
         for (other, value) in &mut self.0 {
             if other == name {
                 value.get_or_insert_with(|| "true".to_owned());
@@ -52,15 +54,15 @@ impl Flags {
             None => Ok(None),
             Some("true") => Ok(Some(true)),
             Some("false") => Ok(Some(false)),
-            Some(other) => Err(format!("expecting boolean value for flag {name}, not: {other}")),
+            Some(other) => Err(SyntaxError::FlagNotBoolean { flag: name.to_owned(), value: other.to_owned() }),
         }
     }
 
     /// Fails if there are unknown flags.
-    pub(super) fn end(self) -> Result<(), String> {
+    pub(super) fn end(self) -> Result<(), SyntaxError> {
         match self.0.first() {
             None => Ok(()),
-            Some((name, _)) => Err(format!("unknown flag: --{name}")),
+            Some((name, _)) => Err(SyntaxError::UnknownFlag(name.to_owned())),
         }
     }
 }

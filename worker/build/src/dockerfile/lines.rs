@@ -1,6 +1,8 @@
 //! Splits a Dockerfile into instructions: handles parser directives, comments, continued lines and here-documents.
 //! Pure.
 
+use super::syntax::SyntaxError;
+
 use super::words;
 
 /// Parser directives in the first comments.
@@ -35,7 +37,7 @@ pub struct Heredoc {
 }
 
 /// The error has the number of the line and the reason.
-pub(super) type Result<T> = std::result::Result<T, (usize, String)>;
+pub(super) type Result<T> = std::result::Result<T, (usize, SyntaxError)>;
 
 /// Instructions that support here-documents.
 const WITH_HEREDOCS: [&str; 3] = ["add", "copy", "run"];
@@ -74,7 +76,7 @@ pub(super) fn read(text: &str) -> Result<(Directives, Vec<Line>)> {
                 false
             });
             if !ended {
-                return Err((number, "unterminated heredoc".to_owned()));
+                return Err((number, SyntaxError::OpenHeredoc));
             }
         }
         found.push(Line { number, text: joined, heredocs });
@@ -95,11 +97,11 @@ fn directives(text: &str) -> Result<Directives> {
             break;
         }
         if seen.contains(&name) {
-            return Err((number, format!("only one {name} parser directive can be used")));
+            return Err((number, SyntaxError::DuplicateDirective(name.to_owned())));
         }
         match (name.as_str(), value) {
             ("escape", "\\" | "`") => directives.escape = if value == "`" { '`' } else { '\\' },
-            ("escape", _) => return Err((number, format!("invalid escape token {value:?} does not match ` or \\"))),
+            ("escape", _) => return Err((number, SyntaxError::Escape(value.to_owned()))),
             ("syntax", _) => directives.syntax = Some(value.to_owned()),
             _ => {}
         }

@@ -9,6 +9,7 @@ mod lint;
 mod mount;
 mod parse;
 mod pattern;
+mod syntax;
 pub mod words;
 
 pub use instruction::{Arg, CommandLine, Copy, Instruction, Pairs, Run, RunNetwork};
@@ -16,6 +17,8 @@ pub use lines::Heredoc;
 pub use lint::{Warning, lint};
 pub use mount::{Kind as MountKind, Mount, Sharing};
 pub use parse::healthcheck;
+use syntax::ArgumentRule;
+pub use syntax::SyntaxError;
 
 /// A Dockerfile.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +64,7 @@ pub struct Error {
     /// Number of the line, from 1.
     pub line: usize,
     /// The reason.
-    pub why: String,
+    pub why: SyntaxError,
 }
 
 /// Maximum size of a Dockerfile in bytes. The same limit as in clients of BuildKit.
@@ -76,7 +79,7 @@ impl Dockerfile {
         let (directives, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
         let mut file = Self { escape: directives.escape, args: Vec::new(), stages: Vec::new() };
         for line in lines {
-            let at = |why: String| Error { line: line.number, why };
+            let at = |why| Error { line: line.number, why };
             match parse::line(&line, file.escape).map_err(at)? {
                 parse::Parsed::From(stage) => file.stages.push(stage),
                 parse::Parsed::Other(instruction) => match (file.stages.last_mut(), instruction) {
@@ -84,17 +87,13 @@ impl Dockerfile {
                         stage.steps.push(Step { line: line.number, source: source(&line), instruction });
                     }
                     (None, Instruction::Arg(args)) => file.args.extend(args),
-                    (None, _) => return Err(at("no build stage in current context".to_owned())),
+                    (None, _) => return Err(at(SyntaxError::BeforeFirstStage)),
                 },
             }
         }
         if file.stages.is_empty() {
-            let why = if file.args.is_empty() {
-                "file with no instructions"
-            } else {
-                "dockerfile contains no stages to build"
-            };
-            return Err(Error { line: 1, why: why.to_owned() });
+            let why = if file.args.is_empty() { SyntaxError::Empty } else { SyntaxError::NoStages };
+            return Err(Error { line: 1, why });
         }
         Ok(file)
     }
@@ -103,12 +102,12 @@ impl Dockerfile {
     ///
     /// # Errors
     /// Why the text is invalid.
-    pub fn parse_step(text: &str) -> Result<Step, String> {
+    pub fn parse_step(text: &str) -> Result<Step, SyntaxError> {
         let (_, lines) = lines::read(text).map_err(|(_, why)| why)?;
-        let [line] = &lines[..] else { return Err(format!("{text:?} is not one instruction")) };
+        let [line] = &lines[..] else { return Err(SyntaxError::NotOneInstruction(text.to_owned())) };
         match parse::line(line, '\\')? {
             parse::Parsed::Other(instruction) => Ok(Step { line: 0, source: source(line), instruction }),
-            parse::Parsed::From(_) => Err("FROM is not possible here".to_owned()),
+            parse::Parsed::From(_) => Err(SyntaxError::arguments("FROM", ArgumentRule::OnlyInFiles)),
         }
     }
 }

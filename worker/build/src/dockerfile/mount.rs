@@ -1,5 +1,6 @@
 //! Parses `RUN --mount`. Pure.
 
+use super::syntax::MountError;
 use super::words::{self, Lookup};
 
 /// A mount of a `RUN` instruction.
@@ -70,7 +71,7 @@ pub enum Sharing {
 
 impl Mount {
     /// Parses the value of `--mount`.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, MountError> {
         let mut mount = Self::default();
         let fields = fields(text);
         let find = |name: &str| {
@@ -83,7 +84,7 @@ impl Mount {
                 "tmpfs" => Kind::Tmpfs,
                 "secret" => Kind::Secret,
                 "ssh" => Kind::Ssh,
-                _ => return Err(format!("unsupported mount type {kind:?}: use bind, cache, tmpfs, secret or ssh")),
+                _ => return Err(MountError::Type(kind.to_owned())),
             };
         }
         for field in &fields {
@@ -94,14 +95,15 @@ impl Mount {
         mount.check()
     }
 
-    fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
+    fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), MountError> {
         let truth = |value: Option<&str>| match value.map(str::to_ascii_lowercase).as_deref() {
             None | Some("true" | "1") => Ok(true),
             Some("false" | "0") => Ok(false),
-            Some(other) => Err(format!("invalid value for {name}: {other}")),
+            Some(other) => Err(MountError::NotBoolean { key: name.to_owned(), value: other.to_owned() }),
         };
-        let text = || value.ok_or_else(|| format!("invalid field '{name}' must be a key=value pair"));
-        let invalid = || format!("invalid value {:?} for {name}", value.unwrap_or_default());
+        let text = || value.ok_or_else(|| MountError::NoValue(name.to_owned()));
+        let given = || value.unwrap_or_default().to_owned();
+        let invalid = || MountError::Value { key: name.to_owned(), value: given() };
         let number = || text()?.parse().map_err(|_| invalid());
         match name {
             "type" => drop(text()?),
@@ -122,19 +124,19 @@ impl Mount {
                     "shared" => Sharing::Shared,
                     "private" => Sharing::Private,
                     "locked" => Sharing::Locked,
-                    _ => return Err(format!("{}: use shared, private or locked", invalid())),
+                    _ => return Err(MountError::Sharing(given())),
                 }
             }
-            _ => return Err(format!("unexpected key '{name}' in '{name}={}'", value.unwrap_or_default())),
+            _ => return Err(MountError::UnknownKey { key: name.to_owned(), value: given() }),
         }
         Ok(())
     }
 
-    fn check(self) -> Result<Self, String> {
-        let refuse = |what: &str| Err(format!("a mount of this type has no {what}"));
+    fn check(self) -> Result<Self, MountError> {
+        let refuse = |what| Err(MountError::NotForType(what));
         match self.kind {
             Kind::Bind | Kind::Cache | Kind::Tmpfs if self.target.as_deref().unwrap_or_default().is_empty() => {
-                return Err("a mount needs a target: add target=/path".to_owned());
+                return Err(MountError::NoTarget);
             }
             Kind::Bind | Kind::Cache => {}
             _ if self.from.is_some() => return refuse("from"),

@@ -7,6 +7,7 @@ use super::flags::Flags;
 use super::instruction::{Arg, CommandLine, Copy, Instruction, Pairs, Run, RunNetwork};
 use super::lines::{self, Heredoc, Line};
 use super::mount::Mount;
+use super::syntax::{ArgumentRule, DurationError, SyntaxError};
 use super::words;
 
 pub(super) enum Parsed {
@@ -14,7 +15,7 @@ pub(super) enum Parsed {
     Other(Instruction),
 }
 
-type Result<T> = std::result::Result<T, String>;
+type Result<T, E = SyntaxError> = std::result::Result<T, E>;
 
 pub(super) fn line(line: &Line, escape: char) -> Result<Parsed> {
     let text = line.text.trim();
@@ -28,7 +29,7 @@ pub(super) fn line(line: &Line, escape: char) -> Result<Parsed> {
         return Ok(Parsed::From(stage));
     }
     let one =
-        || if rest.is_empty() { Err(format!("{name} requires exactly one argument")) } else { Ok(rest.to_owned()) };
+        || if rest.is_empty() { Err(SyntaxError::arguments(&name, ArgumentRule::One)) } else { Ok(rest.to_owned()) };
     let instruction = match name.as_str() {
         "ADD" | "COPY" => copy(&name, rest, &line.heredocs, &mut flags)?,
         "ARG" => Instruction::Arg(args(rest, escape)?),
@@ -43,8 +44,8 @@ pub(super) fn line(line: &Line, escape: char) -> Result<Parsed> {
         "RUN" => Instruction::Run(run(rest, &line.heredocs, &mut flags)?),
         "SHELL" => match json(rest)? {
             Some(shell) if !shell.is_empty() => Instruction::Shell(shell),
-            Some(_) => return Err("SHELL requires at least one argument".to_owned()),
-            None => return Err("SHELL requires the arguments to be in JSON form".to_owned()),
+            Some(_) => return Err(SyntaxError::arguments("SHELL", ArgumentRule::AtLeastOne)),
+            None => return Err(SyntaxError::arguments("SHELL", ArgumentRule::Json)),
         },
         "STOPSIGNAL" => Instruction::StopSignal(one()?),
         "USER" => Instruction::User(one()?),
@@ -54,15 +55,15 @@ pub(super) fn line(line: &Line, escape: char) -> Result<Parsed> {
                 None => at_least_one(&name, rest)?,
             };
             if paths.iter().any(|path| path.trim().is_empty()) {
-                return Err("VOLUME specified can not be an empty string".to_owned());
+                return Err(SyntaxError::arguments("VOLUME", ArgumentRule::NotEmpty));
             }
             if paths.is_empty() {
-                return Err("VOLUME requires at least one argument".to_owned());
+                return Err(SyntaxError::arguments("VOLUME", ArgumentRule::AtLeastOne));
             }
             Instruction::Volume(paths)
         }
         "WORKDIR" => Instruction::Workdir(one()?),
-        _ => return Err(format!("unknown instruction: {name}")),
+        _ => return Err(SyntaxError::UnknownInstruction(name.to_owned())),
     };
     flags.end()?;
     Ok(Parsed::Other(instruction))
@@ -73,7 +74,7 @@ fn from(rest: &str, flags: &mut Flags, source: &str) -> Result<Stage> {
     let (base, name) = match words[..] {
         [base] => (base, None),
         [base, word, name] if word.eq_ignore_ascii_case("as") => (base, Some(name)),
-        _ => return Err("FROM requires either one or three arguments".to_owned()),
+        _ => return Err(SyntaxError::arguments("FROM", ArgumentRule::OneOrThree)),
     };
     let lower = name.map(str::to_ascii_lowercase);
     let valid = |name: &String| {
@@ -82,9 +83,7 @@ fn from(rest: &str, flags: &mut Flags, source: &str) -> Result<Stage> {
     };
     if !lower.as_ref().is_none_or(valid) {
         let name = name.unwrap_or_default();
-        return Err(format!(
-            "invalid name for build stage: {name:?}, name can't start with a number or contain symbols"
-        ));
+        return Err(SyntaxError::StageName(name.to_owned()));
     }
     Ok(Stage {
         base: base.to_owned(),
@@ -103,7 +102,7 @@ fn json(text: &str) -> Result<Option<Vec<String>>> {
     let Ok(items) = serde_json::from_str::<Vec<serde_json::Value>>(text) else { return Ok(None) };
     let text = |item: serde_json::Value| match item {
         serde_json::Value::String(text) => Ok(text),
-        _ => Err("when using JSON array syntax, arrays must be comprised of strings only".to_owned()),
+        _ => Err(SyntaxError::NotStrings),
     };
     items.into_iter().map(text).collect::<Result<Vec<_>>>().map(Some)
 }
@@ -114,22 +113,23 @@ fn command(text: &str) -> Result<CommandLine> {
 
 fn at_least_one(name: &str, text: &str) -> Result<Vec<String>> {
     let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-    if words.is_empty() { Err(format!("{name} requires at least one argument")) } else { Ok(words) }
+    if words.is_empty() { Err(SyntaxError::arguments(name, ArgumentRule::AtLeastOne)) } else { Ok(words) }
 }
 
 /// Parses `name=value …`, or the old form `name value`.
 fn pairs(instruction: &str, text: &str, escape: char) -> Result<Pairs> {
     let words = words::split(text, escape);
-    let first = words.first().ok_or_else(|| format!("{instruction} requires at least one argument"))?;
+    let first = words.first().ok_or_else(|| SyntaxError::arguments(instruction, ArgumentRule::AtLeastOne))?;
     if !first.contains('=') {
-        let (name, value) =
-            text.split_once(char::is_whitespace).ok_or_else(|| format!("{instruction} must have two arguments"))?;
+        let (name, value) = text
+            .split_once(char::is_whitespace)
+            .ok_or_else(|| SyntaxError::arguments(instruction, ArgumentRule::Two))?;
         return Ok(vec![(name.to_owned(), value.trim().to_owned())]);
     }
     let pair = |word: &String| match word.split_once('=') {
-        Some(("", _)) => Err(format!("{instruction} names can not be blank")),
+        Some(("", _)) => Err(SyntaxError::arguments(instruction, ArgumentRule::Named)),
         Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
-        None => Err(format!("Syntax error - can't find = in {word:?}. Must be of the form: name=value")),
+        None => Err(SyntaxError::NotAPair(word.to_owned())),
     };
     words.iter().map(pair).collect()
 }
@@ -137,10 +137,10 @@ fn pairs(instruction: &str, text: &str, escape: char) -> Result<Pairs> {
 fn args(text: &str, escape: char) -> Result<Vec<Arg>> {
     let words = words::split(text, escape);
     if words.is_empty() {
-        return Err("ARG requires at least one argument".to_owned());
+        return Err(SyntaxError::arguments("ARG", ArgumentRule::AtLeastOne));
     }
     let arg = |word: &String| match word.split_once('=') {
-        Some(("", _)) => Err("ARG names can not be blank".to_owned()),
+        Some(("", _)) => Err(SyntaxError::arguments("ARG", ArgumentRule::Named)),
         Some((name, value)) => Ok(Arg { name: name.to_owned(), default: Some(value.to_owned()) }),
         None => Ok(Arg { name: word.clone(), default: None }),
     };
@@ -152,15 +152,11 @@ fn copy(name: &str, text: &str, heredocs: &[Heredoc], flags: &mut Flags) -> Resu
     let is_json = listed.is_some();
     let mut words = listed.unwrap_or_else(|| text.split_whitespace().map(str::to_owned).collect());
     let destination = words.pop().filter(|_| !words.is_empty());
-    let missing = || {
-        format!(
-            "{name} requires at least two arguments, but only one was provided. Destination could not be determined"
-        )
-    };
+    let missing = || SyntaxError::arguments(name, ArgumentRule::AtLeastTwo);
     let destination = destination.ok_or_else(missing)?;
     let announced = |word: &str| if is_json { None } else { lines::heredoc(word) };
     if announced(&destination).is_some() {
-        return Err(format!("{name} cannot accept a heredoc as a destination"));
+        return Err(SyntaxError::arguments(name, ArgumentRule::PlainDestination));
     }
     let mut copy = Copy { destination, chown: flags.text("chown")?, chmod: flags.text("chmod")?, ..Copy::default() };
     for word in words {
@@ -189,17 +185,17 @@ fn run(text: &str, heredocs: &[Heredoc], flags: &mut Flags) -> Result<Run> {
         None | Some("default") => RunNetwork::Default,
         Some("none") => RunNetwork::None,
         Some("host") => RunNetwork::Host,
-        Some(other) => return Err(format!("invalid network mode {other:?}: use default, none or host")),
+        Some(other) => return Err(SyntaxError::Network(other.to_owned())),
     };
     let insecure = match flags.text("security")?.as_deref() {
         None | Some("sandbox") => false,
         Some("insecure") => true,
-        Some(other) => return Err(format!("security {other:?} is not valid: use sandbox or insecure")),
+        Some(other) => return Err(SyntaxError::Security(other.to_owned())),
     };
     let mut run = Run {
         command: command(text)?,
         script: None,
-        mounts: mounts.iter().map(|mount| Mount::parse(mount)).collect::<Result<_>>()?,
+        mounts: mounts.iter().map(|mount| Mount::parse(mount)).collect::<Result<_, _>>()?,
         network,
         insecure,
     };
@@ -231,9 +227,9 @@ fn run(text: &str, heredocs: &[Heredoc], flags: &mut Flags) -> Result<Run> {
 fn onbuild(rest: &str, line: &Line) -> Result<String> {
     let trigger = rest.split_whitespace().next().unwrap_or_default().to_ascii_uppercase();
     match trigger.as_str() {
-        "" => return Err("ONBUILD requires at least one argument".to_owned()),
-        "ONBUILD" => return Err("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed".to_owned()),
-        "FROM" | "MAINTAINER" => return Err(format!("{trigger} isn't allowed as an ONBUILD trigger")),
+        "" => return Err(SyntaxError::arguments("ONBUILD", ArgumentRule::AtLeastOne)),
+        "ONBUILD" => return Err(SyntaxError::NestedTrigger),
+        "FROM" | "MAINTAINER" => return Err(SyntaxError::arguments(&trigger, ArgumentRule::NoTrigger)),
         _ => {}
     }
     let heredocs = line.heredocs.iter().map(|heredoc| format!("\n{}{}", heredoc.content, heredoc.name));
@@ -255,53 +251,55 @@ fn checked(rest: &str, flags: &mut Flags) -> Result<Healthcheck> {
     let (kind, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let rest = rest.trim();
     let test = match (kind.to_ascii_uppercase().as_str(), rest) {
-        ("", _) => return Err("HEALTHCHECK requires at least one argument".to_owned()),
+        ("", _) => return Err(SyntaxError::arguments("HEALTHCHECK", ArgumentRule::AtLeastOne)),
         ("NONE", "") => return Ok(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() }),
-        ("NONE", _) => return Err("HEALTHCHECK NONE takes no arguments".to_owned()),
-        ("CMD", "") => return Err("Missing command after HEALTHCHECK CMD".to_owned()),
+        ("NONE", _) => return Err(SyntaxError::arguments("HEALTHCHECK NONE", ArgumentRule::None)),
+        ("CMD", "") => return Err(SyntaxError::NoHealthCommand),
         ("CMD", _) => match command(rest)? {
             CommandLine::Exec(args) => std::iter::once("CMD".to_owned()).chain(args).collect(),
             CommandLine::Shell(line) => vec!["CMD-SHELL".to_owned(), line],
         },
-        (other, _) => return Err(format!("Unknown type {other:?} in HEALTHCHECK (try CMD)")),
+        (other, _) => return Err(SyntaxError::HealthType(other.to_owned())),
     };
     let mut time = |name: &str| match flags.text(name)? {
-        Some(text) => duration(&text).map_err(|why| format!("--{name}={text}: {why}")),
+        Some(text) => {
+            duration(&text).map_err(|error| SyntaxError::Duration { flag: name.to_owned(), value: text, error })
+        }
         None => Ok(0),
     };
     let (interval, timeout) = (time("interval")?, time("timeout")?);
     let (start_period, start_interval) = (time("start-period")?, time("start-interval")?);
     let retries = match flags.text("retries")? {
-        Some(text) => text.parse().map_err(|_| format!("--retries={text}: give a whole number, 0 or more"))?,
+        Some(text) => text.parse().map_err(|_| SyntaxError::Retries(text))?,
         None => 0,
     };
     Ok(Healthcheck { test, interval, timeout, start_period, start_interval, retries })
 }
 
 /// Parses a duration such as `1m30s` or `1.5h`. Returns nanoseconds.
-fn duration(text: &str) -> Result<u64> {
+fn duration(text: &str) -> Result<u64, DurationError> {
     const UNITS: [(&str, f64); 7] =
         [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
-    let bad = || "a duration is like 500ms, 30s or 1m30s".to_owned();
+
     if text == "0" {
         return Ok(0);
     }
     let (mut total, mut rest) = (0.0, text);
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(bad)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| bad())?;
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or(DurationError::Malformed)?;
+        let number: f64 = rest[..digits].parse().map_err(|_| DurationError::Malformed)?;
         rest = &rest[digits..];
         let end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let (_, unit) = UNITS.iter().find(|(name, _)| *name == &rest[..end]).ok_or_else(bad)?;
+        let (_, unit) = UNITS.iter().find(|(name, _)| *name == &rest[..end]).ok_or(DurationError::Malformed)?;
         total += number * unit;
         rest = &rest[end..];
     }
     match total {
-        _ if text.is_empty() => Err(bad()),
+        _ if text.is_empty() => Err(DurationError::Malformed),
         0.0 => Ok(0),
-        total if total < 1e6 => Err("it can't be less than 1ms".to_owned()),
+        total if total < 1e6 => Err(DurationError::TooShort),
         // About 100 years.
-        total if total > 3.2e18 => Err("it is too long".to_owned()),
+        total if total > 3.2e18 => Err(DurationError::TooLong),
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "bounded above and below")]
         total => Ok(total as u64),
     }

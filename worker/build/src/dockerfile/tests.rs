@@ -277,7 +277,7 @@ fn errors_have_the_reason_and_the_line() {
         ("# escape=`\n# escape=`\nFROM a", 2, "only one escape parser directive can be used"),
     ] {
         let error = Dockerfile::parse(text).unwrap_err();
-        assert!(error.why.contains(why), "{text:?}: {error}");
+        assert!(error.why.to_string().contains(why), "{text:?}: {error}");
         assert_eq!(error.line, line, "{text:?}: {error}");
     }
 }
