@@ -42,9 +42,9 @@ impl std::fmt::Debug for Managers {
 
 impl Managers {
     /// A client for the manager with the current session.
-    fn client(&self) -> Result<DispatcherClient<Channel>, String> {
+    fn client(&self) -> Result<DispatcherClient<Channel>, Box<dyn std::error::Error + Send + Sync>> {
         let address = self.connected.borrow().clone().ok_or("this node has no session with a manager; try again")?;
-        self.connector.channel(&address).map(DispatcherClient::new).map_err(|error| error.to_string())
+        self.connector.channel(&address).map(DispatcherClient::new)
     }
 }
 
@@ -74,7 +74,7 @@ impl SwarmNetworks for Managers {
             let _ = tokio::time::timeout(SESSION_TIMEOUT, self.session()).await;
             let network = request.network.clone();
             let text = |why: &str| format!("could not attach to network {network}: {why}");
-            let mut client = self.client().map_err(|why| Error::Unavailable(text(&why)))?;
+            let mut client = self.client().map_err(|why| Error::Unavailable(text(&why.to_string())))?;
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.attach_container(request)).await;
             let answer = answer.map_err(|_| Error::Unavailable(text("the manager does not answer")))?;
             let answer = answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {

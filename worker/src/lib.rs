@@ -59,6 +59,7 @@ use stored_assignments::{load_assignments, save_assignments, save_changes};
 use translate::Translator;
 
 pub use connector::Connector;
+pub use images::FetchError;
 pub use leftovers::remove_leftovers;
 pub use permissions::Permission;
 pub use skep_netdrv as netdrv;
@@ -401,7 +402,7 @@ impl Worker {
     ///
     /// # Errors
     /// No node provides the image.
-    pub async fn fetch_image(&self, name: &str, digest: &str) -> Result<(), String> {
+    pub async fn fetch_image(&self, name: &str, digest: &str) -> Result<(), FetchError> {
         self.0.images.fetch(name, digest).await
     }
 
@@ -594,7 +595,7 @@ impl skep_engine::Agent for TaskAgent {
         self.statuses.forget(task_id);
     }
 
-    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> BoxFuture<'a, Result<(), String>> {
+    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> BoxFuture<'a, skep_engine::Result<()>> {
         Box::pin(async move {
             let mut spec = spec.clone();
             if spec.registry_auth.is_empty() {
@@ -603,7 +604,7 @@ impl skep_engine::Agent for TaskAgent {
                 drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
                 spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
             }
-            self.images.ensure(&spec).await
+            self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Failed(error.to_string()))
         })
     }
 
@@ -611,13 +612,13 @@ impl skep_engine::Agent for TaskAgent {
         self.images.waits_for(spec)
     }
 
-    fn files<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, Result<Vec<InjectedFile>, String>> {
+    fn files<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
         Box::pin(async move {
             let mut assigned = self.assigned.clone();
             let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));
             // After the timeout, the error names the missing secret or config.
             drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
-            translate::files(&self.assigned.borrow(), task_id, &self.node)
+            translate::files(&self.assigned.borrow(), task_id, &self.node).map_err(skep_engine::Error::Invalid)
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Answers a manager's log subscription with the logs of this node's tasks.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -22,24 +23,24 @@ const BATCH_LINES: usize = 32;
 const BATCH_BYTES: usize = 4 << 10;
 
 /// The log lines of a task.
-pub type Lines = Pin<Box<dyn futures::Stream<Item = Result<LogLine, String>> + Send>>;
+pub type Lines = Pin<Box<dyn futures::Stream<Item = io::Result<LogLine>> + Send>>;
 
 /// Logs of the container runtime.
 pub(crate) struct RuntimeLogs(pub(crate) Arc<Runtime>);
 
 impl LogSource for RuntimeLogs {
-    fn lines(&self, task_id: &str, options: &LogOptions) -> Result<Lines, String> {
+    fn lines(&self, task_id: &str, options: &LogOptions) -> Lines {
         let log = ContainerLog::open(&self.0, &skep_engine::task_container_id(task_id), options);
         let task_id = task_id.to_owned();
         let lines = futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) });
-        Ok(Box::pin(lines.map(move |line| line.map(|line| LogLine { task_id: task_id.clone(), ..line }))))
+        Box::pin(lines.map(move |line| line.map(|line| LogLine { task_id: task_id.clone(), ..line })))
     }
 }
 
 /// A source of logs.
 pub trait LogSource: Send + Sync {
-    /// The log of a task's container. The error says why there is none.
-    fn lines(&self, task_id: &str, options: &LogOptions) -> Result<Lines, String>;
+    /// The log of a task's container. If there is none, the first item is an error.
+    fn lines(&self, task_id: &str, options: &LogOptions) -> Lines;
 }
 
 /// Sends the logs of all tasks in the subscription. If a log can't be read, a failure is sent instead.
@@ -70,21 +71,10 @@ async fn feed(source: Arc<dyn LogSource>, subscription: LogSubscription, out: mp
     if out.send(wrap(LogBatch::default())).await.is_err() {
         return;
     }
-    let mut streams = Vec::new();
-    for task_id in subscription.task_ids {
-        match source.lines(&task_id, &options) {
-            Ok(lines) => {
-                let id = task_id.clone();
-                streams.push(Box::pin(lines.map(move |line| (id.clone(), line))));
-            }
-            Err(message) => {
-                let failures = vec![LogFailure { task_id, message, ..LogFailure::default() }];
-                if out.send(wrap(LogBatch { failures, ..LogBatch::default() })).await.is_err() {
-                    return;
-                }
-            }
-        }
-    }
+    let streams = subscription
+        .task_ids
+        .into_iter()
+        .map(|task_id| source.lines(&task_id, &options).map(move |line| (task_id.clone(), line)));
     let mut merged = futures::stream::select_all(streams);
     while let Some(first) = merged.next().await {
         let (mut batch, mut bytes, mut next) = (LogBatch::default(), 0, Some(first));
@@ -94,7 +84,9 @@ async fn feed(source: Arc<dyn LogSource>, subscription: LogSubscription, out: mp
                     bytes += line.data.len();
                     batch.lines.push(line);
                 }
-                Err(message) => batch.failures.push(LogFailure { task_id, message, ..LogFailure::default() }),
+                Err(error) => {
+                    batch.failures.push(LogFailure { task_id, message: error.to_string(), ..LogFailure::default() })
+                }
             }
             // Adds the lines that are already available.
             let has_room = batch.lines.len() < BATCH_LINES && bytes < BATCH_BYTES;

@@ -1,20 +1,20 @@
 //! Decides whether another program can replace the one that runs. Pure.
 
-use skep_api::ProgramVersion;
+use skep_api::{ApiError, ProgramVersion};
 
 /// Checks the formats of a new program. `cluster`: the wire version that all managers know; 0 on workers.
 ///
 /// # Errors
 /// Why the new program can't replace the running one.
-pub(super) fn compatible(new: &ProgramVersion, running: &ProgramVersion, cluster: u32) -> Result<(), String> {
+pub(super) fn compatible(new: &ProgramVersion, running: &ProgramVersion, cluster: u32) -> Result<(), ApiError> {
     if new.disk_version < running.disk_version {
-        return Err(format!(
+        return Err(ApiError::bad_request(format!(
             "Skep {new} can't read the files of this node, which Skep {running} has written, so nothing was changed: install a \
              newer version"
-        ));
+        )));
     }
     match skep_plan::cluster::wire_version::refusal(cluster, new.wire_version) {
-        Some(reason) => Err(format!("nothing was changed: {reason}")),
+        Some(reason) => Err(ApiError::bad_request(format!("nothing was changed: {reason}"))),
         None => Ok(()),
     }
 }

@@ -103,9 +103,9 @@ impl ProgramFile {
         })?;
         let candidate = Candidate(with_suffix(&self.path, CANDIDATE));
         receive(&candidate.0, &digest, upload).await?;
-        let new = ask_version(&candidate.0).await.map_err(ApiError::bad_request)?;
+        let new = ask_version(&candidate.0).await?;
         let cluster = self.manager().await.map_or(0, |manager| manager.cluster_wire_version);
-        check::compatible(&new, &version(), cluster).map_err(ApiError::bad_request)?;
+        check::compatible(&new, &version(), cluster)?;
         // No await from here on: if the client goes away, a replaced program must still start.
         tokio::task::block_in_place(|| swap(&self.path, &candidate.0, &digest))
             .map_err(|error| ApiError::internal(format!("{} can't be replaced: {error}", self.path.display())))?;
@@ -193,8 +193,10 @@ async fn receive(path: &Path, digest: &Digest, mut upload: Upload) -> Result<(),
 }
 
 /// Runs the program to read its version.
-async fn ask_version(path: &Path) -> Result<ProgramVersion, String> {
-    let failed = |why: String| format!("the new program does not run on this node, so nothing was changed: {why}");
+async fn ask_version(path: &Path) -> Result<ProgramVersion, ApiError> {
+    let failed = |why: String| {
+        ApiError::bad_request(format!("the new program does not run on this node, so nothing was changed: {why}"))
+    };
     let mut command = tokio::process::Command::new(path);
     command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
     let run = async {

@@ -16,6 +16,19 @@ const MAX_OUTPUT: usize = 2000;
 /// Labels with the name of a container's service.
 const SERVICE_LABELS: [&str; 2] = ["com.docker.swarm.service.name", "com.docker.compose.service"];
 
+/// Why a command has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error(transparent)]
+    Engine(#[from] skep_engine::Error),
+    #[error("it did not end within {} hours", TIMEOUT.as_secs() / 3600)]
+    Timeout,
+    #[error("exit code {code}: {output}")]
+    Exit { code: i32, output: String },
+    #[error("it was interrupted")]
+    Interrupted,
+}
+
 /// The container for the commands of a backup. `None`: there are no commands.
 pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Result<Option<String>> {
     if plan.before.is_empty() && plan.after.is_empty() {
@@ -66,12 +79,12 @@ fn is_named(container: &ContainerInfo, wanted: &str) -> bool {
 ///
 /// # Errors
 /// It can't be started, or ends with another exit code than 0. The text has the end of its output.
-pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Result<(), String> {
+pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Result<(), CommandError> {
     let args = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
     let program = ExecSpec { args, ..ExecSpec::default() };
     let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
-    let id = engine.create_exec(container, config).map_err(|error| error.to_string())?;
-    let streams = engine.start_exec(&id, false, true, None).await.map_err(|error| error.to_string())?;
+    let id = engine.create_exec(container, config)?;
+    let streams = engine.start_exec(&id, false, true, None).await?;
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
     if let Some(mut streams) = streams {
         let read = async {
@@ -80,13 +93,13 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
                 output.drain(..output.len().saturating_sub(MAX_OUTPUT));
             }
         };
-        let hours = TIMEOUT.as_secs() / 3600;
-        tokio::time::timeout(TIMEOUT, read).await.map_err(|_| format!("it did not end within {hours} hours"))?;
+
+        tokio::time::timeout(TIMEOUT, read).await.map_err(|_| CommandError::Timeout)?;
     }
     let output = String::from_utf8_lossy(&output).trim().to_owned();
-    match engine.inspect_exec(&id).await.map_err(|error| error.to_string())?.exit_code {
+    match engine.inspect_exec(&id).await?.exit_code {
         Some(0) => Ok(()),
-        Some(code) => Err(format!("exit code {code}: {output}")),
-        None => Err("it was interrupted".to_owned()),
+        Some(code) => Err(CommandError::Exit { code, output }),
+        None => Err(CommandError::Interrupted),
     }
 }

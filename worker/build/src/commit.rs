@@ -128,6 +128,11 @@ mod tests {
             assert_eq!((&image["config"]["Entrypoint"], &image["config"]["Cmd"]), (&serde_json::json!(["app"]), &cmd));
         }
         let wrong = Commit { changes: vec!["RUN x".to_owned()], ..Commit::default() };
-        assert!(commit(base, &wrong, layers, Timestamp::UNIX_EPOCH).unwrap_err().to_string().contains("RUN is not a valid change"));
+        assert!(
+            commit(base, &wrong, layers, Timestamp::UNIX_EPOCH)
+                .unwrap_err()
+                .to_string()
+                .contains("RUN is not a valid change")
+        );
     }
 }

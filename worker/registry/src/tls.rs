@@ -1,6 +1,7 @@
 //! Creates the HTTP client for a registry, with certificates and timeouts.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client>
     // Fails if another part of the process already installed a provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let wrong = |why: String| Error::Certificates { registry: endpoint.host.clone(), why };
+    let unreadable = |error: io::Error| wrong(error.to_string());
     let mut client = Client::builder()
         .user_agent(concat!("skep/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
@@ -31,19 +33,19 @@ pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client>
     if !endpoint.verify {
         client = client.tls_danger_accept_invalid_certs(true);
     }
-    for file in files(&settings.certificates, &endpoint.host).map_err(wrong)? {
+    for file in files(&settings.certificates, &endpoint.host).map_err(unreadable)? {
         let shown = file.display();
         let extension = file.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         match extension {
             "crt" => {
-                let authorities = Certificate::from_pem_bundle(&read(&file).map_err(wrong)?)
+                let authorities = Certificate::from_pem_bundle(&read(&file).map_err(unreadable)?)
                     .map_err(|e| wrong(format!("{shown} is not a certificate: {}", error::innermost(&e))))?;
                 client = client.tls_certs_merge(authorities);
             }
             "cert" => {
-                let mut pem = read(&file).map_err(wrong)?;
+                let mut pem = read(&file).map_err(unreadable)?;
                 pem.push(b'\n');
-                pem.extend(read(&file.with_extension("key")).map_err(wrong)?);
+                pem.extend(read(&file.with_extension("key")).map_err(unreadable)?);
                 let identity = Identity::from_pem(&pem)
                     .map_err(|e| wrong(format!("{shown} and its key can't be used: {}", error::innermost(&e))))?;
                 client = client.identity(identity);
@@ -57,25 +59,28 @@ pub(crate) fn client(endpoint: &Endpoint, settings: &Settings) -> Result<Client>
 }
 
 /// The sorted certificate files for a registry.
-fn files(directories: &[PathBuf], host: &str) -> Result<Vec<PathBuf>, String> {
+fn files(directories: &[PathBuf], host: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for directory in directories {
         let directory = directory.join(host);
         match fs::read_dir(&directory) {
             Ok(entries) => found.extend(entries.filter_map(|entry| Some(entry.ok()?.path()))),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("cannot read {}: {error}", directory.display())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(cannot_read(&directory, &error)),
         }
     }
     found.sort();
     Ok(found)
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, String> {
-    let shown = file.display();
-    let size = fs::metadata(file).map_err(|e| format!("cannot read {shown}: {e}"))?.len();
+fn cannot_read(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+}
+
+fn read(file: &Path) -> io::Result<Vec<u8>> {
+    let size = fs::metadata(file).map_err(|e| cannot_read(file, &e))?.len();
     if size > MAX_FILE {
-        return Err(format!("{shown} is larger than a certificate"));
+        return Err(io::Error::other(format!("{} is larger than a certificate", file.display())));
     }
-    fs::read(file).map_err(|e| format!("cannot read {shown}: {e}"))
+    fs::read(file).map_err(|e| cannot_read(file, &e))
 }

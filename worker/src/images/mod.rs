@@ -2,6 +2,7 @@
 //! to a manager. If no node has the image, one node pulls it from the registry, and the others wait for that node.
 
 mod answers;
+mod error;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
+pub use self::error::FetchError;
 use crate::Connector;
 
 /// The port at which every node provides images to others.
@@ -74,14 +76,14 @@ impl Images {
     }
 
     /// Copies or pulls the image of a container, unless this node has it. The error describes the last attempt.
-    pub(crate) async fn ensure(&self, spec: &ContainerSpec) -> Result<(), String> {
+    pub(crate) async fn ensure(&self, spec: &ContainerSpec) -> Result<(), FetchError> {
         let pinned = skep_proto::image::pinned(spec);
         let _turn = self.turns.wait(&pinned).await;
         if self.has(&pinned).await {
             return Ok(());
         }
-        let name = Reference::parse(&pinned).map_err(|error| error.to_string())?;
-        let credentials = Credentials::from_header(&spec.registry_auth).map_err(|error| error.to_string())?;
+        let name = Reference::parse(&pinned)?;
+        let credentials = Credentials::from_header(&spec.registry_auth)?;
         let Some(digest) = name.digest().cloned() else { return self.fetch_from_registry(&name, &credentials).await };
         let (mut failed, mut unanswered) = (Vec::new(), 0);
         while unanswered < MAX_UNANSWERED {
@@ -97,7 +99,7 @@ impl Images {
                 };
                 self.report(&digest, fetched.is_ok()).await;
                 let Err(why) = fetched else { return Ok(()) };
-                return self.fetch_from_nodes(pinned, &name, &digest, &why).await;
+                return self.fetch_from_nodes(pinned, &name, &digest, why).await;
             }
             if answer.holders.is_empty() {
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
@@ -109,7 +111,7 @@ impl Images {
                         return Ok(());
                     }
                     Err(error) => {
-                        tracing::info!(node.id = holder.node_id, %digest, error, "the node didn't provide the image");
+                        tracing::info!(node.id = holder.node_id, %digest, %error, "the node didn't provide the image");
                         failed.push(holder.node_id);
                     }
                 }
@@ -117,7 +119,7 @@ impl Images {
         }
         match self.fetch_from_registry(&name, &credentials).await {
             Ok(()) => Ok(()),
-            Err(why) => self.fetch_from_nodes(pinned, &name, &digest, &why).await,
+            Err(why) => self.fetch_from_nodes(pinned, &name, &digest, why).await,
         }
     }
 
@@ -128,8 +130,8 @@ impl Images {
         pinned: String,
         name: &Reference,
         digest: &Digest,
-        why: &str,
-    ) -> Result<(), String> {
+        why: FetchError,
+    ) -> Result<(), FetchError> {
         let until = Instant::now() + NODES_TIMEOUT;
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
@@ -154,7 +156,7 @@ impl Images {
                 }
                 Some(answer) if answer.holders.is_empty() => {
                     if failed.is_empty() {
-                        return Err(format!("no node has the image, and the registry doesn't provide it: {why}"));
+                        return Err(FetchError::Nowhere(why.into()));
                     }
                     // All nodes with the image failed. They may succeed at the next attempt.
                     failed.clear();
@@ -163,7 +165,7 @@ impl Images {
             }
             tokio::time::sleep(NODES_RETRY_DELAY).await;
         }
-        Err(format!("the registry doesn't provide the image: {why}; timed out while waiting for {waits}"))
+        Err(FetchError::Timeout { registry: why.into(), awaited: waits })
     }
 
     /// Answers a manager's question about an image: if this node has it, or if `always` is set.
@@ -189,24 +191,24 @@ impl Images {
         found.into_iter().flatten().max_by(|a, b| (a.created_ns, &a.digest).cmp(&(b.created_ns, &b.digest)))
     }
 
-    fn node(&self, node: &ImageHolder) -> Result<ImagesClient<Channel>, String> {
+    fn node(&self, node: &ImageHolder) -> Result<ImagesClient<Channel>, FetchError> {
         self.channel(node).map(ImagesClient::new)
     }
 
     /// A channel to the services that another node provides to its swarm.
-    pub(crate) fn channel(&self, node: &ImageHolder) -> Result<Channel, String> {
-        self.connector.node(&address_of(node)?, &node.node_id).map_err(|error| error.to_string())
+    pub(crate) fn channel(&self, node: &ImageHolder) -> Result<Channel, FetchError> {
+        self.connector.node(&address_of(node)?, &node.node_id).map_err(FetchError::Connect)
     }
 
     /// Copies an image from another node, and gives it a name.
-    pub(crate) async fn fetch(&self, name: &str, digest: &str) -> Result<(), String> {
+    pub(crate) async fn fetch(&self, name: &str, digest: &str) -> Result<(), FetchError> {
         let wanted =
             ContainerSpec { image: name.to_owned(), image_digest: digest.to_owned(), ..ContainerSpec::default() };
         self.ensure(&wanted).await?;
         let (store, name, pinned) =
             (Arc::clone(self.registries.store()), name.to_owned(), skep_proto::image::pinned(&wanted));
         let tagged = tokio::task::spawn_blocking(move || store.tag(by_content(&pinned), &name)).await;
-        tagged.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        Ok(tagged??)
     }
 
     /// Asks a manager whether another node may get an image.
@@ -266,30 +268,29 @@ impl Images {
         }
     }
 
-    async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), String> {
+    async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), FetchError> {
         let pulled = async {
             let found = self.registries.find(name, None, credentials).await?;
             self.registries.pull(found, &Progress::default()).await
         };
         pulled.await.map(drop).map_err(|error| match error {
-            Error::NoCredentials(_) => {
-                format!("the service has no login for {}: update it with --with-registry-auth", name.domain())
-            }
-            other => other.to_string(),
+            Error::NoCredentials(_) => FetchError::NoLogin(name.domain().to_owned()),
+            other => other.into(),
         })
     }
 
-    async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), String> {
+    async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), FetchError> {
         let (address, channel) = (address_of(holder)?, self.channel(holder)?);
         let answer = answers::documents(channel.clone(), digest, name.pinned(digest.clone()));
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| "it does not answer".to_owned())?;
-        let image = answer.map_err(|status| answers::error_text(&status))?;
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| FetchError::Silent)?;
+        let image = answer.map_err(|status| FetchError::Refused(answers::error_text(&status)))?;
         if !image.is_named_by(digest) {
-            return Err("it sent another image".to_owned());
+            return Err(FetchError::OtherImage);
         }
         let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
         let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
-        self.registries.pull(found, &Progress::default()).await.map(drop).map_err(|error| error.to_string())
+        self.registries.pull(found, &Progress::default()).await?;
+        Ok(())
     }
 }
 
@@ -305,10 +306,10 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-fn address_of(node: &ImageHolder) -> Result<String, String> {
+fn address_of(node: &ImageHolder) -> Result<String, FetchError> {
     match node.address.parse() {
         Ok(ip) => Ok(std::net::SocketAddr::new(ip, PORT).to_string()),
-        Err(_) => Err(format!("{:?} is not an address", node.address)),
+        Err(_) => Err(FetchError::Address(node.address.clone())),
     }
 }
 

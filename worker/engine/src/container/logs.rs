@@ -31,11 +31,11 @@ impl ContainerLog {
     }
 
     /// The next line, without a task and node; `None` at the end.
-    pub async fn next(&mut self) -> Option<Result<LogLine, String>> {
+    pub async fn next(&mut self) -> Option<std::io::Result<LogLine>> {
         loop {
             let read = match self.reader.next().await? {
                 Ok(read) => read,
-                Err(error) => return Some(Err(error.to_string())),
+                Err(error) => return Some(Err(error)),
             };
             let stderr = read.stream == Stream::Stderr;
             if !(if stderr { self.stderr } else { self.stdout }) {

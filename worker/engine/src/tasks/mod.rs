@@ -30,6 +30,7 @@ use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::container::supervisor::{Ended, Supervisor};
 use crate::engine::Engine;
+use crate::error::Result;
 use crate::events::Observer;
 pub(crate) use changes::TaskChanges;
 use manager_link::TaskContext;
@@ -85,14 +86,11 @@ pub trait Agent: Send + Sync + 'static {
     /// Discards the status of a removed task.
     fn forget(&self, task_id: &str);
     /// Brings the image of a container to this node, if it is not here.
-    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
     /// Describes why the image transfer is delayed, if there is an unusual reason.
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String>;
     /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in time.
-    fn files<'a>(
-        &'a self,
-        task_id: &'a str,
-    ) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>, String>> + Send + 'a>>;
+    fn files<'a>(&'a self, task_id: &'a str) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>>;
 }
 
 /// The channels that pass each task's desired state to its supervisor.

@@ -240,7 +240,7 @@ impl Engine {
         netns: Option<PathBuf>,
     ) -> Result<skep_runtime::ContainerSpec> {
         let TaskContainer { task_id, exclusive, .. } = task.container.as_ref();
-        let files = task.agent().files(task_id).await.map_err(Error::Invalid)?;
+        let files = task.agent().files(task_id).await?;
         // A renewed container keeps its record.
         if entry.record().created_ns == 0 {
             entry.set_record(LocalContainer {

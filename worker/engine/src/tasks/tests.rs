@@ -177,7 +177,7 @@ impl Agent for Statuses {
         self.latest.lock().remove(task_id);
     }
 
-    fn image<'a>(&'a self, _: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>> {
+    fn image<'a>(&'a self, _: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -185,7 +185,7 @@ impl Agent for Statuses {
         None
     }
 
-    fn files<'a>(&'a self, _: &'a str) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>, String>> + Send + 'a>> {
+    fn files<'a>(&'a self, _: &'a str) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
