@@ -4,6 +4,7 @@
 //! failed in a namespace, its cached state is dropped, so the next round reads it. There is no separate start-up:
 //! without cached state, the first round reads what an earlier daemon left, and changes only what differs.
 
+mod encryption;
 mod flushes;
 mod leases;
 mod resync;

@@ -6,16 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_net_plan::{Desired, NamespaceId, Overlay, tunnel_mtu};
+use skep_net_plan::{Desired, Overlay, tunnel_mtu};
 use skep_tunnel::{Client, Key, Own, Peer, Settings};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::apply::Failure;
 use crate::error::{Error, Result};
-use crate::pins;
-use crate::reconcile::Reconciler;
 
 /// How long a round waits for the tunnel's process. All containers of the node wait for the round, so a slower request
 /// continues in the background.
@@ -35,9 +32,9 @@ pub(crate) struct Tunnel {
     client: Arc<Mutex<Client>>,
     /// The request that an earlier round stopped waiting for.
     late: Option<AbortOnDropHandle<Result<()>>>,
-    key: Key,
+    pub(crate) key: Key,
     /// The file at which the namespace is pinned.
-    namespace: PathBuf,
+    pub(crate) namespace: PathBuf,
 }
 
 impl Tunnel {
@@ -47,7 +44,7 @@ impl Tunnel {
     }
 
     /// Sends the settings to the process. Once the process was late, rounds don't wait for it until it answers again.
-    async fn set(&mut self, settings: Settings) -> Result<()> {
+    pub(crate) async fn set(&mut self, settings: Settings) -> Result<()> {
         let silent = || Err(skep_tunnel::Error::Silent.into());
         let mut wait = ROUND_TIMEOUT;
         if let Some(late) = self.late.take_if(|late| late.is_finished()) {
@@ -68,18 +65,18 @@ impl Tunnel {
     }
 
     /// Ends the process. If it does not answer, it ends later, when it finds that its namespace was removed.
-    async fn stop(&mut self) {
+    pub(crate) async fn stop(&mut self) {
         self.late = None;
         let _ = timeout(ROUND_TIMEOUT, async { self.client.lock().await.stop().await }).await;
     }
 }
 
-fn encrypted(desired: &Desired) -> impl Iterator<Item = &Overlay> {
+pub(crate) fn encrypted(desired: &Desired) -> impl Iterator<Item = &Overlay> {
     desired.networks.values().filter_map(|network| network.overlay()).filter(|network| network.encrypted)
 }
 
 /// The tunnel's settings.
-fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
+pub(crate) fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
     let mut peers: BTreeMap<IpAddr, (&str, Peer)> = BTreeMap::new();
     for (id, node) in encrypted(desired).flat_map(|network| &network.peers) {
         let Some(key) = node.tunnel_key else { continue };
@@ -102,32 +99,6 @@ fn settings(desired: &Desired, key: Key, mtu: u32) -> Settings {
 fn has_ready_task(desired: &Desired, node_id: &str) -> bool {
     let mut endpoints = desired.services.values().flat_map(|service| &service.endpoints);
     endpoints.any(|endpoint| endpoint.ready && endpoint.node_id == node_id)
-}
-
-impl Reconciler {
-    /// Opens the namespace that sends the VXLAN packets of encrypted networks, or removes it if there are no such
-    /// networks.
-    pub(crate) async fn open_tunnel(&mut self) -> Result<()> {
-        let wanted = encrypted(&self.desired).next().is_some();
-        // Without encryption settings, encrypted networks were removed from the desired state.
-        let Some(tunnel) = &mut self.tunnel else { return Ok(()) };
-        let open = self.open_namespaces.contains_key(&NamespaceId::Tunnel);
-        if wanted && !open {
-            let opened = pins::open_or_create(tunnel.namespace.clone()).await?;
-            self.open_namespaces.insert(NamespaceId::Tunnel, opened.netns);
-        } else if !wanted && (open || tunnel.namespace.exists()) {
-            tunnel.stop().await;
-            pins::remove(tunnel.namespace.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
-        }
-        Ok(())
-    }
-
-    /// Sends the settings to the tunnel's process, and starts the process if it doesn't run.
-    pub(crate) async fn configure_tunnel(&mut self, mtu: u32) -> Option<Failure> {
-        let tunnel = self.tunnel.as_mut().filter(|_| self.open_namespaces.contains_key(&NamespaceId::Tunnel))?;
-        let error = tunnel.set(settings(&self.desired, tunnel.key, mtu)).await.err()?;
-        Some(Failure { cause: NamespaceId::Tunnel, namespace: NamespaceId::Tunnel, error })
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,15 @@ use crate::docker::store_action::Target;
 use crate::docker::{Cluster, Config, Network, Node, Secret, Service, Snapshot, StoreAction, StoreChange, Task};
 use crate::{Error, Result};
 
+/// Label of networks that exist on each node, such as `host`.
+const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
+
+/// The name of a network that exists on each node.
+pub(super) fn predefined(network: &Network) -> Option<&str> {
+    let annotations = network.spec.as_ref()?.annotations.as_ref()?;
+    annotations.labels.contains_key(PREDEFINED_LABEL).then_some(annotations.name.as_str())
+}
+
 /// `StoreAction.kind` of a removal.
 const REMOVE: i32 = 3;
 /// The type of log entries that change objects.
@@ -94,7 +103,7 @@ impl Store {
     /// Counts the objects that are taken over.
     #[must_use]
     pub fn counts(&self) -> ObjectCounts {
-        let networks = self.networks.values().filter(|network| super::request::predefined(network).is_none()).count();
+        let networks = self.networks.values().filter(|network| predefined(network).is_none()).count();
         ObjectCounts {
             services: self.services.len(),
             networks,

@@ -11,6 +11,7 @@ use skep_model::import::{ImportRequest, ImportedObject, ImportedSwarm, JoinToken
 
 use super::key::unlock_key_text;
 use super::objects::Store;
+use super::objects::predefined;
 use super::spec::{self, nanoseconds};
 use crate::docker::service_spec::Mode;
 use crate::docker::task_spec::Runtime;
@@ -18,8 +19,6 @@ use crate::docker::{Annotations, Cluster, ContainerSpec, Ipam, Network, Node, Se
 
 /// Constraint that keeps global services from running until it is removed.
 const START_CONSTRAINT: &str = "node.labels.skep.start==yes";
-/// Label of networks that exist on each node, such as `host`.
-const PREDEFINED_LABEL: &str = "com.docker.swarm.predefined";
 
 /// Task states of Docker.
 const RUNNING: i32 = 512;
@@ -217,12 +216,6 @@ fn node_in(node: &Node, notes: &mut Notes) -> ImportedObject {
         address: node.status.clone().unwrap_or_default().address,
         ..object(&node.id, json!({ "Name": name, "Labels": labels, "Availability": availability, "Role": role }))
     }
-}
-
-/// The name of a network that exists on each node.
-pub(super) fn predefined(network: &Network) -> Option<&str> {
-    let annotations = network.spec.as_ref()?.annotations.as_ref()?;
-    annotations.labels.contains_key(PREDEFINED_LABEL).then_some(annotations.name.as_str())
 }
 
 fn network_in(network: &Network) -> ImportedObject {

@@ -413,7 +413,7 @@ impl Backups {
                 None => Ok(()),
             }
         };
-        let interrupted = || Err("it was interrupted".to_owned());
+        let interrupted = || Err(command::CommandError::Interrupted);
         // The command goes on in its container, and the second command must not overtake it.
         let abandoned = async {
             context.stop.cancelled().await;

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use skep_image::{Digest, Store};
 
 pub use challenge::Challenge;
-pub use credentials::Credentials;
+pub use credentials::{Credentials, Malformed as MalformedCredentials};
 pub use error::{Error, Result};
 pub use locks::KeyedLocks;
 pub use progress::{Progress, Pushed, Update};

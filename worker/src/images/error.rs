@@ -5,6 +5,10 @@
 #[expect(missing_docs, reason = "the message of each variant describes it")]
 pub enum FetchError {
     #[error(transparent)]
+    Name(#[from] skep_image::reference::ParseError),
+    #[error(transparent)]
+    Credentials(#[from] skep_registry::MalformedCredentials),
+    #[error(transparent)]
     Store(#[from] skep_image::Error),
     #[error(transparent)]
     Registry(#[from] skep_registry::Error),

@@ -8,7 +8,7 @@ use skep_net_plan::{Bridge, BridgeLink, Reached, Routing, SourceAddress};
 use skep_proto::v1::LocalNetwork;
 
 use crate::error::{Error, Result};
-use crate::network::bridges::{DEFAULT_NETWORK, gateway_of, shown_ipv6};
+use crate::network::record::{DEFAULT_NETWORK, gateway_of, shown_ipv6};
 
 const MTU: &str = "com.docker.network.driver.mtu";
 /// Limits of the kernel for links with IPv4.

@@ -18,12 +18,11 @@ use crate::names;
 use crate::network::address::{free_address, free_in_range, free_subnet};
 use crate::network::bridge_options;
 use crate::network::local::Local;
+use crate::network::record::{DEFAULT_NETWORK, NewNetwork, gateway_of, shown_ipv6};
 use crate::network::settings::{NetworkSettings, Pool};
 use crate::new_id;
 use crate::records::Records;
 
-/// The network of containers that are created without `--network`.
-pub const DEFAULT_NETWORK: &str = "bridge";
 /// Names that users can't give to a network.
 const RESERVED: [&str; 6] = ["default", "host", "none", "null", "ingress", "container"];
 /// Name of Docker's gateway bridge, which users create with their own subnet before they join a swarm.
@@ -32,46 +31,6 @@ const DOCKERS_GATEWAY: &str = "docker_gwbridge";
 const MTU: u32 = 1500;
 /// Maximum number of networks of one node. Each needs a subnet, and the default pool has 31.
 const MAX_NETWORKS: usize = 256;
-
-/// A network of this node to be created.
-#[derive(Debug, Clone, Default)]
-pub struct NewNetwork {
-    /// Name.
-    pub name: String,
-    /// `macvlan` or `ipvlan`; empty: `bridge`.
-    pub driver: String,
-    /// Its addresses.
-    pub addresses: NewAddresses,
-    /// Other networks take subnet and options from it; no container joins it.
-    pub config_only: bool,
-    /// The network from which this one takes subnet and options; empty: none.
-    pub config_from: String,
-    /// Whether its containers have no external connectivity.
-    pub internal: bool,
-    /// Only for `inspect`: containers can join any network of their node.
-    pub attachable: bool,
-    /// IPAM options. Only for `inspect`.
-    pub ipam_options: BTreeMap<String, String>,
-    /// Labels.
-    pub labels: BTreeMap<String, String>,
-    /// Options of the driver, as they were given.
-    pub options: BTreeMap<String, String>,
-}
-
-/// The addresses that a new network is to have.
-#[derive(Debug, Clone, Default)]
-pub struct NewAddresses {
-    /// Subnet; `None` = a free one.
-    pub subnet: Option<Ipv4Net>,
-    /// Address of the bridge; `None` = the first one of the subnet.
-    pub gateway: Option<Ipv4Addr>,
-    /// Where containers get their addresses from; `None` = all of the subnet.
-    pub range: Option<Ipv4Net>,
-    /// Addresses that no container gets, by name.
-    pub reserved: BTreeMap<String, String>,
-    /// The IPv6 configuration; an empty prefix is generated. `None`: IPv6 is disabled.
-    pub ipv6: Option<Ipv6>,
-}
 
 /// The networks that exist on this node alone.
 #[derive(Debug)]
@@ -437,11 +396,6 @@ pub fn check_own(mut addresses: impl Iterator<Item = IpAddr>) -> Result<()> {
     }
 }
 
-/// The gateway's address on a network, with the prefix length of the subnet.
-pub(crate) fn gateway_of(network: &LocalNetwork) -> Result<Ipv4Net> {
-    network.gateway.parse().map_err(|e| Error::failed(&format!("the record of network {}", network.name), &e))
-}
-
 /// The network in the form that the network driver needs.
 pub(crate) fn shown(network: &LocalNetwork) -> Result<Network> {
     let option = |name: &str| network.options.get(name).map_or("", String::as_str);
@@ -481,18 +435,11 @@ pub(crate) fn shown(network: &LocalNetwork) -> Result<Network> {
     }))
 }
 
-pub(crate) fn shown_ipv6(network: &LocalNetwork) -> Result<Option<skep_net_plan::Ipv6>> {
-    let only = network.ipv6.as_ref().is_some_and(|ipv6| ipv6.only);
-    let range = skep_proto::network::ipv6_range(network.ipv6.as_ref(), gateway_of(network)?);
-    let gateway = gateway_of(network)?.addr();
-    let chosen = network.ipv6.iter().filter_map(|ipv6| Some((gateway, ipv6.gateway.parse().ok()?))).collect();
-    Ok(range.map(|range| skep_net_plan::Ipv6 { range, only, chosen }))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::network::record::NewAddresses;
 
     fn named(name: &str) -> NewNetwork {
         NewNetwork { name: name.into(), ..NewNetwork::default() }

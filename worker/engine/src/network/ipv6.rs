@@ -11,7 +11,7 @@ use skep_proto::network::shown_with;
 use skep_proto::v1::{Ipv6, LocalAttachment, LocalNetwork};
 
 use crate::error::{Error, Result};
-use crate::network::bridges::{DEFAULT_NETWORK, gateway_of, shown_ipv6};
+use crate::network::record::{DEFAULT_NETWORK, gateway_of, shown_ipv6};
 
 /// The addresses of a container on a network with IPv6.
 #[derive(Debug, Clone, PartialEq, Eq)]

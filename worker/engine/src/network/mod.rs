@@ -14,5 +14,6 @@ pub(crate) mod networks;
 pub(crate) mod node;
 pub(crate) mod node_ipam;
 mod proxy;
+pub(crate) mod record;
 pub(crate) mod settings;
 pub(crate) mod task_attachments;

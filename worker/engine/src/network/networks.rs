@@ -6,9 +6,10 @@ use skep_proto::v1::LocalNetwork;
 
 use crate::error::{Error, Result};
 use crate::events::{NetworkAction, Observer};
-use crate::network::bridges::{DEFAULT_NETWORK, LocalNetworks, NewNetwork};
+use crate::network::bridges::LocalNetworks;
 use crate::network::local::owner;
 use crate::network::node::NodeNetwork;
+use crate::network::record::{DEFAULT_NETWORK, NewNetwork};
 use crate::network::task_attachments::TaskAttachments;
 
 /// The networks of this node. Containers are known by their records and sandboxes only.

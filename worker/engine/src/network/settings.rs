@@ -6,7 +6,7 @@ use skep_common::Subnet;
 use skep_net_plan::Ipv4Net;
 use skep_proto::v1::{Ipv6, LocalNetwork};
 
-use crate::network::bridges::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
+use crate::network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 
 /// Defaults for bridge networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

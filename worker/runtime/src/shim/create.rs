@@ -5,16 +5,18 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::net::UnixListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{FileType, Mode, OFlags, open};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use super::devices::DeviceNode;
+use super::fork::clone;
 use super::init::{self, InitProcess};
 use super::protocol::CreateRequest;
 use super::user_namespace::UserNamespace;
@@ -51,25 +53,6 @@ pub(super) struct CreatedContainer {
     pub(super) start: OwnedFd,
     /// Options for its log.
     pub(super) log: LogOptions,
-}
-
-/// A device node to create in the container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DeviceNode {
-    pub(super) target: PathBuf,
-    pub(super) kind: FileType,
-    pub(super) mode: u32,
-    pub(super) owner: (u32, u32),
-    pub(super) number: u64,
-    pub(super) access: String,
-}
-
-impl DeviceNode {
-    /// The rule for the devices cgroup.
-    fn rule(&self) -> String {
-        let kind = if self.kind == FileType::BlockDevice { 'b' } else { 'c' };
-        format!("{kind} {}:{} {}", rustix::fs::major(self.number), rustix::fs::minor(self.number), self.access)
-    }
 }
 
 /// Creates the container of a request up to the point where it waits for its start.
@@ -179,27 +162,6 @@ fn namespaces(spec: &ContainerSpec) -> Result<u64, Error> {
         flags |= libc::CLONE_NEWNET;
     }
     Ok(u64::from(flags.unsigned_abs()))
-}
-
-/// Forks into new namespaces. Returns the child's process id and pidfd in the parent, and `None` in the child.
-///
-/// # Safety
-/// The calling process has one thread.
-pub(super) unsafe fn clone(flags: u64) -> io::Result<Option<(i32, OwnedFd)>> {
-    let mut pidfd = -1_i32;
-    // SAFETY: the structure is plain data, for which all zeros are valid.
-    let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    arguments.flags = flags | u64::from(libc::CLONE_PIDFD.unsigned_abs());
-    arguments.pidfd = &raw mut pidfd as u64;
-    arguments.exit_signal = u64::from(libc::SIGCHLD.unsigned_abs());
-    // SAFETY: without CLONE_VM the child goes on with a copy of this memory, and the kernel writes one descriptor.
-    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of_val(&arguments)) };
-    match i32::try_from(pid) {
-        Ok(0) => Ok(None),
-        // SAFETY: the kernel has just opened it for this process.
-        Ok(pid) if pid > 0 => Ok(Some((pid, unsafe { OwnedFd::from_raw_fd(pidfd) }))),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 /// The devices that every container may use: the standard ones and terminals. Device nodes may be created, but not

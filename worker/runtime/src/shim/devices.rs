@@ -2,17 +2,35 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Uid, chmodat, chownat, makedev, mknodat, symlinkat};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
-use super::create::DeviceNode;
 use super::{Error, failed};
 use crate::isolation::{LINKS, NODES};
 use crate::rootfs::{Root, attach};
 use crate::spec::Namespaces;
+
+/// A device node to create in the container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DeviceNode {
+    pub(super) target: PathBuf,
+    pub(super) kind: FileType,
+    pub(super) mode: u32,
+    pub(super) owner: (u32, u32),
+    pub(super) number: u64,
+    pub(super) access: String,
+}
+
+impl DeviceNode {
+    /// The rule for the devices cgroup.
+    pub(super) fn rule(&self) -> String {
+        let kind = if self.kind == FileType::BlockDevice { 'b' } else { 'c' };
+        format!("{kind} {}:{} {}", rustix::fs::major(self.number), rustix::fs::minor(self.number), self.access)
+    }
+}
 
 /// Creates the standard devices and links in /dev.
 pub(super) fn create_standard(dev: &OwnedFd) -> io::Result<()> {

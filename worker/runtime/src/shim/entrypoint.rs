@@ -7,12 +7,14 @@ use std::os::fd::RawFd;
 use rustix::pipe::{PipeFlags, pipe_with};
 use skep_tree::user::Identity;
 
-use super::exec::EXIT_CANNOT_ENTER;
 use super::security::SecurityContext;
 use super::user_namespace::UserNamespace;
 use super::{Error, failed};
 use crate::isolation;
 use crate::spec::ContainerSpec;
+
+/// Exit code if the container could not be entered, as `docker exec` uses it.
+pub(crate) const EXIT_CANNOT_ENTER: i32 = 125;
 
 /// The settings with which process 1 executes the program.
 pub(super) struct Entrypoint {

@@ -18,7 +18,7 @@ use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 use serde::{Deserialize, Serialize};
 use skep_tree::user::{self, Identity};
 
-use super::entrypoint::{Program, change_directory, reset_signals};
+use super::entrypoint::{EXIT_CANNOT_ENTER, Program, change_directory, reset_signals};
 use super::init::set_limits;
 use super::security::SecurityContext;
 use super::terminal::{self, Terminal};
@@ -28,8 +28,6 @@ use crate::rootfs::Root;
 use crate::spec::ContainerSpec;
 use crate::state::ProcessId;
 
-/// Exit code if the container could not be entered, as `docker exec` uses it.
-pub(crate) const EXIT_CANNOT_ENTER: i32 = 125;
 /// The largest request, in bytes.
 const MAX_REQUEST: u64 = 4 << 20;
 

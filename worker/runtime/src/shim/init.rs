@@ -21,7 +21,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space}
 use skep_common::container::{NodeNamespaces, ulimit};
 use skep_tree::user::{self, Identity};
 
-use super::create::DeviceNode;
+use super::devices::DeviceNode;
 use super::entrypoint::{Entrypoint, Program, change_directory};
 use super::protocol::CreateRequest;
 use super::terminal::{self, Terminal};

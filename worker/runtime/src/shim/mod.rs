@@ -10,6 +10,7 @@ mod devices;
 mod entrypoint;
 pub(crate) mod exec;
 mod files;
+mod fork;
 mod forward;
 mod hooks;
 mod init;

@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use rustix::process::{Pid, Signal, WaitOptions, pidfd_send_signal, waitpid};
 use rustix::thread::{LinkNameSpaceType, capabilities, move_into_link_name_space, set_capabilities};
 
-use super::create::clone;
+use super::fork::clone;
 use super::{Error, failed};
 use crate::spec::Ids;
 

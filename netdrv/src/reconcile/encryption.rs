@@ -1,0 +1,35 @@
+//! The steps of a round for the encrypted tunnel.
+
+use skep_net_plan::NamespaceId;
+
+use super::Reconciler;
+use crate::apply::Failure;
+use crate::error::Result;
+use crate::pins;
+use crate::tunnel::{encrypted, settings};
+
+impl Reconciler {
+    /// Opens the namespace that sends the VXLAN packets of encrypted networks, or removes it if there are no such
+    /// networks.
+    pub(super) async fn open_tunnel(&mut self) -> Result<()> {
+        let wanted = encrypted(&self.desired).next().is_some();
+        // Without encryption settings, encrypted networks were removed from the desired state.
+        let Some(tunnel) = &mut self.tunnel else { return Ok(()) };
+        let open = self.open_namespaces.contains_key(&NamespaceId::Tunnel);
+        if wanted && !open {
+            let opened = pins::open_or_create(tunnel.namespace.clone()).await?;
+            self.open_namespaces.insert(NamespaceId::Tunnel, opened.netns);
+        } else if !wanted && (open || tunnel.namespace.exists()) {
+            tunnel.stop().await;
+            pins::remove(tunnel.namespace.clone(), self.open_namespaces.remove(&NamespaceId::Tunnel)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the settings to the tunnel's process, and starts the process if it doesn't run.
+    pub(super) async fn configure_tunnel(&mut self, mtu: u32) -> Option<Failure> {
+        let tunnel = self.tunnel.as_mut().filter(|_| self.open_namespaces.contains_key(&NamespaceId::Tunnel))?;
+        let error = tunnel.set(settings(&self.desired, tunnel.key, mtu)).await.err()?;
+        Some(Failure { cause: NamespaceId::Tunnel, namespace: NamespaceId::Tunnel, error })
+    }
+}
