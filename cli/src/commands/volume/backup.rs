@@ -11,7 +11,7 @@ use skep_client::{Client, Messages};
 use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
 
 use crate::flags::input;
-use crate::ui::bars::Bars;
+use crate::ui::bars::{Bars, Layout};
 use crate::ui::output::line;
 use crate::ui::style::Tone;
 use crate::ui::table::{Column, Priority, Table};
@@ -257,6 +257,11 @@ async fn follow<T>(action: &str, volume: &str, mut messages: Messages<BackupMess
         if let Some(reason) = progress.waiting.filter(|reason| waits_for.as_ref() != Some(reason)) {
             bars.note(format!("Waiting: {reason}"));
             waits_for = Some(reason);
+        }
+        if let Some(total) = progress.total {
+            // A volume may grow during its backup.
+            bar.set_length(total.max(progress.size));
+            bar.set_style(Layout::Bytes.style());
         }
         bar.set_position(progress.size);
         bar.set_message(format!("{} files", progress.files));

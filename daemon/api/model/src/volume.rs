@@ -121,8 +121,11 @@ pub enum BackupMessage<T> {
 pub struct BackupProgress {
     /// The number of files.
     pub files: u64,
-    /// Their size in bytes.
+    /// The bytes of files that are done.
     pub size: u64,
+    /// The expected size of all files in bytes, once it is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub total: Option<u64>,
     /// The bytes that were added to the repository.
     pub added: u64,
     /// What the work waits for.

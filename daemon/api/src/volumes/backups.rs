@@ -9,10 +9,10 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures::stream;
+use futures::{FutureExt as _, future, stream};
 use http::{StatusCode, header};
 use serde::Serialize;
-use skep_backup::{Backups, Choice, Run, Secrets, Summary, Work};
+use skep_backup::{Backups, Choice, Run, Secrets, Work};
 use skep_common::labels::{self, BackupPlan, Timetable};
 use skep_engine::{Engine, Error};
 use skep_model::volume::{
@@ -97,7 +97,8 @@ pub(crate) async fn back_up(
         return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
     }
     let work = backups.back_up(&name, plan, request.secrets.map(Secrets), save)?;
-    Ok(respond(work, |run| run_out(&run)))
+    let measure = async move { engine.size_of_volume(&name).await.ok() };
+    Ok(respond(work, measure, |run| run_out(&run)))
 }
 
 /// Ends the schedule of a volume's backups.
@@ -154,7 +155,7 @@ pub(crate) async fn restore(
     let BackupRequest { secrets, snapshot, from, force, .. } = request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { name.clone() } else { from } };
     let work = backups.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
-    Ok(respond(work, |restored| RestoredVolume {
+    Ok(respond(work, future::ready(None), |restored| RestoredVolume {
         snapshot: snapshot_out(&restored.snapshot),
         files: restored.summary.files,
         size: restored.summary.size,
@@ -162,9 +163,15 @@ pub(crate) async fn restore(
 }
 
 /// Answers with the progress and the result of some work. It is cancelled if the client disconnects.
-fn respond<T: Send + 'static, R: Serialize + 'static>(work: Work<T>, result: fn(T) -> R) -> Response {
-    let lines = stream::unfold(Some(work), move |state| async move {
-        let mut work = state?;
+///
+/// `measure` finds the total size if the work does not know it. It starts with the first message, so short work does not pay for it.
+fn respond<T: Send + 'static, R: Serialize + 'static>(
+    work: Work<T>,
+    measure: impl Future<Output = Option<u64>> + Send + 'static,
+    result: fn(T) -> R,
+) -> Response {
+    let lines = stream::unfold(Some((work, measure.shared())), move |state| async move {
+        let (mut work, measure) = state?;
         let (line, next) = tokio::select! {
             done = &mut work.result => (match done {
                 Ok(Ok(done)) => BackupMessage::Done(result(done)),
@@ -174,9 +181,10 @@ fn respond<T: Send + 'static, R: Serialize + 'static>(work: Work<T>, result: fn(
                 }
             }, None),
             () = tokio::time::sleep(PROGRESS_PERIOD) => {
-                let skep_backup::BackupProgress { summary, waiting, .. } = work.progress.borrow().clone();
-                let Summary { files, size, added } = summary;
-                (BackupMessage::Progress { progress: BackupProgress { files, size, added, waiting } }, Some(work))
+                let skep_backup::BackupProgress { summary, processed, total, waiting } = work.progress.borrow().clone();
+                let total = total.or_else(|| measure.clone().now_or_never().flatten());
+                let progress = BackupProgress { files: summary.files, size: processed, total, added: summary.added, waiting };
+                (BackupMessage::Progress { progress }, Some((work, measure)))
             }
         };
         Some((Ok::<_, std::io::Error>(Bytes::from(format!("{}\n", write(&line)))), next))
