@@ -106,7 +106,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let node = Node::open(config, Arc::new(facilities::EventsFacility(Arc::clone(&events))), engine_server)?;
     let reload = Reload { options, running, level, node: Arc::clone(&node), events: Arc::clone(&events) };
     // Recover before the API is served: otherwise, running containers would be listed as created.
-    node.engine().recover().await;
+    node.engine().containers().recover().await;
     let backups = node.open_backups()?;
     let program = Arc::new(ProgramFile::new(Arc::clone(&node)).context("the path of the skep program can't be read")?);
     let engine = node.engine();
@@ -135,7 +135,7 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     let socket = sockets.first().map(PathBuf::as_path);
     let docker_paths = DockerPaths::create(docker_paths, socket, engine.volumes().directory());
     // The socket files are new, unless systemd has kept the sockets.
-    engine.renew_socket_mounts(&sockets).await;
+    engine.containers().renew_socket_mounts(&sockets).await;
     for address in &node.config().api.tcp {
         let listener = listeners::tls_listener::TlsListener::bind(*address, &node.config().api.tls).await?;
         servers.spawn(when_loaded(

@@ -141,12 +141,12 @@ pub(crate) fn report(assignments: &Assignments, statuses: &Statuses, engine: &En
     let before = std::mem::replace(reported, now);
     before.difference(reported).for_each(|gone| statuses.forget(gone));
     for (task, _) in assigned(assignments) {
-        let used = engine.uses_attachment(&task.service_id);
+        let used = engine.containers().uses_attachment(&task.service_id);
         let state = if is_wanted(task) && used { TaskState::Running } else { TaskState::Shutdown };
         let status = TaskStatus { at_ns: unix_ns(SystemTime::now()), state: state.into(), ..TaskStatus::default() };
         statuses.set(&task.id, status);
         if is_wanted(task) && !used {
-            engine.release_attachment(task.service_id.clone());
+            engine.containers().release_attachment(task.service_id.clone());
         }
     }
 }

@@ -29,7 +29,7 @@ pub async fn remove_leftovers(engine: &Engine) {
             tracing::debug!(container.id = id, error = %error, "the container can't be stopped; killing it");
         }
         match runtime.remove(&id).await {
-            Ok(()) => engine.forget_volumes(&id, true).await,
+            Ok(()) => engine.containers().forget_volumes(&id, true).await,
             Err(error) => tracing::warn!(container.id = id, error = %error, "the container can't be removed"),
         }
     };

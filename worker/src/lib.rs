@@ -202,7 +202,7 @@ impl Worker {
         };
         let managers = attachments::Managers { connector: Arc::clone(&connector), connected: connected.subscribe() };
         engine.network().set_managers(Some(Arc::new(managers)));
-        let containers = engine.tasks(Arc::new(agent), connected.subscribe());
+        let containers = engine.containers().tasks(Arc::new(agent), connected.subscribe());
         let (network, sandboxes) = (engine.network().clone(), containers.sandboxes());
         let worker = Self(Arc::new(Inner {
             allowed: config.allowed,

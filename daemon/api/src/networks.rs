@@ -336,7 +336,7 @@ pub(crate) async fn remove(
     }
     check_ambiguous(&swarm, &engine, &reference).await?;
     if let Some(network) = bridge(&engine, &reference) {
-        return match engine.remove_network(&network.id) {
+        return match engine.containers().remove_network(&network.id) {
             // Docker returns 403 for a network that is in use.
             Err(Error::Conflict(text)) => Err(ApiError::new(StatusCode::FORBIDDEN, text)),
             removed => Ok(removed.map(|_| StatusCode::NO_CONTENT)?),
@@ -383,7 +383,7 @@ pub(crate) async fn prune(
         // The engine refuses to remove a network with containers.
         if network.name != skep_engine::DEFAULT_NETWORK
             && !kept(&network.labels, network.created_ns)
-            && engine.remove_network(&network.id).is_ok()
+            && engine.containers().remove_network(&network.id).is_ok()
         {
             deleted.push(network.name.clone());
         }
@@ -417,7 +417,7 @@ pub(crate) async fn connect(
 ) -> Result<Response, ApiError> {
     let settings = local_container::attachment(network.clone(), body.endpoint_config.unwrap_or_default())?;
     let warning = (!settings.link_local_addresses.is_empty()).then_some("link-local addresses have no effect");
-    match engine.connect(&body.container, &network, settings).await {
+    match engine.containers().connect(&body.container, &network, settings).await {
         // Docker returns 403 for a network that the container is on already.
         Err(Error::Conflict(text)) => Err(ApiError::new(StatusCode::FORBIDDEN, text)),
         connected => Ok(connected.map(|()| with_warning(StatusCode::OK, warning))?),
@@ -429,7 +429,7 @@ pub(crate) async fn disconnect(
     Path(network): Path,
     JsonBody(body): JsonBody<NetworkDisconnectRequest>,
 ) -> Result<StatusCode, ApiError> {
-    engine.disconnect(&body.container, &network).await?;
+    engine.containers().disconnect(&body.container, &network).await?;
     Ok(StatusCode::OK)
 }
 

@@ -99,6 +99,6 @@ impl OtherNodes for ClusterFacility {
     }
 
     fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), ApiError>> {
-        Box::pin(async move { super::swarm_images::fetch(&self.0, name, digest).await.map_err(ApiError::internal) })
+        Box::pin(super::swarm_images::fetch(&self.0, name, digest))
     }
 }

@@ -48,7 +48,7 @@ impl NodeInfo for InfoFacility {
 
     fn counts(&self) -> BoxFuture<'_, Result<Counts, ApiError>> {
         Box::pin(async move {
-            let containers = self.0.engine().list();
+            let containers = self.0.engine().containers().list();
             let started = containers.iter().filter(|container| container.run_state.phase.is_running());
             let running = started.filter(|container| !self.0.runtime().is_paused(&container.record.id)).count();
             let store = Arc::clone(self.0.images());

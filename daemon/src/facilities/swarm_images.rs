@@ -1,6 +1,7 @@
 //! Images that another manager of the swarm built or loaded, by their names. Workers are not asked: a name that one of them
 //! gives to an image would decide what the whole swarm runs.
 
+use skep_api::ApiError;
 use skep_image::{Descriptor, Digest, Platform};
 use skep_proto::v1::{ImageHolder, NodeState};
 use skep_registry::Distribution;
@@ -28,7 +29,7 @@ pub(crate) async fn find(node: &Node, name: &str) -> Option<Distribution> {
 }
 
 /// Brings the image to this node.
-pub(crate) async fn fetch(node: &Node, name: &str, digest: &Digest) -> Result<(), String> {
-    let member = node.member().ok_or("this node is in no swarm")?;
-    member.worker().fetch_image(name, digest.as_str()).await
+pub(crate) async fn fetch(node: &Node, name: &str, digest: &Digest) -> Result<(), ApiError> {
+    let member = node.member().ok_or_else(|| ApiError::internal("this node is in no swarm"))?;
+    member.worker().fetch_image(name, digest.as_str()).await.map_err(|error| ApiError::internal(error.to_string()))
 }

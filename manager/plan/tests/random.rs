@@ -46,7 +46,7 @@ proptest! {
             prop_assert!(!matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted), "{:?}", status);
             if !matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused) {
                 for task in &ready {
-                    let run = world.state.spec_of(&task).unwrap();
+                    let run = world.state.spec_of(task).unwrap();
                     prop_assert_eq!(&run.container, &spec.task.as_ref().unwrap().container);
                 }
             }

@@ -506,7 +506,7 @@ impl Backups {
         let content = self.0.engine.volumes().content(volume).await?;
         let (engine, volume) = (self.0.engine.clone(), volume.to_owned());
         let work = move || {
-            let require_unused = || engine.require_no_running_user(&volume);
+            let require_unused = || engine.containers().require_no_running_user(&volume);
             let summary = content.replace(force, require_unused, |path| {
                 repository.restore(&snapshot, path).map_err(|error| failed(&error))
             });

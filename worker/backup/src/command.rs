@@ -34,7 +34,7 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
     if plan.before.is_empty() && plan.after.is_empty() {
         return Ok(None);
     }
-    let mut users = engine.running_users(volume);
+    let mut users = engine.containers().running_users(volume);
     if !plan.container.is_empty() {
         users.retain(|container| is_named(container, &plan.container));
     }
@@ -59,7 +59,7 @@ pub(crate) fn container(engine: &Engine, volume: &str, plan: &BackupPlan) -> Res
 
 /// The container for a command that an earlier daemon did not run: the same one, or its successor. `None`: none runs.
 pub(crate) fn container_of_pending(engine: &Engine, volume: &str, pending: &PendingCommand) -> Option<String> {
-    let mut ids = engine.running_users(volume).into_iter().map(|user| user.record.id.clone());
+    let mut ids = engine.containers().running_users(volume).into_iter().map(|user| user.record.id.clone());
     ids.find(|id| *id == pending.container_id).or_else(|| {
         let (after, wanted) = (pending.command.clone(), pending.container.clone());
         container(engine, volume, &BackupPlan { after, container: wanted, ..BackupPlan::default() }).ok()?
@@ -83,8 +83,8 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
     let args = ["/bin/sh", "-c", command].map(str::to_owned).to_vec();
     let program = ExecSpec { args, ..ExecSpec::default() };
     let config = ExecConfig { program, stdout: true, stderr: true, ..ExecConfig::default() };
-    let id = engine.create_exec(container, config)?;
-    let streams = engine.start_exec(&id, false, true, None).await?;
+    let id = engine.containers().create_exec(container, config)?;
+    let streams = engine.containers().start_exec(&id, false, true, None).await?;
     let (mut output, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
     if let Some(mut streams) = streams {
         let read = async {
@@ -97,7 +97,7 @@ pub(crate) async fn run(engine: &Engine, container: &str, command: &str) -> Resu
         tokio::time::timeout(TIMEOUT, read).await.map_err(|_| CommandError::Timeout)?;
     }
     let output = String::from_utf8_lossy(&output).trim().to_owned();
-    match engine.inspect_exec(&id).await?.exit_code {
+    match engine.containers().inspect_exec(&id).await?.exit_code {
         Some(0) => Ok(()),
         Some(code) => Err(CommandError::Exit { code, output }),
         None => Err(CommandError::Interrupted),

@@ -1,7 +1,5 @@
 //! The engine's state, start-up and shutdown.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +11,14 @@ use skep_net_plan::Ipv4Net;
 use skep_proto::v1::{LocalContainer, PortConfig};
 use skep_runtime::Runtime;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::container::state::ContainerEntry;
-use crate::container::{exec, health};
+use crate::container::{Containers, Inner, Jobs, exec, health};
 use crate::error::Result;
 use crate::events::Observer;
 use crate::network::attach;
 use crate::network::bridges::LocalNetworks;
+use crate::network::dns::NodeDns;
 use crate::network::networks::Networks;
 use crate::network::node::NodeNetwork;
 use crate::network::settings::NetworkSettings;
@@ -52,42 +49,10 @@ pub struct Config {
 
 /// The container engine of this node. A handle: clones are the same engine.
 #[derive(Clone)]
-pub struct Engine(pub(crate) Arc<Inner>);
-
-/// DNS settings of the node, and the defaults for containers.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeDns {
-    /// Resolvers.
-    pub resolvers: Vec<SocketAddr>,
-    /// Search domains.
-    pub search: Vec<String>,
-    /// Options of resolv.conf.
-    pub options: Vec<String>,
-}
-
-pub(crate) struct Inner {
-    pub(crate) images: Arc<Store>,
-    pub(crate) runtime: Arc<Runtime>,
-    pub(crate) networks: Networks,
-    pub(crate) task_changes: TaskChanges,
-    pub(crate) volumes: Volumes,
-    pub(crate) checks: health::Checks,
-    pub(crate) execs: exec::Execs,
-    pub(crate) records: Records<LocalContainer>,
-    /// Ids of containers whose records are damaged, until [`Engine::recover`].
-    pub(crate) lost: Mutex<Vec<String>>,
-    /// The containers of users and of tasks, by id.
-    pub(crate) containers: Mutex<BTreeMap<String, Arc<ContainerEntry>>>,
-    pub(crate) observer: Arc<dyn Observer>,
-    pub(crate) dns: watch::Sender<Arc<NodeDns>>,
-    pub(crate) jobs: Jobs,
-}
-
-/// The engine's background tasks.
-#[derive(Default)]
-pub(crate) struct Jobs {
-    pub(crate) stop: CancellationToken,
-    pub(crate) tasks: TaskTracker,
+pub struct Engine {
+    containers: Containers,
+    networks: Arc<Networks>,
+    volumes: Volumes,
 }
 
 impl std::fmt::Debug for Engine {
@@ -97,7 +62,7 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Reads the records and starts the network driver. Containers are supervised from [`Engine::recover`] on.
+    /// Reads the records and starts the network driver. Containers are supervised from [`Containers::recover`] on.
     ///
     /// Call inside a Tokio runtime.
     ///
@@ -121,12 +86,13 @@ impl Engine {
         let containers =
             stored.found.into_iter().map(|r| (r.id.clone(), Arc::new(ContainerEntry::new(Owner::User, r))));
         let node = NodeNetwork::start(config.net, config.in_swarm)?;
-        let engine = Self(Arc::new(Inner {
+        let networks = Arc::new(Networks { local, node, tasks, observer: Arc::clone(&observer) });
+        let containers = Containers(Arc::new(Inner {
             images,
             runtime,
-            networks: Networks { local, node, tasks, observer: Arc::clone(&observer) },
+            networks: Arc::clone(&networks),
             task_changes: TaskChanges::open(&config.data_dir)?,
-            volumes,
+            volumes: volumes.clone(),
             checks: health::Checks::default(),
             execs: exec::Execs::default(),
             records,
@@ -136,6 +102,7 @@ impl Engine {
             dns: watch::Sender::default(),
             jobs: Jobs::default(),
         }));
+        let engine = Self { containers, networks, volumes };
         engine.set_dns(config.dns);
         Ok(engine)
     }
@@ -143,23 +110,28 @@ impl Engine {
     /// Sets how the node itself resolves names. Containers that run ask the new servers from now on; search domains and options
     /// are those of containers that start later.
     pub fn set_dns(&self, dns: NodeDns) {
-        self.0.networks.node.set_resolvers(dns.resolvers.clone());
-        self.0.dns.send_replace(Arc::new(dns));
+        self.networks.node.set_resolvers(dns.resolvers.clone());
+        self.containers.0.dns.send_replace(Arc::new(dns));
+    }
+
+    /// The containers of this node.
+    pub fn containers(&self) -> &Containers {
+        &self.containers
     }
 
     /// The volumes of this node.
     pub fn volumes(&self) -> &Volumes {
-        &self.0.volumes
+        &self.volumes
     }
 
     /// The networks of this node.
     pub fn networks(&self) -> &Networks {
-        &self.0.networks
+        &self.networks
     }
 
     /// The desired network configuration of this node, and its driver.
     pub fn network(&self) -> &NodeNetwork {
-        &self.0.networks.node
+        &self.networks.node
     }
 
     /// The user's container that publishes a port of this node.
@@ -170,16 +142,16 @@ impl Engine {
 
     /// The container runtime of this node.
     pub fn runtime(&self) -> &Arc<Runtime> {
-        &self.0.runtime
+        &self.containers.0.runtime
     }
 
     /// Ends the supervisors and the network driver. Containers and their traffic go on.
     pub async fn shutdown(&self) {
-        self.0.jobs.stop.cancel();
-        self.0.jobs.tasks.close();
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.0.jobs.tasks.wait()).await.is_err() {
-            tracing::warn!(tasks = self.0.jobs.tasks.len(), "supervisors of containers did not end in time");
+        self.containers.0.jobs.stop.cancel();
+        self.containers.0.jobs.tasks.close();
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.containers.0.jobs.tasks.wait()).await.is_err() {
+            tracing::warn!(tasks = self.containers.0.jobs.tasks.len(), "supervisors of containers did not end in time");
         }
-        self.0.networks.node.stop().await;
+        self.networks.node.stop().await;
     }
 }

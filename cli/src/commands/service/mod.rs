@@ -134,7 +134,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Ls(args) => ls(client, args).await?,
         Command::Ps { args, services } => ps(client, args, services).await?,
         Command::Inspect(args) => inspect(client, args).await?,
-        Command::Logs { flags, target } => print_logs(client, &flags, &target).await?,
+        Command::Logs { flags, target } => Box::pin(print_logs(client, &flags, &target)).await?,
         Command::PortForward(args) => port_forward::run(client, &args).await?,
         Command::Scale(args) => scale(client, args).await?,
         Command::Update(args) => update::run(client, *args).await?,

@@ -35,6 +35,7 @@ fn rename(spec: &mut Value, from: &str, to: &str) {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use serde_json::json;
 
     use crate::service::Service;

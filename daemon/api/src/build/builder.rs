@@ -5,7 +5,6 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use skep_build::{
     Built, Execution, Facilities, Options, Outgoing, Output, Plan, Printer, Progress, Repository, StepNetwork, context,
@@ -237,7 +236,7 @@ impl Facilities for Sandbox {
         mut printer: Printer,
     ) -> BoxFuture<'a, io::Result<i32>> {
         Box::pin(async move {
-            let exit = self.images.engine.run_step(
+            let exit = self.images.engine.containers().run_step(
                 BuildStep { limits: self.limits.clone(), ..step(command) },
                 changes,
                 move |line| {
@@ -251,7 +250,7 @@ impl Facilities for Sandbox {
     }
 
     fn listed_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Option<String>> {
-        Box::pin(async move { self.images.engine.image_of_task(name).await.map(|image| image.id) })
+        Box::pin(async move { self.images.engine.containers().image_of_task(name).await.map(|image| image.id) })
     }
 
     /// Pulls an image from its registry, or else from a manager. Uses the local image if the registry can't be asked
@@ -285,21 +284,21 @@ impl Facilities for Sandbox {
     }
 
     fn download<'a>(&'a self, url: &'a str, to: &'a Path) -> BoxFuture<'a, io::Result<Option<String>>> {
-        Box::pin(download(url, to).map_err(io::Error::other))
+        Box::pin(download(url, to))
     }
 
     fn checkout<'a>(&'a self, repository: &'a Repository, to: &'a Path) -> BoxFuture<'a, io::Result<String>> {
-        Box::pin(checkout(&self.workspace, repository, &*self.client, to).map_err(io::Error::other))
+        Box::pin(checkout(&self.workspace, repository, &*self.client, to))
     }
 
     fn secret<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<Vec<u8>>>> {
-        Box::pin(self.client.secret(id).map_err(io::Error::other))
+        self.client.secret(id)
     }
 
     fn ssh_agent<'a>(&'a self, id: &'a str) -> BoxFuture<'a, io::Result<Option<PathBuf>>> {
         Box::pin(async move {
             let directory = self.workspace.directory().map_err(io::Error::other)?;
-            self.client.ssh_agent(id, &directory).await.map_err(io::Error::other)
+            self.client.ssh_agent(id, &directory).await
         })
     }
 }

@@ -32,15 +32,15 @@ fn path(params: &Params) -> Result<&str, ApiError> {
 }
 
 pub(crate) async fn stat(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
-    let stat = engine.stat(&name, path(&params)?).await?;
+    let stat = engine.containers().stat(&name, path(&params)?).await?;
     Ok(([(PATH_STAT, encode_stat(&stat))], ()).into_response())
 }
 
 pub(crate) async fn read(State(engine): State<Engine>, Path(name): Path, params: Params) -> Result<Response, ApiError> {
     let path = path(&params)?;
-    let stat = engine.stat(&name, path).await?;
+    let stat = engine.containers().stat(&name, path).await?;
     let path = path.to_owned();
-    let archive = pipe::download(|writer| async move { engine.read_files(&name, &path, writer).await });
+    let archive = pipe::download(|writer| async move { engine.containers().read_files(&name, &path, writer).await });
     let headers = [(PATH_STAT, encode_stat(&stat)), (header::CONTENT_TYPE, "application/x-tar".to_owned())];
     Ok((headers, Body::from_stream(archive)).into_response())
 }
@@ -52,7 +52,7 @@ pub(crate) async fn write(
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     let mut archive = request.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other));
-    if let Err(error) = engine.stat(&name, path(&params)?).await {
+    if let Err(error) = engine.containers().stat(&name, path(&params)?).await {
         // Read the upload first: a client that is still writing would report a broken connection, not this error.
         let mut read = 0;
         let rest = async {
@@ -67,19 +67,19 @@ pub(crate) async fn write(
     }
     let (keep_kind, own) = (params.flag("noOverwriteDirNonDir"), params.flag("copyUIDGID"));
     let path = path(&params)?;
-    engine.write_files(&name, path, pipe::reader(Box::pin(archive)), keep_kind, own).await?;
+    engine.containers().write_files(&name, path, pipe::reader(Box::pin(archive)), keep_kind, own).await?;
     Ok(StatusCode::OK)
 }
 
 pub(crate) async fn export(State(engine): State<Engine>, Path(name): Path) -> Result<Response, ApiError> {
     // After the response headers, an error can't be reported.
-    engine.inspect(&name)?;
-    let archive = pipe::download(|writer| async move { engine.export(&name, writer).await });
+    engine.containers().inspect(&name)?;
+    let archive = pipe::download(|writer| async move { engine.containers().export(&name, writer).await });
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(archive)).into_response())
 }
 
 pub(crate) async fn changes(State(engine): State<Engine>, Path(name): Path) -> Result<Json<Value>, ApiError> {
-    let changes = engine.changes(&name).await?;
+    let changes = engine.containers().changes(&name).await?;
     let entry = |(path, change): (&std::path::PathBuf, &FileChange)| {
         let kind = match change {
             FileChange::Modified => 0,

@@ -90,14 +90,14 @@ pub(crate) async fn attach(
 ) -> Result<Response, ApiError> {
     let keys = DetachKeys::parse(params.text("detachKeys"))?;
     let upgrade = Upgrade::take(&mut request);
-    let container = engine.inspect(&name)?.record;
+    let container = engine.containers().inspect(&name)?.record;
     let tty = has_tty(&container);
     let history = history(&engine, &container, &params).await?;
     if !params.flag("stream") {
         body::discard(request.into_body()).await;
         return Ok(connect_client(ending, version, upgrade, AttachTarget::Nothing, tty, None, history));
     }
-    let attachment = engine.attach(&name, requested_streams(&params)).await?;
+    let attachment = engine.containers().attach(&name, requested_streams(&params)).await?;
     Ok(connect_client(ending, version, upgrade, AttachTarget::Container(attachment), tty, tty.then_some(keys), history))
 }
 
@@ -210,12 +210,12 @@ pub(crate) async fn websocket(
     params: Params,
     upgrade: WebSocketUpgrade,
 ) -> Result<Response, ApiError> {
-    let tty = has_tty(&engine.inspect(&name)?.record);
+    let tty = has_tty(&engine.containers().inspect(&name)?.record);
     // Old clients select no stream; they expect all three.
     let wanted = requested_streams(&params);
     let none = !(wanted.stdin || wanted.stdout || wanted.stderr);
     let wanted = if none { Attach { stdin: true, stdout: true, stderr: true } } else { wanted };
-    let mut attachment = engine.attach(&name, wanted).await?;
+    let mut attachment = engine.containers().attach(&name, wanted).await?;
     Ok(upgrade.on_upgrade(move |socket| async move {
         if let Some(stream) = attachment.stream().await {
             ending.run_until_cancelled_owned(copy_websocket(socket, stream, tty)).await;

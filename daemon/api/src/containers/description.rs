@@ -106,7 +106,7 @@ impl Containers {
     /// All containers, including stopped ones.
     pub(crate) async fn list(&self) -> Vec<Container> {
         let mut all = Vec::new();
-        for container in self.engine.list() {
+        for container in self.engine.containers().list() {
             all.push(self.describe(container).await);
         }
         all
@@ -114,7 +114,7 @@ impl Containers {
 
     /// Describes the container with this id, unambiguous prefix of an id, or name.
     pub(crate) async fn inspect(&self, name: &str) -> Result<Container, ApiError> {
-        Ok(self.describe(self.engine.inspect(name)?).await)
+        Ok(self.describe(self.engine.containers().inspect(name)?).await)
     }
 
     fn mount_points(&self, mounts: &[Mount]) -> Vec<MountPoint> {
@@ -166,7 +166,12 @@ impl Containers {
         Container {
             image: wanted.image,
             labels: wanted.labels,
-            status: status(run_state, paused, self.engine.health(&record.id), self.engine.execs_of(&record.id)),
+            status: status(
+                run_state,
+                paused,
+                self.engine.containers().health(&record.id),
+                self.engine.containers().execs_of(&record.id),
+            ),
             command: made.process.args,
             hostname: made.names.hostname,
             selinux,

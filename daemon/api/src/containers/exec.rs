@@ -44,7 +44,7 @@ pub(crate) async fn create(
         stdout: body.attach_stdout.unwrap_or(false),
         stderr: body.attach_stderr.unwrap_or(false),
     };
-    let id = engine.create_exec(&name, config)?;
+    let id = engine.containers().create_exec(&name, config)?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
 }
 
@@ -68,9 +68,9 @@ pub(crate) async fn start(
     // As with Docker, this request decides whether the output is framed, and the create request decides whether the
     // process has a terminal.
     let raw = body.tty.unwrap_or(false);
-    let config = engine.inspect_exec(&id).await?.config;
+    let config = engine.containers().inspect_exec(&id).await?.config;
     let keys = config.program.tty.then(|| DetachKeys::parse(&config.detach_keys)).transpose()?;
-    let streams = engine.start_exec(&id, detached, raw, size(body.console_size)).await?;
+    let streams = engine.containers().start_exec(&id, detached, raw, size(body.console_size)).await?;
     Ok(match streams {
         Some(stream) => {
             connect_client(ending, version, upgrade, AttachTarget::Program(stream), raw, keys, Bytes::new())
@@ -85,7 +85,7 @@ pub(crate) async fn resize(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
-    engine.resize_exec(&id, rows, columns)?;
+    engine.containers().resize_exec(&id, rows, columns)?;
     Ok(StatusCode::OK)
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn terminal_size(params: &Params) -> Result<(u16, u16), ApiError> {
 }
 
 pub(crate) async fn inspect(State(engine): State<Engine>, Path(id): Path) -> Result<Json<Value>, ApiError> {
-    let exec = engine.inspect_exec(&id).await?;
+    let exec = engine.containers().inspect_exec(&id).await?;
     let program = &exec.config.program;
     let (entrypoint, arguments) = program.args.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     Ok(Json(json!({

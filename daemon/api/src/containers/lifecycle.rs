@@ -71,7 +71,7 @@ pub(crate) async fn create(
             return Err(ApiError::bad_request(format!("invalid mode: {mode}")));
         }
         // Not 404: clients would then pull the image.
-        let found = engine.inspect(name);
+        let found = engine.containers().inspect(name);
         let found = found.map_err(|_| ApiError::bad_request(format!("No such container: {name} (--volumes-from)")))?;
         let mounts: Vec<skep_proto::v1::Mount> = found
             .record
@@ -96,12 +96,12 @@ pub(crate) async fn create(
         local_container::add_mounts(&mut container, mounts, read_only);
     }
     // Store the id of the other container, because it may be renamed.
-    if let Ok(other) = engine.inspect(&container.network_container) {
+    if let Ok(other) = engine.containers().inspect(&container.network_container) {
         container.network_container.clone_from(&other.record.id);
     }
     for mode in container.spec.iter_mut().flat_map(|spec| [&mut spec.pid_mode, &mut spec.ipc_mode]) {
         if let Some(name) = mode.strip_prefix("container:")
-            && let Ok(other) = engine.inspect(name)
+            && let Ok(other) = engine.containers().inspect(name)
         {
             *mode = format!("container:{}", other.record.id);
         }
@@ -109,7 +109,7 @@ pub(crate) async fn create(
     // On networks of users, the other container may be created later.
     for link in &container.links {
         let name = link.split(':').next().unwrap_or_default();
-        if engine.inspect(name).is_err() {
+        if engine.containers().inspect(name).is_err() {
             return Err(ApiError::bad_request(format!(
                 "could not get container for {name}: No such container: {name}"
             )));
@@ -118,7 +118,7 @@ pub(crate) async fn create(
     let local = container.networks.iter().filter(|network| !network.link_local_addresses.is_empty());
     let text = |network: &LocalAttachment| format!("link-local addresses on {} have no effect", network.network_id);
     warnings.extend(local.map(text));
-    let id = engine.create(container).await?;
+    let id = engine.containers().create(container).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id, "Warnings": warnings }))))
 }
 
@@ -136,7 +136,7 @@ async fn block_weights(
 }
 
 pub(crate) async fn start(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    engine.start(&name).await?;
+    engine.containers().start(&name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -162,7 +162,7 @@ pub(crate) async fn stop(
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    engine.stop(&name, signal(&params)?, grace(&params)?).await?;
+    engine.containers().stop(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -171,7 +171,7 @@ pub(crate) async fn restart(
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    engine.restart(&name, signal(&params)?, grace(&params)?).await?;
+    engine.containers().restart(&name, signal(&params)?, grace(&params)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -180,7 +180,7 @@ pub(crate) async fn kill(
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    engine.kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
+    engine.containers().kill(&name, signal(&params)?.unwrap_or(SIGKILL)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -193,10 +193,10 @@ pub(crate) async fn rename(
     if wanted.is_empty() {
         return Err(ApiError::bad_request("Neither old nor new names may be empty"));
     }
-    if engine.inspect(&name)?.record.name == wanted {
+    if engine.containers().inspect(&name)?.record.name == wanted {
         return Err(ApiError::bad_request("Renaming a container with the same name as its current name"));
     }
-    engine.rename(&name, wanted).await?;
+    engine.containers().rename(&name, wanted).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -208,17 +208,17 @@ pub(crate) async fn remove(
     if params.flag("link") {
         return Err(ApiError::unsupported("Skep can't remove a link; create the container again without it"));
     }
-    engine.remove(&name, params.flag("force"), params.flag("v")).await?;
+    engine.containers().remove(&name, params.flag("force"), params.flag("v")).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(crate) async fn pause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    engine.pause(&name, true).await?;
+    engine.containers().pause(&name, true).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(crate) async fn unpause(State(engine): State<Engine>, Path(name): Path) -> Result<StatusCode, ApiError> {
-    engine.pause(&name, false).await?;
+    engine.containers().pause(&name, false).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -228,7 +228,7 @@ pub(crate) async fn resize(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let (rows, columns) = terminal_size(&params)?;
-    engine.resize(&name, rows, columns).await?;
+    engine.containers().resize(&name, rows, columns).await?;
     Ok(StatusCode::OK)
 }
 
@@ -237,10 +237,10 @@ pub(crate) async fn update(
     Path(name): Path,
     JsonBody(mut body): JsonBody<ContainerUpdateBody>,
 ) -> Result<Json<Value>, ApiError> {
-    let before = inspect::given_host_config(&engine.inspect(&name)?.record).to_string();
+    let before = inspect::given_host_config(&engine.containers().inspect(&name)?.record).to_string();
     let warnings = block_weights(&engine, &mut body.blkio_weight, &mut body.blkio_weight_device).await?;
     let update = container_update::update_from_model(&before, body)?;
-    engine.update(&name, update).await?;
+    engine.containers().update(&name, update).await?;
     Ok(Json(json!({ "Warnings": warnings })))
 }
 
@@ -258,15 +258,15 @@ pub(crate) async fn prune(
         .transpose()?
         .unwrap_or(i64::MAX);
     let (mut deleted, mut freed) = (Vec::new(), 0);
-    for ContainerInfo { record, run_state, .. } in engine.list() {
+    for ContainerInfo { record, run_state, .. } in engine.containers().list() {
         let labels = record.spec.clone().unwrap_or_default().labels;
         let kept = filters.has("label!") && filters.labels("label!", &labels);
         if kept || record.created_ns > until || !filters.labels("label", &labels) || run_state.phase.is_running() {
             continue;
         }
-        let size = engine.size(&record.id).await.unwrap_or(0);
+        let size = engine.containers().size(&record.id).await.unwrap_or(0);
         // The engine refuses to remove a container that runs by now.
-        if engine.remove(&record.id, false, false).await.is_ok() {
+        if engine.containers().remove(&record.id, false, false).await.is_ok() {
             deleted.push(record.id.clone());
             freed += size;
         }
@@ -286,9 +286,9 @@ pub(crate) async fn wait(State(engine): State<Engine>, Path(name): Path, params:
         other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
     };
     // Check the name first: after the response headers, an error can't be reported.
-    let container = engine.inspect(&name)?.record;
+    let container = engine.containers().inspect(&name)?.record;
     let ended = async move {
-        let waited = engine.wait(&container.id, condition).await;
+        let waited = engine.containers().wait(&container.id, condition).await;
         // A failed start was already reported to the start request.
         let (code, error) = match waited {
             Ok((code, _)) => (code, Value::Null),

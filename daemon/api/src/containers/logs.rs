@@ -132,7 +132,7 @@ pub(crate) async fn of_container(
     Path(name): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let container = engine.inspect(&name)?.record;
+    let container = engine.containers().inspect(&name)?.record;
     let spec = container.spec.clone().unwrap_or_default();
     let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: spec.tty };
     let batches = read(&engine, &container, &options(&params)?)?;

@@ -114,7 +114,7 @@ async fn show_moved_names(images: &Images, containers: &mut [Container]) {
 
 /// Bytes that a container has written, and the size of its whole file system.
 pub(super) async fn size(images: &Images, container: &Container) -> Result<(u64, u64), ApiError> {
-    let own = images.engine.size(&container.record.id).await?;
+    let own = images.engine.containers().size(&container.record.id).await?;
     let image = images.inspect(&container.record.image_id).await.map_or(0, |image| image.size);
     Ok((own, own + image))
 }

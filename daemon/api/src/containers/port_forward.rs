@@ -39,7 +39,7 @@ pub(crate) async fn connect(
     let container = containers.inspect(&name).await?;
     let own = container.networks.iter().filter_map(|network| network.address.parse::<IpAddr>().ok());
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect();
-    let server = containers.engine.connect_to_port(&container.record.id, addresses, port).await?;
+    let server = containers.engine.containers().connect_to_port(&container.record.id, addresses, port).await?;
     let server = server.set_nonblocking(true).and_then(|()| TcpStream::from_std(server));
     let server = server.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     tokio::spawn(ending.run_until_cancelled_owned(async move {

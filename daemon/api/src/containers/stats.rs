@@ -79,7 +79,7 @@ pub(crate) async fn stats(
     Path(name): Path,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let container = engine.inspect(&name)?.record;
+    let container = engine.containers().inspect(&name)?.record;
     // Streaming is the default.
     let stream = params.get("stream").is_none() || params.flag("stream");
     let first = reading(&engine, &*node, &container, None).await?;
@@ -111,7 +111,7 @@ async fn reading(
     container: &LocalContainer,
     before: Option<Stats>,
 ) -> Result<(Stats, Value), ApiError> {
-    let now = Stats::read(engine, node, &engine.inspect(&container.id)?).await?.unwrap_or_default();
+    let now = Stats::read(engine, node, &engine.containers().inspect(&container.id)?).await?.unwrap_or_default();
     let cpu = |stats: &Stats| {
         let used = &stats.used;
         let mut usage = json!({

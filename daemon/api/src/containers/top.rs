@@ -206,7 +206,7 @@ pub(crate) async fn top(
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let columns = columns(params.text("ps_args"))?;
-    let processes = engine.processes(&name).await?;
+    let processes = engine.containers().processes(&name).await?;
     let machine = machine();
     let rows: Vec<_> = processes.iter().map(|process| row(process, &machine, &columns)).collect();
     let titles: Vec<_> = columns.iter().map(|(_, title)| title).collect();

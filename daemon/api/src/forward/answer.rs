@@ -207,7 +207,7 @@ async fn about(forwarder: &Forwarder, node: &EngineNode, subject: &Subject, docu
             is_asked && Owners::of(forwarder, &id).allows(node, &id)
         }
         Subject::NewExec => {
-            let is_new = is_container_id(&id) && forwarder.engine.inspect_exec(&id).await.is_err();
+            let is_new = is_container_id(&id) && forwarder.engine.containers().inspect_exec(&id).await.is_err();
             is_new && forwarder.execs.insert(&id, &node.id)
         }
     };

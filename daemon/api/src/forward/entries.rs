@@ -37,7 +37,12 @@ impl Owners {
         let prefix = short(id);
         let tasks = forwarder.others.task_containers(prefix).into_iter();
         let tasks = tasks.map(|task| (short(&task.container_id).to_owned(), Some(task.node_id)));
-        let own = forwarder.engine.list().into_iter().filter(|container| container.record.id.starts_with(prefix));
+        let own = forwarder
+            .engine
+            .containers()
+            .list()
+            .into_iter()
+            .filter(|container| container.record.id.starts_with(prefix));
         Self(tasks.chain(own.map(|container| (short(&container.record.id).to_owned(), None))).collect())
     }
 

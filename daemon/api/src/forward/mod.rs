@@ -206,7 +206,7 @@ async fn container_place(
 /// The name of the only running task of a service; `None` if the name is not that of a service, or is that of a container of this node.
 fn only_task(forwarder: &Forwarder, name: &str) -> Result<Option<String>, ApiError> {
     // The name must be exact: `db` is also the beginning of some ids.
-    if forwarder.engine.inspect(name).is_ok_and(|container| container.record.name == name) {
+    if forwarder.engine.containers().inspect(name).is_ok_and(|container| container.record.name == name) {
         return Ok(None);
     }
     let Some(tasks) = forwarder.others.running_tasks(name) else { return Ok(None) };
@@ -246,7 +246,7 @@ async fn locate(
         let task = task.filter(|task| task.node_id == node.id);
         return Ok((other(node), task.map_or_else(|| container.to_owned(), |task| task.container_id)));
     }
-    if !matches!(forwarder.engine.inspect(container), Err(skep_engine::Error::NotFound { .. })) {
+    if !matches!(forwarder.engine.containers().inspect(container), Err(skep_engine::Error::NotFound { .. })) {
         return Ok((None, container.to_owned()));
     }
     if let Some(task) = task {
@@ -293,7 +293,7 @@ async fn commit_place(forwarder: &Forwarder, version: ApiVersion, uri: &Uri) -> 
 }
 
 async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &Uri) -> Result<Destination, ApiError> {
-    if !is_id(id) || forwarder.engine.inspect_exec(id).await.is_ok() {
+    if !is_id(id) || forwarder.engine.containers().inspect_exec(id).await.is_ok() {
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {

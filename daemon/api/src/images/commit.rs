@@ -34,8 +34,12 @@ pub(crate) async fn commit(
     let reference = (!reference.is_empty()).then(|| Reference::parse(&reference)).transpose();
     let reference = reference.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let name = params.text("container");
-    let container =
-        images.engine.inspect(name).map_err(|_| ApiError::not_found(format!("No such container: {name}")))?.record;
+    let container = images
+        .engine
+        .containers()
+        .inspect(name)
+        .map_err(|_| ApiError::not_found(format!("No such container: {name}")))?
+        .record;
     let image_id = container.image_id.clone();
     let image = images.blocking(move |store| store.resolve(&image_id)).await?;
     let wanted = skep_build::Commit {
@@ -97,11 +101,11 @@ async fn while_paused<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     // Fails if the container does not run or is paused already.
-    let paused = pause && engine.pause(&id, true).await.is_ok();
+    let paused = pause && engine.containers().pause(&id, true).await.is_ok();
     let done = spawn_blocking(work).await;
     // The container may have ended just before the pause.
     if paused
-        && let Err(error) = engine.pause(&id, false).await
+        && let Err(error) = engine.containers().pause(&id, false).await
         && engine.runtime().is_paused(&id)
     {
         return Err(ApiError::internal(error.to_string()));

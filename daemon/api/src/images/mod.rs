@@ -48,7 +48,7 @@ pub(crate) async fn list(State(images): State<Images>, params: Params) -> Result
     let all = images.list().await?;
     let (before, since) = (created(&images, &filters, "before").await?, created(&images, &filters, "since").await?);
     let until = filters.get("until").first().map(|text| clock::parse("until", text)).transpose()?;
-    let containers = images.engine.list();
+    let containers = images.engine.containers().list();
     let mut chosen: Vec<&Image> = all
         .iter()
         .filter(|image| {
@@ -311,7 +311,7 @@ pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Resul
     let filters = params.filters(&["dangling", "label", "label!", "until"])?;
     let all = filters.flag("dangling")? == Some(false);
     let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
-    let containers = images.engine.list();
+    let containers = images.engine.containers().list();
     let layers = images.layers().await?;
     let mut all_removed = Vec::new();
     for image in images.list().await? {

@@ -49,7 +49,7 @@ impl Images {
     /// another image here.
     pub(crate) async fn list(&self) -> Result<Vec<Image>, ApiError> {
         let mut images = self.blocking(Store::list).await?;
-        for (name, id) in self.engine.image_names_of_tasks() {
+        for (name, id) in self.engine.containers().image_names_of_tasks() {
             if !images.iter().any(|image| image.references.contains(&name))
                 && let Some(image) = images.iter_mut().find(|image| image.id == id)
             {
@@ -69,14 +69,14 @@ impl Images {
         let wanted = name.to_owned();
         match self.blocking(move |store| store.resolve(&wanted)).await {
             Err(error) if error.status == http::StatusCode::NOT_FOUND => {
-                let Some(found) = self.engine.image_of_task(name).await else { return Err(error) };
+                let Some(found) = self.engine.containers().image_of_task(name).await else { return Err(error) };
                 self.list().await?.into_iter().find(|image| image.id == found.id).ok_or(error)
             }
             found => found,
         }
     }
 
-    /// The name, or the id of the image if the store does not have the name: see [`Engine::image_names_of_tasks`].
+    /// The name, or the id of the image if the store does not have the name: see [`skep_engine::Containers::image_names_of_tasks`].
     pub(super) async fn stored(&self, name: &str) -> Result<String, ApiError> {
         let (image, wanted) = (self.inspect(name).await?, name.to_owned());
         let is_stored = self.blocking(move |store| Ok(store.resolve(&wanted).is_ok())).await?;
@@ -159,7 +159,7 @@ impl Images {
         let unreadable = |e: skep_runtime::Error| ApiError::internal(format!("containers can't be listed: {e}"));
         let mut in_use = HashMap::new();
         // The runtime doesn't know containers that never ran.
-        for container in self.engine.list() {
+        for container in self.engine.containers().list() {
             let record = &container.record;
             let mounted = record.spec.iter().flat_map(|spec| &spec.mounts).map(|mount| &mount.image_id);
             let images = mounted.chain([&record.image_id]).filter(|image| !image.is_empty());

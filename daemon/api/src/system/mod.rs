@@ -31,7 +31,7 @@ pub(crate) async fn usage(
         return Err(ApiError::only_managers_forward());
     }
     let images = store.list().await?;
-    let (records, containers) = (store.engine.list(), containers.list().await);
+    let (records, containers) = (store.engine.containers().list(), containers.list().await);
     let is_used = |image: &str| containers.iter().any(|container| container.record.image_id == image);
     let usage = disk_usage::images(&store.layers().await?, is_used);
     let images: Vec<_> = images.iter().map(|image| images::summary(image, &records, Some(&usage.shared))).collect();

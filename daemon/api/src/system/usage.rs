@@ -59,7 +59,7 @@ impl UsageHistory {
     pub async fn record(self, engine: Engine) {
         loop {
             let mut newest = Vec::new();
-            for container in engine.list() {
+            for container in engine.containers().list() {
                 // A container may end meanwhile.
                 if let Phase::Running { pid, .. } = container.run_state.phase
                     && let Ok(used) = engine.runtime().stats(&container.record.id).await
@@ -92,7 +92,7 @@ impl UsageHistory {
 
 /// The running containers with their counters.
 async fn running(engine: &Engine, node: &dyn NodeInfo) -> Vec<(Arc<LocalContainer>, Stats)> {
-    let read = engine.list().into_iter().map(async |container| {
+    let read = engine.containers().list().into_iter().map(async |container| {
         // A container may end meanwhile.
         let stats = Stats::read(engine, node, &container).await.ok()??;
         Some((container.record, stats))

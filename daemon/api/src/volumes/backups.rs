@@ -97,7 +97,7 @@ pub(crate) async fn back_up(
         return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
     }
     let work = backups.back_up(&name, plan, request.secrets.map(Secrets), save)?;
-    let measure = async move { engine.size_of_volume(&name).await.ok() };
+    let measure = async move { engine.containers().size_of_volume(&name).await.ok() };
     Ok(respond(work, measure, |run| run_out(&run)))
 }
 

@@ -49,7 +49,7 @@ impl Volume {
 pub(super) async fn load(engine: &Engine, backups: &Backups, sizes: bool) -> Vec<Volume> {
     let mut volumes = Vec::new();
     for record in engine.volumes().list() {
-        let size = if sizes { engine.size_of_volume(&record.name).await.ok() } else { None };
+        let size = if sizes { engine.containers().size_of_volume(&record.name).await.ok() } else { None };
         volumes.push(Volume { size, ..Volume::new(engine, backups, record) });
     }
     volumes

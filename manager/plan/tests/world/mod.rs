@@ -337,7 +337,7 @@ impl World {
             let Some(old) = before.task(task.id()).filter(|t| t.desired_state() <= TaskState::Running) else {
                 continue;
             };
-            let node = self.state.node_of(&task);
+            let node = self.state.node_of(task);
             if task.observed() != TaskState::Running || !node.is_some_and(|n| up(&n)) {
                 continue;
             }

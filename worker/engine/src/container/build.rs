@@ -1,6 +1,6 @@
 //! Runs a build step in an unlisted container, which has a network and limits like other containers.
 //!
-//! The container is removed when [`Engine::run_step`] returns or is dropped. The caller keeps its file changes.
+//! The container is removed when [`Containers::run_step`] returns or is dropped. The caller keeps its file changes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,9 +9,9 @@ use skep_runtime::{Exit, FileSystem, LogLine, Names, Namespaces, ProcessSpec, Tr
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
+use crate::container::Containers;
 use crate::container::runtime_spec::HOST_NETWORK;
 use crate::container::spec;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
 use crate::new_id;
@@ -63,14 +63,14 @@ pub struct StepLimits {
 
 /// Removes the container and network of a step on drop, also if the build is cancelled.
 struct Cleanup {
-    engine: Engine,
+    containers: Containers,
     id: String,
     done: bool,
 }
 
 impl Cleanup {
     async fn run(mut self) -> Result<()> {
-        let removed = remove(&self.engine, &self.id).await;
+        let removed = remove(&self.containers, &self.id).await;
         self.done = true;
         removed
     }
@@ -81,22 +81,22 @@ impl Drop for Cleanup {
         if self.done {
             return;
         }
-        let (engine, id) = (self.engine.clone(), self.id.clone());
-        self.engine.0.jobs.tasks.spawn(async move {
-            if let Err(error) = remove(&engine, &id).await {
+        let (containers, id) = (self.containers.clone(), self.id.clone());
+        self.containers.0.jobs.tasks.spawn(async move {
+            if let Err(error) = remove(&containers, &id).await {
                 tracing::error!(container.id = id, %error, "the container of a build step can't be removed");
             }
         });
     }
 }
 
-async fn remove(engine: &Engine, id: &str) -> Result<()> {
-    let removed = engine.0.runtime.remove(id).await;
-    engine.close_local_sandbox(id).await;
+async fn remove(containers: &Containers, id: &str) -> Result<()> {
+    let removed = containers.0.runtime.remove(id).await;
+    containers.close_local_sandbox(id).await;
     removed.map_err(|e| Error::failed("the container of a build step can't be removed", &e))
 }
 
-impl Engine {
+impl Containers {
     /// Runs a program and waits for its end. `output` is called for each line that it prints. On success, its writable
     /// layer is moved to `changes`, a path that must not exist yet.
     ///
@@ -109,7 +109,7 @@ impl Engine {
         mut output: impl FnMut(LogLine) + Send,
     ) -> Result<Exit> {
         let id = new_id();
-        let cleanup = Cleanup { engine: self.clone(), id: id.clone(), done: false };
+        let cleanup = Cleanup { containers: self.clone(), id: id.clone(), done: false };
         let netns = match step.network {
             LocalNetworkMode::Bridge => Some(self.attach_step(&id, &step.bridge).await?),
             LocalNetworkMode::Host => Some(PathBuf::from(HOST_NETWORK)),

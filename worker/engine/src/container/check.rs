@@ -9,9 +9,10 @@ use skep_image::Image;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
 use tokio::task::spawn_blocking;
 
+use crate::container::Containers;
 use crate::container::{files, processors, spec};
-use crate::engine::{Engine, NodeDns};
 use crate::error::{Error, Result};
+use crate::network::dns::NodeDns;
 
 /// Validates a container. Returns the first error.
 pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
@@ -54,7 +55,7 @@ pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
     spec::of_container(record, given)?.validate().map_err(|error| Error::Invalid(error.to_string()))
 }
 
-impl Engine {
+impl Containers {
     /// Refuses a container that shares namespaces with one that does not exist, or is linked to it.
     pub(super) fn check_references(&self, record: &LocalContainer) -> Result<()> {
         let modes = record.spec.iter().flat_map(|spec| [&spec.pid_mode, &spec.ipc_mode]);

@@ -18,7 +18,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 use crate::events::Action;
 use crate::new_id;
@@ -129,7 +129,7 @@ fn shown(args: &[String]) -> String {
     args.split_first().map(|(program, args)| format!("{program} {}", args.join(" "))).unwrap_or_default()
 }
 
-impl Engine {
+impl Containers {
     /// Creates an exec instance in a running container. Returns its id.
     ///
     /// # Errors
@@ -231,7 +231,7 @@ impl Engine {
         let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
         *lock(&entry.process) = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
-        let engine = self.clone();
+        let containers = self.clone();
         self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(async move {
             let (exit_code, ours) = finish(async { exec.wait().await.unwrap_or(255) }, output, late).await;
             let id = {
@@ -240,7 +240,7 @@ impl Engine {
                 info.id.clone()
             };
             (*lock(&entry.terminal), *lock(&entry.process)) = (None, None);
-            engine.emit(&entry.container, Action::ExecDie { exec_id: id, exit_code });
+            containers.emit(&entry.container, Action::ExecDie { exec_id: id, exit_code });
             // The client asks for the exit code once its connection ends.
             drop(ours);
         }));

@@ -3,10 +3,10 @@
 
 use skep_image::{Image, Reference};
 
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 
-impl Engine {
+impl Containers {
     /// The image names that the services of this node's tasks use, with the ids of their images. The newest task comes first.
     pub fn image_names_of_tasks(&self) -> Vec<(String, String)> {
         let mut records: Vec<_> =
@@ -19,7 +19,7 @@ impl Engine {
         named.collect()
     }
 
-    /// Finds an image by a name in the store, or else by one of [`Engine::image_names_of_tasks`].
+    /// Finds an image by a name in the store, or else by one of [`Containers::image_names_of_tasks`].
     pub(crate) async fn listed_image(&self, name: &str) -> Result<Image> {
         match self.image(name).await {
             Err(missing @ Error::NotFound { .. }) => self.image_of_task(name).await.ok_or(missing),
@@ -27,7 +27,7 @@ impl Engine {
         }
     }
 
-    /// Finds an image by one of [`Engine::image_names_of_tasks`], or by the repository of such a name with the image's digest.
+    /// Finds an image by one of [`Containers::image_names_of_tasks`], or by the repository of such a name with the image's digest.
     pub async fn image_of_task(&self, name: &str) -> Option<Image> {
         let (wanted, names) = (Reference::parse(name).ok()?.or_latest(), self.image_names_of_tasks());
         let Some(digest) = wanted.digest() else {

@@ -27,17 +27,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use parking_lot::MutexGuard;
 use skep_image::Image;
+use skep_image::Store;
 use skep_lifecycle::{Health, Lifecycle, Owner, Phase, Refusal, Request, RequestAction, answer};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalContainer, MountType};
+use skep_runtime::Runtime;
 use skep_runtime::{Attach, LogReader};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::events::Observer;
 use crate::events::{Action, Event};
+use crate::network::dns::NodeDns;
+use crate::network::networks::Networks;
+use crate::records::Records;
+use crate::tasks::TaskChanges;
+use crate::volumes::Volumes;
 use crate::{names, new_id, volumes};
 use state::{ContainerEntry, ContainerInfo, RunState};
 use streams::Attachment;
@@ -48,7 +59,42 @@ const MAX_CONTAINERS: usize = 10_000;
 /// The signal that a process can't catch.
 const SIGKILL: i32 = 9;
 
-/// What [`Engine::wait`] waits for.
+/// The containers of this node. A handle: clones are the same containers.
+#[derive(Clone)]
+pub struct Containers(pub(crate) Arc<Inner>);
+
+pub(crate) struct Inner {
+    pub(crate) images: Arc<Store>,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) task_changes: TaskChanges,
+    pub(crate) volumes: Volumes,
+    pub(crate) checks: health::Checks,
+    pub(crate) execs: exec::Execs,
+    pub(crate) records: Records<LocalContainer>,
+    /// Ids of containers whose records are damaged, until [`Containers::recover`].
+    pub(crate) lost: Mutex<Vec<String>>,
+    /// The containers of users and of tasks, by id.
+    pub(crate) containers: Mutex<BTreeMap<String, Arc<ContainerEntry>>>,
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) dns: watch::Sender<Arc<NodeDns>>,
+    pub(crate) jobs: Jobs,
+}
+
+/// The supervisors, and other background tasks.
+#[derive(Default)]
+pub(crate) struct Jobs {
+    pub(crate) stop: CancellationToken,
+    pub(crate) tasks: TaskTracker,
+}
+
+impl std::fmt::Debug for Containers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Containers").finish_non_exhaustive()
+    }
+}
+
+/// What [`Containers::wait`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
     /// The container does not run, or its run ends and its restart policy applies.
@@ -59,7 +105,7 @@ pub enum WaitCondition {
     Removed,
 }
 
-impl Engine {
+impl Containers {
     pub(crate) fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ContainerEntry>>> {
         self.0.containers.lock()
     }
@@ -308,8 +354,8 @@ impl Engine {
     /// Starts the health check of a running container, if it has one.
     pub(crate) fn check_health(&self, entry: &ContainerEntry) {
         let Some(check) = entry.health_check() else { return };
-        let (engine, record) = (self.clone(), entry.record());
-        let changed = move |status| engine.emit(&record, Action::Health(status));
+        let (containers, record) = (self.clone(), entry.record());
+        let changed = move |status| containers.emit(&record, Action::Health(status));
         self.0.checks.start(&self.0.runtime, &entry.record().id, check, changed);
     }
 

@@ -7,7 +7,7 @@ use procfs::FromRead as _;
 use procfs::process::Stat;
 use tokio::task::spawn_blocking;
 
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -70,7 +70,7 @@ pub struct ProcessMemory {
     pub resident_kib: u64,
 }
 
-impl Engine {
+impl Containers {
     /// The processes of a container that runs.
     ///
     /// # Errors

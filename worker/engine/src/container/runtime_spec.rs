@@ -9,16 +9,16 @@ use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Namespace, Namespaces, State};
 use tokio::task::spawn_blocking;
 
+use crate::container::Containers;
 use crate::container::networking::resolver;
 use crate::container::state::ContainerEntry;
 use crate::container::{log_driver, spec};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 
 /// The node's own network namespace, as the shim of a container sees it.
 pub(crate) const HOST_NETWORK: &str = "/proc/self/ns/net";
 
-impl Engine {
+impl Containers {
     /// The network namespace that a container joins; `None`: a new, empty namespace.
     pub(crate) async fn network_namespace(&self, entry: &ContainerEntry) -> Result<Option<PathBuf>> {
         let record = entry.record();
@@ -118,9 +118,9 @@ impl Engine {
     async fn mounts(&self, container: &LocalContainer) -> Result<Vec<skep_runtime::Mount>> {
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         mounts.retain(|mount| mount.r#type() != MountType::Image);
-        let open = |engine: &Engine, id: &str, mount: &v1::Mount| {
+        let open = |containers: &Containers, id: &str, mount: &v1::Mount| {
             let source = match mount.r#type() {
-                MountType::Volume => engine.0.volumes.open_for(id, &mount.source)?,
+                MountType::Volume => containers.0.volumes.open_for(id, &mount.source)?,
                 MountType::Bind => PathBuf::from(&mount.source),
                 MountType::Tmpfs | MountType::Image => PathBuf::new(),
             };
@@ -131,7 +131,8 @@ impl Engine {
                     Error::failed(&format!("mount source {} can't be created", source.display()), &error)
                 })?;
             }
-            let is_own = mount.r#type() == MountType::Volume && source == engine.0.volumes.mountpoint(&mount.source);
+            let is_own =
+                mount.r#type() == MountType::Volume && source == containers.0.volumes.mountpoint(&mount.source);
             let mut made = spec::mount(mount, source)?;
             if let skep_runtime::Mount::Bind { of_the_node, .. } = &mut made {
                 // A volume may be a directory of the node.
@@ -142,8 +143,8 @@ impl Engine {
         if mounts.iter().all(|mount| mount.r#type() == MountType::Tmpfs) {
             return mounts.iter().map(|mount| open(self, &container.id, mount)).collect();
         }
-        let (engine, id) = (self.clone(), container.id.clone());
-        spawn_blocking(move || mounts.iter().map(|mount| open(&engine, &id, mount)).collect()).await?
+        let (containers, id) = (self.clone(), container.id.clone());
+        spawn_blocking(move || mounts.iter().map(|mount| open(&containers, &id, mount)).collect()).await?
     }
 
     /// The namespaces that a container shares.

@@ -3,8 +3,8 @@
 use skep_lifecycle::Request;
 use skep_proto::v1::{FineLimits, LocalRestartPolicy, ResourceRequirements};
 
+use crate::container::Containers;
 use crate::container::{processors, spec};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -49,7 +49,7 @@ impl Update {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Changes limits and restart policy, also of a running container. For a task, only limits can change, and its
     /// successor does not inherit them.
     ///

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use skep_lifecycle::Phase;
 
+use crate::container::Containers;
 use crate::container::state::ContainerInfo;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::volumes::{ANONYMOUS_LABEL, VOLUMES_LABEL, task_container_of};
 
-impl Engine {
+impl Containers {
     /// The containers that have a volume and run.
     pub fn running_users(&self, volume: &str) -> Vec<ContainerInfo> {
         let users = self.0.volumes.users(volume).into_iter();

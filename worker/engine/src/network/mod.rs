@@ -5,6 +5,7 @@ pub(crate) mod address;
 pub(crate) mod attach;
 pub(crate) mod bridge_options;
 pub(crate) mod bridges;
+pub(crate) mod dns;
 mod ipv6;
 pub mod listeners;
 pub(crate) mod local;

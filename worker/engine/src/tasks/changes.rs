@@ -9,8 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::Owner;
 use skep_proto::v1::LocalContainer;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
-use crate::engine::Engine;
 use crate::error::Result;
 use crate::network::attach::{self, changeable_part};
 use crate::network::local::Local;
@@ -75,17 +75,17 @@ impl TaskChanges {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Discards the changes of a task whose network namespace is gone. Works in the background, because a request may hold the
     /// container's lock for a long time.
     pub(crate) fn discard_task_changes(&self, entry: &Arc<ContainerEntry>) {
-        let (engine, entry) = (self.clone(), Arc::clone(entry));
+        let (containers, entry) = (self.clone(), Arc::clone(entry));
         self.0.jobs.tasks.spawn(async move {
             let _lock = entry.lock().await;
-            engine.release_local_addresses(&entry.record().id);
-            engine.leave_swarm_networks(&entry);
+            containers.release_local_addresses(&entry.record().id);
+            containers.leave_swarm_networks(&entry);
             entry.set_record(LocalContainer { swarm_networks: Vec::new(), ..LocalContainer::clone(&entry.record()) });
-            engine.0.task_changes.remove(&entry.record().id);
+            containers.0.task_changes.remove(&entry.record().id);
         });
     }
 

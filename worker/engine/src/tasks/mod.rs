@@ -25,11 +25,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::steps::{NodeSteps, Steps};
 use crate::container::supervisor::{Ended, Supervisor};
-use crate::engine::Engine;
 use crate::error::Result;
 use crate::events::Observer;
 pub(crate) use changes::TaskChanges;
@@ -238,7 +238,7 @@ impl std::fmt::Debug for Tasks {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Runs the containers of tasks, from now until [`Tasks::stop_supervisors`]. `connected`: the manager with which a session is
     /// open; without one the node restarts containers by itself.
     ///
@@ -247,7 +247,7 @@ impl Engine {
         let steps = Arc::new(NodeSteps(self.clone()));
         let supervisors = Supervisors::new(steps, agent, Arc::clone(&self.0.observer), connected);
         // Namespaces that an earlier daemon left are wanted until their supervisors say otherwise.
-        supervisors.context.sandboxes.send_replace(self.network().task_sandboxes());
+        supervisors.context.sandboxes.send_replace(self.0.networks.node.task_sandboxes());
         Tasks { supervisors }
     }
 }

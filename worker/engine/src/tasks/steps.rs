@@ -15,12 +15,12 @@ use skep_proto::v1::{ContainerSpec, LocalContainer, MountType, PortConfig, Proto
 use skep_runtime::State;
 
 use super::{AssignedTask, TaskContainer};
+use crate::container::Containers;
 use crate::container::health::HEALTH_LABEL;
 use crate::container::runtime_spec::HOST_NETWORK;
 use crate::container::spec;
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::steps::{NodeSteps, StepFuture, Steps as _};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::is_local;
 use crate::network::attach::host_port;
@@ -54,22 +54,22 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
 
 impl TaskSteps for NodeSteps {
     async fn find(&self, entry: &Arc<ContainerEntry>, task: &AssignedTask) -> Result<Facts> {
-        let (engine, runtime, id) = (&self.0, self.0.runtime(), &entry.record().id);
+        let (containers, runtime, id) = (&self.0, &self.0.0.runtime, &entry.record().id);
         let state = runtime.state(id).await.map_err(|e| Error::failed("the container can't be read", &e))?;
         let stored = runtime.inspect(id).await.ok();
         let image_id = stored.as_ref().and_then(|stored| spec::label(&stored.labels, spec::IMAGE_LABEL));
         // An image that was removed by force has left no record of its volumes and ports.
         let image = match image_id {
-            Some(id) => engine.image(id).await.map(|image| image.config).unwrap_or_default(),
+            Some(id) => containers.image(id).await.map(|image| image.config).unwrap_or_default(),
             None => ImageConfig::default(),
         };
         entry.set_record(LocalContainer {
             image_id: image_id.unwrap_or_default().to_owned(),
             restarts: stored.as_ref().map_or(0, |stored| stored.restarts),
-            ..engine.task_record(&task.container, &image)
+            ..containers.task_record(&task.container, &image)
         });
-        let mut facts = engine.adopt(entry, Ok(state), task.container.was_started).await;
-        match Namespace::open(&engine.network().sandboxes().join(entry.sandbox_id())) {
+        let mut facts = containers.adopt(entry, Ok(state), task.container.was_started).await;
+        match Namespace::open(&containers.0.networks.node.sandboxes().join(entry.sandbox_id())) {
             Ok(_) => {
                 facts.sandbox = if facts.container == Container::Absent { Sandbox::Open } else { Sandbox::Attached };
                 task.set_sandbox_open(true);
@@ -80,9 +80,9 @@ impl TaskSteps for NodeSteps {
             Err(error) => return Err(Error::failed("network namespace", &error)),
         }
         if let Some(stored) = stored {
-            engine.register_task(entry, &stored.labels, timestamp_ns(stored.created_at));
+            containers.register_task(entry, &stored.labels, timestamp_ns(stored.created_at));
             if let Some(volumes) = spec::label(&stored.labels, VOLUMES_LABEL) {
-                engine.0.volumes.register_use(id, volumes.split(',').map(str::to_owned));
+                containers.0.volumes.register_use(id, volumes.split(',').map(str::to_owned));
             }
             if stored.spec.namespaces.net.is_some_and(|path| path == Path::new(HOST_NETWORK)) {
                 facts.sandbox = Sandbox::Attached;
@@ -116,7 +116,7 @@ impl TaskSteps for NodeSteps {
         if task.ready_at.is_empty() {
             return true;
         }
-        let (path, addresses) = (self.0.network().sandboxes().join(&task.task_id), task.ready_at.clone());
+        let (path, addresses) = (self.0.0.networks.node.sandboxes().join(&task.task_id), task.ready_at.clone());
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
@@ -137,7 +137,7 @@ impl TaskSteps for NodeSteps {
     }
 
     async fn leftovers(&self) -> Result<Vec<String>> {
-        let runtime = self.0.runtime();
+        let runtime = &self.0.0.runtime;
         let mut left = Vec::new();
         for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
             // A container without a task label may belong to a user, and is kept.
@@ -145,7 +145,7 @@ impl TaskSteps for NodeSteps {
                 left.extend(spec::label(&record.labels, spec::TASK_LABEL).map(str::to_owned));
             }
         }
-        if let Ok(entries) = std::fs::read_dir(self.0.network().sandboxes()) {
+        if let Ok(entries) = std::fs::read_dir(self.0.0.networks.node.sandboxes()) {
             left.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
         }
         // The sandboxes of users' containers are named after the container id.
@@ -154,7 +154,7 @@ impl TaskSteps for NodeSteps {
     }
 
     async fn in_use(&self) -> Result<BTreeMap<String, Exclusive>> {
-        let runtime = self.0.runtime();
+        let runtime = &self.0.0.runtime;
         let mut used = BTreeMap::new();
         for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
             // The supervisor removes an unreadable container.
@@ -162,7 +162,7 @@ impl TaskSteps for NodeSteps {
             let label = |name| spec::label(&record.labels, name);
             let (Some(task), Some(items)) = (label(spec::TASK_LABEL), label(EXCLUSIVE_LABEL)) else { continue };
             let ended = matches!(runtime.state(&id).await, Ok(State::Exited(_) | State::Missing));
-            if !ended || self.0.network().sandboxes().join(task).exists() {
+            if !ended || self.0.0.networks.node.sandboxes().join(task).exists() {
                 used.insert(task.to_owned(), items.lines().map(str::to_owned).collect());
             }
         }
@@ -170,7 +170,7 @@ impl TaskSteps for NodeSteps {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Returns an image, and fetches it if this node lacks it. Each error rejects the task.
     async fn fetch_image(&self, task: &AssignedTask, spec: &ContainerSpec) -> Result<Image> {
         let name = skep_proto::image::pinned(spec);
@@ -208,7 +208,7 @@ impl Engine {
             ports.extend(own);
         }
         for &(_, protocol, number) in &ports {
-            if let Some(owner) = self.network().local_publisher(protocol, number) {
+            if let Some(owner) = self.0.networks.node.local_publisher(protocol, number) {
                 let port = format!("port {number}/{}", protocol.name());
                 return Err(Error::Failed(format!("address already in use: {port} is published by {owner}")));
             }

@@ -16,8 +16,8 @@ use skep_runtime::State;
 use skep_tree::root::{self, Kind, Root, Stat};
 use tokio::task::spawn_blocking;
 
+use crate::container::Containers;
 use crate::container::files::mounted::{Mounted, Mounts};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -92,7 +92,7 @@ impl View {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Runs a function on the files of a container, including its mounts.
     async fn with_files<T: Send + 'static>(
         &self,
@@ -268,7 +268,7 @@ fn not_found(path: &str, container: &str, error: io::Error) -> Error {
     }
 }
 
-impl Engine {
+impl Containers {
     /// Bytes that a container has written into its file system.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use skep_proto::v1::{LocalContainer, MountType};
 use skep_tree::root::{self, Root};
 use tempfile::TempDir;
 
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 
 /// A mount of a container.
@@ -62,7 +62,7 @@ impl Mounts {
     }
 }
 
-impl Engine {
+impl Containers {
     /// The mounts of a container that has ended.
     pub(in crate::container) async fn mounts_of_ended(&self, container: &LocalContainer) -> Result<Mounts> {
         let mut all = Vec::new();

@@ -7,8 +7,8 @@ use skep_lifecycle::{Owner, Request};
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork, LocalNetworkMode, SwarmAttachment};
 use tokio::task::spawn_blocking;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::NetworkAction;
 use crate::network::bridges::check_own;
@@ -31,7 +31,7 @@ fn needs_service_update(container: &LocalContainer, network: &str) -> Error {
     Error::conflict(text, "use `skep service update` with --network-add or --network-rm")
 }
 
-impl Engine {
+impl Containers {
     /// Allocates the addresses and ports of a user's container for its next run, and adds it to the node's network configuration.
     pub(crate) async fn allocate(&self, entry: &ContainerEntry) -> Result<()> {
         let record = entry.record();

@@ -4,7 +4,7 @@
 use skep_proto::v1::LocalContainer;
 
 use crate::DEFAULT_NETWORK;
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 use crate::network::attach::protocol;
 
@@ -18,7 +18,7 @@ struct Linked<'a> {
     env: &'a [String],
 }
 
-impl Engine {
+impl Containers {
     /// Adds the containers that one is linked to on the default network, which have to run.
     pub(crate) fn add_links(&self, container: &LocalContainer, wanted: &mut skep_runtime::ContainerSpec) -> Result<()> {
         for link in &container.links {

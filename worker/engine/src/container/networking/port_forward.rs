@@ -7,13 +7,13 @@ use std::time::Duration;
 use skep_lifecycle::Phase;
 use skep_netdrv::Namespace;
 
-use crate::engine::Engine;
+use crate::container::Containers;
 use crate::error::{Error, Result};
 
 /// How long a server in a container may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Engine {
+impl Containers {
     /// Connects to a TCP port from inside the network of a running container, at the first address that accepts.
     ///
     /// # Errors

@@ -13,9 +13,10 @@ use skep_tree::Root;
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
+use crate::container::Containers;
 use crate::container::spec;
-use crate::engine::{Engine, NodeDns};
 use crate::error::{Error, Result};
+use crate::network::dns::NodeDns;
 
 const PATH: &str = "/etc/resolv.conf";
 
@@ -34,7 +35,7 @@ pub(crate) fn direct(container: &LocalContainer, node: &NodeDns) -> Option<Strin
     Some(spec::plain_resolv_conf(container, lines.join("\n")))
 }
 
-impl Engine {
+impl Containers {
     /// Makes a running container use the node's resolver, unless the container has changed its file.
     pub(crate) async fn use_node_resolver(&self, container: &LocalContainer) -> Result<()> {
         let dns = self.0.dns.borrow().clone();

@@ -4,8 +4,8 @@
 use skep_common::labels::Callers;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::network::attach;
 use crate::network::naming::own_names;
@@ -15,7 +15,7 @@ fn aliases(record: &LocalContainer, attachment: &SwarmAttachment) -> Vec<String>
     own_names(record).into_iter().chain(attachment.aliases.iter().cloned()).collect()
 }
 
-impl Engine {
+impl Containers {
     /// Whether a container of this node has the attachment that this hidden service represents.
     pub fn uses_attachment(&self, service_id: &str) -> bool {
         let has_it = |attachment: &SwarmAttachment| attachment.service_id == service_id;

@@ -9,14 +9,14 @@ use skep_proto::time::{timestamp_ns, unix_ns};
 use skep_proto::v1::{ContainerSpec, LocalContainer, LocalNetworkMode, Mount, MountType};
 use skep_runtime::Record;
 
+use crate::container::Containers;
 use crate::container::spec::{IMAGE_LABEL, label};
-use crate::engine::Engine;
 use crate::volumes;
 
 /// How long such a container may take to stop.
 const GRACE: Duration = Duration::from_secs(10);
 
-impl Engine {
+impl Containers {
     /// Stops the containers with damaged records, and registers them with the data that the runtime has.
     pub(crate) async fn restore_lost(&self) {
         let lost = std::mem::take(&mut *self.0.lost.lock());

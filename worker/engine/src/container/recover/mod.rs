@@ -14,9 +14,9 @@ use skep_runtime::{Mount, State};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::Instant;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::container::supervisor::steps::{exit_of, lost_exit};
-use crate::engine::Engine;
 use crate::network::attach;
 use crate::network::local::Local;
 
@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of shims that are asked at the same time.
 const MAX_PARALLEL_QUERIES: usize = 64;
 
-impl Engine {
+impl Containers {
     /// Reads the state of users' containers after a restart of the daemon, and starts their supervisors. Containers that have
     /// ended start in the background if their restart policy requires it. The agent starts the supervisors of tasks later.
     pub async fn recover(&self) {

@@ -18,8 +18,8 @@ use skep_runtime::{
 
 use crate::container::health::HEALTH_LABEL;
 use crate::container::log_driver;
-use crate::engine::NodeDns;
 use crate::error::{Error, Result};
+use crate::network::dns::NodeDns;
 pub use crate::network::naming::hostname;
 
 /// Label under which a container's record keeps the id of its image: a tag may name another image tomorrow.

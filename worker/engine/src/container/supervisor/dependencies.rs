@@ -3,11 +3,11 @@
 
 use skep_proto::v1::{LocalContainer, LocalNetworkMode};
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
-use crate::engine::Engine;
 use crate::error::Error;
 
-impl Engine {
+impl Containers {
     /// Waits until this node has a session with a manager, and until the containers that are going to restart have done so. It does
     /// not wait for what will not come: the start then fails with the reason. `inspect` shows what the container waits for.
     ///

@@ -19,12 +19,12 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::container::state::ContainerLock;
 use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::container::supervisor::steps::{NodeSteps, Steps};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::tasks::{AssignedTask, ManagerLink, TaskSteps};
 
@@ -72,7 +72,7 @@ struct Transition {
     error: Option<Error>,
 }
 
-impl Engine {
+impl Containers {
     /// Starts the supervisor of a user's container.
     pub(crate) fn supervise(&self, entry: Arc<ContainerEntry>, lifecycle: Lifecycle) {
         // Without a parent: the container outlives the request that has created it.

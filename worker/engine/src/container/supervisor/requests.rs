@@ -8,9 +8,9 @@ use std::time::Duration;
 use skep_lifecycle::{Phase, Refusal, Request, RequestAction};
 use tokio::sync::oneshot;
 
+use crate::container::Containers;
 use crate::container::state::{ContainerEntry, ContainerLock};
 use crate::container::{SIGKILL, refused, spec};
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::Action;
 
@@ -40,7 +40,7 @@ pub(crate) struct RequestOptions {
     pub(crate) keeps_volumes: bool,
 }
 
-impl Engine {
+impl Containers {
     /// Starts a container.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Engine {
     /// what follows.
     ///
     /// # Errors
-    /// Those of [`Engine::start`].
+    /// Those of [`Containers::start`].
     pub async fn restart(&self, reference: &str, signal: Option<i32>, grace: Option<Duration>) -> Result<()> {
         let entry = self.find(reference)?;
         if matches!(self.answer(&entry, Request::Restart)?, RequestAction::StopOnly | RequestAction::Unchanged) {

@@ -10,9 +10,9 @@ use skep_proto::v1::LocalNetworkMode;
 use skep_runtime::State;
 use tokio::sync::watch;
 
+use crate::container::Containers;
 use crate::container::state::ContainerEntry;
 use crate::container::streams;
-use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::events::{NetworkAction, emit_volume_events};
 use crate::tasks::AssignedTask;
@@ -66,20 +66,20 @@ pub(crate) trait StepFuture<T>: Future<Output = Result<T>> + Send {}
 impl<T, F: Future<Output = Result<T>> + Send> StepFuture<T> for F {}
 
 /// The steps on a real node.
-pub(crate) struct NodeSteps(pub(crate) Engine);
+pub(crate) struct NodeSteps(pub(crate) Containers);
 
 impl NodeSteps {
     /// The runtime's specification for the next run.
     async fn spec(&self, entry: &ContainerEntry, task: Option<&AssignedTask>) -> Result<skep_runtime::ContainerSpec> {
-        let engine = &self.0;
-        let image = engine.image(&entry.record().image_id).await?;
-        let netns = engine.network_namespace(entry).await?;
+        let containers = &self.0;
+        let image = containers.image(&entry.record().image_id).await?;
+        let netns = containers.network_namespace(entry).await?;
         if let Some(task) = task {
-            return engine.task_spec(entry, task, &image, netns).await;
+            return containers.task_spec(entry, task, &image, netns).await;
         }
         let record = entry.record();
-        let mut spec = engine.runtime_spec(&record, &image, netns).await?;
-        engine.add_links(&record, &mut spec)?;
+        let mut spec = containers.runtime_spec(&record, &image, netns).await?;
+        containers.add_links(&record, &mut spec)?;
         Ok(spec)
     }
 
@@ -92,7 +92,7 @@ impl NodeSteps {
     /// Finds the process of a container whose shim did not answer when the daemon started.
     async fn recover_pid(&self, entry: &ContainerEntry) {
         while let Phase::Running { pid: 0, .. } = entry.phase() {
-            match self.0.runtime().state(&entry.record().id).await {
+            match self.0.0.runtime.state(&entry.record().id).await {
                 Ok(State::Running { pid, started_at }) => {
                     return entry.started(Process { pid, started_ns: started_at.map_or(0, timestamp_ns) });
                 }
@@ -107,7 +107,7 @@ impl NodeSteps {
         drop(entry.take_waiting_clients());
         let id = entry.record().id.clone();
         self.0.0.volumes.ended(&id);
-        match self.0.runtime().state(&id).await {
+        match self.0.0.runtime.state(&id).await {
             Ok(State::Exited(exit)) if exit.error.is_some() => exit_of(exit),
             _ => Exit { code: NOT_CREATED, ..lost_exit(&skep_runtime::Error::NotRunning(id)) },
         }
@@ -131,7 +131,7 @@ impl Steps for NodeSteps {
             None => {}
         }
         if has_sandbox {
-            let opened = self.0.network().driver().open_sandbox(&entry.sandbox_id()).await;
+            let opened = self.0.0.networks.node.driver().open_sandbox(&entry.sandbox_id()).await;
             opened.map_err(|e| Error::failed("the container's network namespace can't be created", &e))?;
             task.inspect(|task| task.set_sandbox_open(true));
         }
@@ -139,11 +139,11 @@ impl Steps for NodeSteps {
     }
 
     async fn await_networks(&self, entry: &ContainerEntry) -> Result<()> {
-        if entry.has_own_network() { self.0.network().attached(&entry.sandbox_id()).await } else { Ok(()) }
+        if entry.has_own_network() { self.0.0.networks.node.attached(&entry.sandbox_id()).await } else { Ok(()) }
     }
 
     async fn create(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> Result<()> {
-        let (spec, runtime) = (self.spec(entry, task).await?, self.0.runtime());
+        let (spec, runtime) = (self.spec(entry, task).await?, &self.0.0.runtime);
         let created = match runtime.state(&spec.id).await {
             Ok(State::Missing) => runtime.create(&spec).await,
             Ok(State::Exited(_)) => runtime.recreate(&spec).await,
@@ -160,13 +160,13 @@ impl Steps for NodeSteps {
 
     async fn renew(&self, entry: &Arc<ContainerEntry>, task: Option<&AssignedTask>) -> Result<()> {
         let spec = self.spec(entry, task).await?;
-        self.0.runtime().renew(&spec).await.map_err(|error| start_error(entry, Operation::Create, &error))?;
+        self.0.0.runtime.renew(&spec).await.map_err(|error| start_error(entry, Operation::Create, &error))?;
         entry.set_health_check(&spec.labels);
         self.0.change(entry, |record| record.restarts += 1)
     }
 
     async fn start(&self, entry: &ContainerEntry) -> Result<Process> {
-        let (id, runtime) = (&entry.record().id, self.0.runtime());
+        let (id, runtime) = (&entry.record().id, &self.0.0.runtime);
         streams::connect(runtime, id, entry.take_waiting_clients()).await;
         let started = runtime.start(id).await.map_err(|error| start_error(entry, Operation::Start, &error))?;
         let started_ns = started.started_at.map_or_else(|| unix_ns(SystemTime::now()), timestamp_ns);
@@ -182,7 +182,7 @@ impl Steps for NodeSteps {
 
     async fn wait(&self, entry: &ContainerEntry) -> Result<Exit> {
         self.recover_pid(entry).await;
-        match self.0.runtime().wait(&entry.record().id).await {
+        match self.0.0.runtime.wait(&entry.record().id).await {
             // Not an exit: the process may still run, and the managers would replace the task.
             Err(error) if entry.owner.is_task() && !matches!(error, skep_runtime::Error::NotFound(_)) => {
                 Err(Error::Failed(error_chain(&error)))
@@ -197,7 +197,7 @@ impl Steps for NodeSteps {
 
     async fn stop(&self, entry: &ContainerEntry, signal: Option<i32>, grace: Duration) -> Result<Exit> {
         let record = entry.record();
-        match self.0.runtime().stop_with(&record.id, signal, grace).await {
+        match self.0.0.runtime.stop_with(&record.id, signal, grace).await {
             exit @ (Ok(_) | Err(skep_runtime::Error::NotFound(_))) => Ok(self.ended(entry, exit)),
             Err(error) => Err(Error::failed(&format!("container {} can't be stopped", record.name), &error)),
         }
@@ -209,7 +209,7 @@ impl Steps for NodeSteps {
             return Ok(());
         };
         task.set_sandbox_open(false);
-        let closed = self.0.network().driver().close_sandbox(&entry.sandbox_id()).await;
+        let closed = self.0.0.networks.node.driver().close_sandbox(&entry.sandbox_id()).await;
         // The managers give the task's addresses away after this step, so it is repeated until it succeeds.
         closed.map_err(|e| Error::failed("the container's network namespace can't be removed", &e))?;
         self.0.0.networks.leave_node_networks(&entry.sandbox_id());
@@ -254,7 +254,7 @@ impl Steps for NodeSteps {
         let mut readers = entry.readers.subscribe();
         // A client that does not read must not prevent the removal.
         drop(tokio::time::timeout(READER_TIMEOUT, readers.wait_for(|readers| *readers == 0)).await);
-        drop(self.0.runtime().remove(&entry.record().id).await);
+        drop(self.0.0.runtime.remove(&entry.record().id).await);
     }
 
     async fn remove(&self, entry: &ContainerEntry, volumes: bool) -> Result<()> {
