@@ -10,6 +10,7 @@ use skep_proto::v1::{AssignmentKind, ContainerSpec, FileTarget, Task, TaskAssign
 use skep_runtime::InjectedFile;
 
 use crate::assignments::Assignments;
+use crate::invalid_task::InvalidTask;
 
 /// The container's host name: the spec's, or the first twelve digits of its id.
 pub(crate) fn hostname(task: &Task, spec: &ContainerSpec) -> String {
@@ -29,11 +30,11 @@ pub(crate) struct File {
 }
 
 /// The files of a task's secrets and configs. Fails if one is missing, because the task must not start without it.
-pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<Vec<File>, String> {
+pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<Vec<File>, InvalidTask> {
     let mut files = Vec::new();
     for reference in &spec.secrets {
         let Some(Kind::Secret(secret)) = assignments.get(AssignmentKind::Secret, &reference.secret_id) else {
-            return Err(format!("secret {} was not delivered to this node", reference.secret_name));
+            return Err(InvalidTask::NotDelivered { kind: "secret", name: reference.secret_name.clone() });
         };
         let spec = secret.spec.clone().unwrap_or_default();
         let file = file(reference.file.as_ref(), &reference.secret_name, "/run/secrets/", spec.data.to_vec())?;
@@ -41,7 +42,7 @@ pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<V
     }
     for reference in &spec.configs {
         let Some(Kind::Config(config)) = assignments.get(AssignmentKind::Config, &reference.config_id) else {
-            return Err(format!("config {} was not delivered to this node", reference.config_name));
+            return Err(InvalidTask::NotDelivered { kind: "config", name: reference.config_name.clone() });
         };
         let spec = config.spec.clone().unwrap_or_default();
         let file = file(reference.file.as_ref(), &reference.config_name, "/", spec.data.to_vec())?;
@@ -50,12 +51,16 @@ pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<V
     Ok(files)
 }
 
-fn file(target: Option<&FileTarget>, name: &str, base: &str, bytes: Vec<u8>) -> Result<InjectedFile, String> {
+fn file(target: Option<&FileTarget>, name: &str, base: &str, bytes: Vec<u8>) -> Result<InjectedFile, InvalidTask> {
     let target = target.cloned().unwrap_or_default();
     let named = if target.name.is_empty() { name } else { &target.name };
-    let number = |text: &str, what: &str| match text {
+    let number = |text: &str, field| match text {
         "" => Ok(0),
-        text => text.parse::<u32>().map_err(|_| format!("{what} {text:?} of file {named} is no number")),
+        text => text.parse::<u32>().map_err(|_| InvalidTask::Owner {
+            field,
+            value: text.to_owned(),
+            file: named.to_owned(),
+        }),
     };
     Ok(InjectedFile {
         path: if named.starts_with('/') { named.into() } else { format!("{base}{named}").into() },

@@ -11,6 +11,7 @@ mod connector;
 mod container;
 pub mod images;
 mod introductions;
+mod invalid_task;
 mod leftovers;
 pub mod logs;
 pub mod network_config;
@@ -618,7 +619,8 @@ impl skep_engine::Agent for TaskAgent {
             let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));
             // After the timeout, the error names the missing secret or config.
             drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
-            translate::files(&self.assigned.borrow(), task_id, &self.node).map_err(skep_engine::Error::Invalid)
+            translate::files(&self.assigned.borrow(), task_id, &self.node)
+                .map_err(|error| skep_engine::Error::Invalid(error.to_string()))
         })
     }
 }

@@ -5,14 +5,23 @@ use skep_proto::v1::{AssignmentKind, ContainerSpec};
 
 use crate::assignments::Assignments;
 
+/// Why a function call has no value.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("the service has no {call} {argument:?}")]
+    Missing { call: String, argument: String },
+    #[error("{call} {argument:?} is not UTF-8 text")]
+    Binary { call: String, argument: String },
+}
+
 /// The value of a function call. Secrets and configs are identified by their file names in the container.
 pub(crate) fn value(
     assignments: &Assignments,
     spec: &ContainerSpec,
     call: &str,
     argument: &str,
-) -> Result<String, String> {
-    let missing = || format!("the service has no {call} {argument:?}");
+) -> Result<String, Error> {
+    let missing = || Error::Missing { call: call.to_owned(), argument: argument.to_owned() };
     let named = |file: Option<&str>, name: &str| file.filter(|file| !file.is_empty()).unwrap_or(name) == argument;
     let bytes = match call {
         "env" => {
@@ -34,5 +43,6 @@ pub(crate) fn value(
             }
         }
     };
-    String::from_utf8(bytes.ok_or_else(missing)?).map_err(|_| format!("{call} {argument:?} is not UTF-8 text"))
+    String::from_utf8(bytes.ok_or_else(missing)?)
+        .map_err(|_| Error::Binary { call: call.to_owned(), argument: argument.to_owned() })
 }

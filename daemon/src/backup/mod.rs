@@ -31,8 +31,8 @@ pub struct Contents {
 ///
 /// # Errors
 /// The backup is damaged, or a newer version of Skep made it.
-pub fn read(backup: &[u8]) -> Result<Contents, String> {
-    let Backup { header, state, .. } = Backup::decode(backup, crate::VERSION).map_err(|error| error.to_string())?;
+pub fn read(backup: &[u8]) -> Result<Contents, skep_manager::backup::ReadError> {
+    let Backup { header, state, .. } = Backup::decode(backup, crate::VERSION)?;
     let sorted = |names: &mut dyn Iterator<Item = String>| {
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();

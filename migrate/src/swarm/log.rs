@@ -24,6 +24,21 @@ const CHECKSUM: i64 = 4;
 /// The unit in which disks write. After a power failure, a part of the last record may be zeros.
 const SECTOR: usize = 512;
 
+/// What is wrong with a file of the log.
+#[derive(Debug, thiserror::Error)]
+enum Damage {
+    #[error(transparent)]
+    Encoding(#[from] prost::DecodeError),
+    #[error("the checksum does not match")]
+    Checksum,
+    #[error("it does not follow the file before")]
+    Gap,
+    #[error("the record at byte {0} is incomplete")]
+    Incomplete(usize),
+    #[error("the record at byte {0}: {1}")]
+    Record(usize, Box<Self>),
+}
+
 /// The content of the log.
 #[derive(Default)]
 pub(super) struct Log {
@@ -49,7 +64,7 @@ pub(super) fn read(directory: &Path) -> Result<Log> {
     for (at, name) in names.iter().enumerate() {
         let path = logs.join(name);
         let content = file::read(&path, MAX_FILE)?;
-        reader.file(&content, at + 1 == names.len()).map_err(|why| Error::damaged(&path, why))?;
+        reader.file(&content, at + 1 == names.len()).map_err(|why| Error::damaged(&path, why.to_string()))?;
     }
     let first = log.snapshot.as_ref().map_or(1, |(index, _)| index.saturating_add(1));
     let mut entries = reader.entries.split_off(&first);
@@ -69,18 +84,18 @@ fn newest_snapshot(directory: &Path) -> Result<Option<(u64, Vec<u8>)>> {
         let path: PathBuf = directory.join(name);
         match parse_snapshot(&file::read(&path, MAX_FILE)?) {
             Ok(snapshot) => return Ok(Some(snapshot)),
-            Err(why) => damage = damage.or(Some(Error::damaged(&path, why))),
+            Err(why) => damage = damage.or(Some(Error::damaged(&path, why.to_string()))),
         }
     }
     damage.map_or(Ok(None), Err)
 }
 
-fn parse_snapshot(content: &[u8]) -> std::result::Result<(u64, Vec<u8>), String> {
-    let file = SnapshotFile::decode(content).map_err(|error| error.to_string())?;
+fn parse_snapshot(content: &[u8]) -> std::result::Result<(u64, Vec<u8>), Damage> {
+    let file = SnapshotFile::decode(content)?;
     if file.crc != crc32c::crc32c(&file.data) {
-        return Err("the checksum does not match".to_owned());
+        return Err(Damage::Checksum);
     }
-    let snapshot = RaftSnapshot::decode(file.data.as_slice()).map_err(|error| error.to_string())?;
+    let snapshot = RaftSnapshot::decode(file.data.as_slice())?;
     Ok((snapshot.metadata.map_or(0, |metadata| metadata.index), snapshot.data))
 }
 
@@ -95,7 +110,7 @@ struct Reader {
 
 impl Reader {
     /// Reads a file. `last`: after a power failure, the last file can end with a part of a record.
-    fn file(&mut self, content: &[u8], last: bool) -> std::result::Result<(), String> {
+    fn file(&mut self, content: &[u8], last: bool) -> std::result::Result<(), Damage> {
         let mut at = 0;
         while let Some(header) = content.get(at..at + 8) {
             let header = header.iter().rev().fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
@@ -106,42 +121,38 @@ impl Reader {
             let padding = if header >> 63 == 1 { (header >> 56 & 7) as usize } else { 0 };
             let end = (at + 8).saturating_add(length);
             let Some(record) = content.get(at + 8..end) else {
-                return if last { Ok(()) } else { Err(format!("the record at byte {at} is incomplete")) };
+                return if last { Ok(()) } else { Err(Damage::Incomplete(at)) };
             };
             if let Err(why) = self.record(record) {
-                return if last && is_torn(record, at + 8) {
-                    Ok(())
-                } else {
-                    Err(format!("the record at byte {at}: {why}"))
-                };
+                return if last && is_torn(record, at + 8) { Ok(()) } else { Err(Damage::Record(at, why.into())) };
             }
             at = end + padding;
         }
         Ok(())
     }
 
-    fn record(&mut self, record: &[u8]) -> std::result::Result<(), String> {
-        let record = WalRecord::decode(record).map_err(|error| error.to_string())?;
+    fn record(&mut self, record: &[u8]) -> std::result::Result<(), Damage> {
+        let record = WalRecord::decode(record)?;
         if record.r#type == CHECKSUM {
             let is_next = self.checksum.is_none_or(|checksum| checksum == record.crc);
             self.checksum = Some(record.crc);
-            return if is_next { Ok(()) } else { Err("it does not follow the file before".to_owned()) };
+            return if is_next { Ok(()) } else { Err(Damage::Gap) };
         }
         let checksum = crc32c::crc32c_append(self.checksum.unwrap_or(0), &record.data);
         if checksum != record.crc {
-            return Err("the checksum does not match".to_owned());
+            return Err(Damage::Checksum);
         }
         self.checksum = Some(checksum);
-        let invalid = |error: prost::DecodeError| error.to_string();
+
         match record.r#type {
             METADATA => self.metadata = record.data,
             ENTRY => {
-                let entry = RaftEntry::decode(record.data.as_slice()).map_err(invalid)?;
+                let entry = RaftEntry::decode(record.data.as_slice())?;
                 // A new leader has replaced this entry and all later ones.
                 drop(self.entries.split_off(&entry.index));
                 self.entries.insert(entry.index, entry);
             }
-            STATE => self.commit = HardState::decode(record.data.as_slice()).map_err(invalid)?.commit,
+            STATE => self.commit = HardState::decode(record.data.as_slice())?.commit,
             _ => {}
         }
         Ok(())

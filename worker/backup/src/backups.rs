@@ -548,9 +548,9 @@ fn location(plan: &BackupPlan, secrets: Option<Secrets>) -> Result<Location> {
     Ok(Location { target: plan.target.clone(), password, settings })
 }
 
-fn read_env(path: &str) -> Result<BTreeMap<String, String>, String> {
-    let content = read_file(Path::new(path), MAX_ENV_FILE).map_err(|error| error.to_string())?;
-    parse_env(std::str::from_utf8(&content).map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+fn read_env(path: &str) -> std::io::Result<BTreeMap<String, String>> {
+    let content = read_file(Path::new(path), MAX_ENV_FILE)?;
+    parse_env(std::str::from_utf8(&content).map_err(std::io::Error::other)?).map_err(std::io::Error::other)
 }
 
 fn now_ns() -> i64 {

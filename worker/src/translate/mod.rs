@@ -16,6 +16,7 @@ use skep_proto::v1::{
 use skep_runtime::InjectedFile;
 
 use crate::assignments::Assignments;
+use crate::invalid_task::InvalidTask;
 use crate::permissions::{self, Permission};
 use crate::{attachments, container, readiness, secret_templates};
 
@@ -91,7 +92,7 @@ fn translate(
             container.networks.iter_mut().for_each(|at| at.shown = shown(at).iter().map(ToString::to_string).collect());
             (container, None)
         }
-        Err(why) => (TaskContainer::unknown(&task.id).container, Some(why)),
+        Err(why) => (TaskContainer::unknown(&task.id).container, Some(why.to_string())),
     };
     let known = task.observed();
     TaskContainer {
@@ -108,14 +109,13 @@ fn translate(
 }
 
 /// Refuses tasks with encrypted networks if the node can't encrypt.
-fn encryption(assignments: &Assignments, task: &Task, node: &NodeDescription) -> Result<(), String> {
+fn encryption(assignments: &Assignments, task: &Task, node: &NodeDescription) -> Result<(), InvalidTask> {
     let encrypted = |id: &str| match assignments.get(AssignmentKind::Network, id) {
         Some(Kind::Network(network)) => skep_proto::network::is_encrypted(&network.driver_options),
         _ => false,
     };
     if node.tunnel_key.is_empty() && task.networks.iter().any(|network| encrypted(&network.network_id)) {
-        let why = "this node can't encrypt networks: load its kernel module tun, and start the daemon again";
-        return Err(why.to_owned());
+        return Err(InvalidTask::NoEncryption);
     }
     Ok(())
 }
@@ -126,10 +126,10 @@ fn describe(
     task: &Task,
     node: &NodeDescription,
     allowed: &[Permission],
-) -> Result<LocalContainer, String> {
-    let spec = container::spec(assigned).ok_or("the task's specification has no container")?;
+) -> Result<LocalContainer, InvalidTask> {
+    let spec = container::spec(assigned).ok_or(InvalidTask::NoContainer)?;
     let mut spec = template(spec, task, assigned, node)?;
-    permissions::apply(&mut spec, allowed).map_err(|error| error.to_string())?;
+    permissions::apply(&mut spec, allowed)?;
     let on_host = container::on_host_network(assigned);
     if on_host {
         if spec.hostname.is_empty() {
@@ -207,9 +207,9 @@ pub(crate) fn files(
     assignments: &Assignments,
     task_id: &str,
     node: &NodeDescription,
-) -> Result<Vec<InjectedFile>, String> {
+) -> Result<Vec<InjectedFile>, InvalidTask> {
     let Some(Kind::Task(assigned)) = assignments.get(AssignmentKind::Task, task_id) else {
-        return Err(format!("task {task_id} is not assigned to this node any more"));
+        return Err(InvalidTask::Unassigned(task_id.to_owned()));
     };
     let (Some(task), Some(spec)) = (&assigned.task, container::spec(assigned)) else { return Ok(Vec::new()) };
     let files = container::files(assignments, spec)?;
@@ -224,12 +224,12 @@ fn expand(
     task: &Task,
     assignment: &TaskAssignment,
     node: &NodeDescription,
-) -> Result<String, String> {
+) -> Result<String, InvalidTask> {
     let service = (assignment.service_name.as_str(), &assignment.service_labels);
     let value = |field: &Field| skep_proto::placeholder(field, task, service, node);
     match template::expand(text, value) {
         Ok(expanded) => Ok(expanded.into_owned()),
-        Err(error) => Err(format!("{what}: {error}")),
+        Err(error) => Err(InvalidTask::Placeholder { place: what.to_owned(), error }),
     }
 }
 
@@ -239,15 +239,15 @@ fn expand_file(
     task: &Task,
     assignment: &TaskAssignment,
     node: &NodeDescription,
-    value: &dyn Fn(&str, &str) -> Result<String, String>,
-) -> Result<InjectedFile, String> {
+    value: &dyn Fn(&str, &str) -> Result<String, secret_templates::Error>,
+) -> Result<InjectedFile, InvalidTask> {
     if template {
         let what = format!("template {}", file.path.display());
-        let text = String::from_utf8(file.bytes).map_err(|_| format!("{what}: it is not UTF-8 text"))?;
+        let text = String::from_utf8(file.bytes).map_err(|_| InvalidTask::BinaryTemplate(what.clone()))?;
         let service = (assignment.service_name.as_str(), &assignment.service_labels);
         let placeholder = |field: &Field| skep_proto::placeholder(field, task, service, node);
         let expanded = template::expand_file(&text, placeholder, value);
-        file.bytes = expanded.map_err(|error| format!("{what}: {error}"))?.into_bytes();
+        file.bytes = expanded.map_err(|error| InvalidTask::Placeholder { place: what, error })?.into_bytes();
     }
     Ok(file)
 }
@@ -258,7 +258,7 @@ fn template(
     task: &Task,
     assignment: &TaskAssignment,
     node: &NodeDescription,
-) -> Result<v1::ContainerSpec, String> {
+) -> Result<v1::ContainerSpec, InvalidTask> {
     let expand = |what: &str, text: &str| expand(&format!("{what} {text:?}"), text, task, assignment, node);
     Ok(v1::ContainerSpec {
         env: spec.env.iter().map(|entry| expand("variable", entry)).collect::<Result<_, _>>()?,
@@ -267,7 +267,7 @@ fn template(
             .mounts
             .iter()
             .map(|mount| Ok(v1::Mount { source: expand("volume", &mount.source)?, ..mount.clone() }))
-            .collect::<Result<_, String>>()?,
+            .collect::<Result<_, InvalidTask>>()?,
         ..spec.clone()
     })
 }

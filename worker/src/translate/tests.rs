@@ -97,7 +97,9 @@ fn placeholders_in_specifications() {
             env: env.iter().map(|e| (*e).to_owned()).collect(),
             ..Default::default()
         };
-        template(&spec, task, &assignment, &node).map(|spec| (spec.hostname, spec.env))
+        template(&spec, task, &assignment, &node)
+            .map(|spec| (spec.hostname, spec.env))
+            .map_err(|error| error.to_string())
     };
     let env = ["A={{.Service.Name}}-{{.Task.Slot}}", "B=plain", "C={{.Node.Platform.Architecture}}"];
     let expanded = expand("{{.Service.Name}}-{{.Node.Hostname}}-{{.Service.Labels.tier}}", &env, &task);
@@ -114,11 +116,12 @@ fn placeholders_in_file_templates() {
         let file = InjectedFile { path: "/run/secrets/key".into(), bytes: text.into(), uid: 0, gid: 0, mode: 0o444 };
         let (file, node) = (container::File { file, template }, NodeDescription::default());
         let value = |call: &str, argument: &str| match call {
-            "env" => Err(format!("no {argument}")),
+            "env" => Err(secret_templates::Error::Missing { call: call.to_owned(), argument: argument.to_owned() }),
             _ => Ok(format!("{call} {argument}")),
         };
         expand_file(file, &own("t"), &TaskAssignment::default(), &node, &value)
             .map(|file| String::from_utf8(file.bytes).unwrap())
+            .map_err(|error| error.to_string())
     };
     assert_eq!(expand("slot={{.Task.Slot}}", true), Ok("slot=2".to_owned()));
     assert_eq!(expand("slot={{.Task.Slot}}", false), Ok("slot={{.Task.Slot}}".to_owned()));

@@ -1,6 +1,7 @@
 //! Reads the file system of the data directory, and tries whether it can hold containers.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{XattrFlags, setxattr, statfs};
@@ -21,7 +22,7 @@ pub(super) fn read(data_dir: &Path, is_root: bool) -> Option<Disk> {
         total: found.f_blocks.saturating_mul(size),
         free: found.f_bavail.saturating_mul(size),
         inodes: (found.f_ffree, found.f_files),
-        overlay: is_root.then(|| try_overlay(directory)),
+        overlay: is_root.then(|| try_overlay(directory).map_err(|error| error.to_string())),
     })
 }
 
@@ -39,21 +40,22 @@ fn kind(mounts: &str, directory: &Path) -> String {
 }
 
 /// Tests overlayfs with a mount of two directories that other processes can't see.
-fn try_overlay(directory: &Path) -> Result<(), String> {
+fn try_overlay(directory: &Path) -> io::Result<()> {
     let place = directory.join(format!(".skep-doctor-{}", std::process::id()));
     let result = overlay(&place);
     let _ = fs::remove_dir_all(&place);
     result
 }
 
-fn overlay(place: &Path) -> Result<(), String> {
+fn overlay(place: &Path) -> io::Result<()> {
     let [lower, upper, work] = ["lower", "upper", "work"].map(|name| place.join(name));
     for path in [&lower, &upper, &work] {
-        fs::create_dir_all(path).map_err(|error| format!("{} can't be created: {error}", path.display()))?;
+        fs::create_dir_all(path)
+            .map_err(|error| io::Error::other(format!("{} can't be created: {error}", path.display())))?;
     }
     // Overlayfs marks removed directories with such attributes, and without them it only warns in the kernel's log.
     let marked = setxattr(&upper, "trusted.skep", b"1", XattrFlags::empty());
-    marked.map_err(|error| format!("extended attributes: {error}"))?;
+    marked.map_err(|error| io::Error::other(format!("extended attributes: {error}")))?;
     let mounted = || -> rustix::io::Result<()> {
         let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
         for (key, path) in [("lowerdir", &lower), ("upperdir", &upper), ("workdir", &work)] {
@@ -62,7 +64,7 @@ fn overlay(place: &Path) -> Result<(), String> {
         fsconfig_create(&context)?;
         fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).map(drop)
     };
-    mounted().map_err(|error| format!("overlayfs: {error}"))
+    mounted().map_err(|error| io::Error::other(format!("overlayfs: {error}")))
 }
 
 #[cfg(test)]

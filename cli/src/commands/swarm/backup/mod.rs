@@ -113,7 +113,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
 /// Decrypts a backup and checks it completely.
 fn open(file: &[u8], password: &str) -> Result<(Vec<u8>, Contents)> {
     let backup = age::decrypt(file, password)?;
-    let contents = read(&backup).map_err(anyhow::Error::msg)?;
+    let contents = read(&backup)?;
     Ok((backup, contents))
 }
 

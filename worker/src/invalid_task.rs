@@ -1,0 +1,25 @@
+//! Why this node can't run a task as it is assigned. The task's status shows the text.
+
+use skep_common::template::PlaceholderError;
+
+use crate::permissions;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidTask {
+    #[error("task {0} is not assigned to this node any more")]
+    Unassigned(String),
+    #[error("the task's specification has no container")]
+    NoContainer,
+    #[error("this node can't encrypt networks: load its kernel module tun, and start the daemon again")]
+    NoEncryption,
+    #[error(transparent)]
+    Permission(#[from] permissions::Error),
+    #[error("{kind} {name} was not delivered to this node")]
+    NotDelivered { kind: &'static str, name: String },
+    #[error("{field} {value:?} of file {file} is no number")]
+    Owner { field: &'static str, value: String, file: String },
+    #[error("{place}: {error}")]
+    Placeholder { place: String, error: PlaceholderError },
+    #[error("{0}: it is not UTF-8 text")]
+    BinaryTemplate(String),
+}
