@@ -22,10 +22,11 @@ use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError};
 use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{Revocable, rights_lost};
-use super::join::MAX_ANSWER;
 use super::{Error, Holder, clock};
 use skep_manager::ca::certificate::{self, MANAGER};
 
+/// The size limit of an answer. Certificates are much smaller.
+pub(super) const MAX_ANSWER: usize = 64 * 1024;
 /// The default port of managers.
 pub const DEFAULT_PORT: u16 = 2377;
 

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::dial::MAX_ANSWER;
 use super::dial::{ConnectError, channel_over, connect};
 use super::{Clock, Error, Identity, clock, dial, tls};
 
@@ -28,9 +29,6 @@ const ROOT_DEADLINE: Duration = Duration::from_secs(12);
 /// The deadline of the request for the node's certificate. The manager may have to wait for an election before it can register the
 /// node.
 const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
-
-/// The size limit of an answer. Certificates are much smaller.
-pub(super) const MAX_ANSWER: usize = 64 * 1024;
 
 /// Why a node could not join.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use skep_manager::{Manager, raft};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::leave::remove_dir;
+use super::leave::{DAMAGED_LOG, remove_dir};
 use super::{ManagerStart, Member, RunningManager, start_manager};
 use crate::addresses;
 use crate::config::Config;
@@ -20,8 +20,6 @@ use crate::identity::Holder;
 /// How often a manager checks whether it is in the Raft group.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Where a damaged log is kept, in the data directory.
-pub(super) const DAMAGED_LOG: &str = "raft.damaged";
 /// `info` shows this on a manager that has lost its log.
 const STATE_LOST: &str = "this manager's copy of the swarm's state was lost; it joins the other managers again, which needs a \
                           quorum of them";

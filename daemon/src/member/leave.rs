@@ -7,8 +7,10 @@ use anyhow::{Context, Result};
 use tokio_util::sync::CancellationToken;
 
 use super::Member;
-use super::admission::DAMAGED_LOG;
 use crate::data_dir::swarm_record;
+
+/// Where a damaged log is kept, in the data directory.
+pub(super) const DAMAGED_LOG: &str = "raft.damaged";
 
 /// How long it may take to disconnect the tasks of this node from their networks, and to tell a manager that it leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ mod base36;
 pub mod certificate;
 mod issuer;
 pub(crate) mod proof;
-mod reason;
+pub(crate) mod reason;
 pub mod root;
 pub(crate) mod rotation;
 mod service;

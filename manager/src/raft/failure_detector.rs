@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Inner;
-use super::network::Purpose;
+use super::network::{PortState, Purpose};
 use super::types::{TypeConfig, Vote};
 
 /// A port does not answer if [`PROBE_STEPS`] waits of this length pass. Several short waits instead of a long one, so that a
@@ -54,17 +54,6 @@ pub(crate) const WHILE_LEADING_KEY: &str = "skep-while-leading";
 const WHILE_LEADING_MAX: Duration = Duration::from_secs(3600);
 /// A Raft id that no manager has. A transfer of leadership to it only ends the leader's lease.
 const NO_MANAGER: u64 = 0;
-
-/// How a manager's port answers a TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PortState {
-    /// The kernel accepts the connection. The manager's process runs, but may be slow.
-    Open,
-    /// The kernel refuses the connection. The process has stopped.
-    Closed,
-    /// There is no answer. The machine or the network has failed.
-    NoAnswer,
-}
 
 /// Opens a TCP connection to `address` (`host:port`) and sends no data.
 pub(crate) fn probe_port(address: &str) -> BoxFuture<'static, PortState> {

@@ -47,7 +47,7 @@ use tonic::transport::Channel;
 
 pub use config::{Config, Timing};
 pub use error::{Error, Result};
-pub use failure_detector::PortState;
+pub use network::PortState;
 pub use service::RaftService;
 #[cfg(test)]
 pub(crate) use types::Runtime;

@@ -37,6 +37,7 @@ use super::offload::offload;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::types::{LogId, Node, TypeConfig, Vote};
 use crate::raft::log::store::LogStore;
+pub use connections::PortState;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 

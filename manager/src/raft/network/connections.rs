@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use tower::ServiceExt as _;
 
 use crate::raft::config::MAX_MESSAGE_BYTES;
-use crate::raft::failure_detector::PortState;
 use crate::raft::progress::AcknowledgedEntries;
 use crate::raft::{Dialer, PROOF};
 
@@ -64,6 +63,17 @@ pub(crate) fn connect_with(dialer: Arc<dyn Dialer>) -> Connect {
         Ok(Connection::new(channel.map_err(|e| tonic::Status::from_error(e.into()))))
     };
     Connect { open: Box::new(open), port: Box::new(move |address| port_dialer.port(address)) }
+}
+
+/// How a manager's port answers a TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortState {
+    /// The kernel accepts the connection. The manager's process runs, but may be slow.
+    Open,
+    /// The kernel refuses the connection. The process has stopped.
+    Closed,
+    /// There is no answer. The machine or the network has failed.
+    NoAnswer,
 }
 
 /// The purpose of a connection. Each has its own connection to a manager.
