@@ -155,7 +155,7 @@ impl OpenNamespace {
         }
         let namespace = self.namespace.clone();
         let found = spawn_blocking(move || ipvs::Socket::open(&namespace)?.services()).await??;
-        let family = |service: &ipvs::Service| if service.v6 { Family::Ip6 } else { Family::Ip };
+        let family = |service: &ipvs::VirtualService| if service.v6 { Family::Ip6 } else { Family::Ip };
         Ok(found.into_iter().map(|(service, to)| ((family(&service), service.mark), to)).collect())
     }
 
@@ -166,7 +166,7 @@ impl OpenNamespace {
             let mut socket = ipvs::Socket::open(&namespace)?;
             socket.keep_idle_connections(IDLE_TIMEOUT)?;
             changes.iter().try_for_each(|VirtualServiceChange { service: (family, mark), held, wanted }| {
-                let service = ipvs::Service { v6: *family == Family::Ip6, mark: *mark };
+                let service = ipvs::VirtualService { v6: *family == Family::Ip6, mark: *mark };
                 socket.change(service, held.as_ref(), wanted.as_ref())
             })
         };

@@ -45,7 +45,7 @@ pub(crate) struct Reconciler {
     /// The state of each namespace after the last round. Shares memory with the plan.
     cached: BTreeMap<NamespaceId, Arc<ObservedState>>,
     planner: Planner,
-    addresses: Addresses,
+    addresses: NodeAddresses,
     pub(crate) resolver: skep_resolver::Client,
     pub(crate) proxy: skep_resolver::Client,
     kernel: KernelFacts,
@@ -62,7 +62,7 @@ struct Sandboxes {
 }
 
 /// Addresses that the loop assigns.
-struct Addresses {
+struct NodeAddresses {
     slots: Slots,
     leases: Leases,
     unread_sandboxes: UnreadSandboxes,
@@ -118,7 +118,7 @@ impl Reconciler {
         let desired = Arc::new(Desired::default());
         Ok(Self {
             planner: Planner::new(names),
-            addresses: Addresses {
+            addresses: NodeAddresses {
                 slots: Slots::new(),
                 leases: Leases::new(desired.gateway),
                 unread_sandboxes: UnreadSandboxes::new(pins.open_sandboxes()?),

@@ -193,21 +193,21 @@ fn choose(name: &str) -> Result<()> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct ContextRow {
     name: String,
     current: &'static str,
     description: String,
     docker_endpoint: String,
 }
 
-fn rows() -> Result<Vec<Row>> {
+fn rows() -> Result<Vec<ContextRow>> {
     let mut contexts = vec![ContextFile::of_environment()];
     for entry in std::fs::read_dir(user_config::directory()?.join("contexts/meta")).into_iter().flatten() {
         contexts.extend(user_config::read_json::<ContextFile>(&entry?.path().join("meta.json"))?);
     }
     contexts.sort_by(|a, b| a.name.cmp(&b.name));
     let current = current()?;
-    let row = |ContextFile { name, metadata, endpoints }| Row {
+    let row = |ContextFile { name, metadata, endpoints }| ContextRow {
         current: if name == current { "*" } else { "" },
         name,
         description: metadata.and_then(|metadata| metadata.description).unwrap_or_default(),

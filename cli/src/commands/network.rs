@@ -11,7 +11,7 @@ use skep_client::{Client, Filters};
 use skep_model::docker::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 
 use crate::flags::parse;
-use crate::ui::batch::{self, Batch};
+use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line, warning};
 use crate::ui::table::{Column, Labels, Priority, Table};
 use crate::ui::{human, prompt};
@@ -140,7 +140,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Create(args) => create(api, *args).await,
         Command::Ls(args) => ls(api, &args).await,
         Command::Inspect { format, verbose, networks } => {
-            Batch::read(&networks, async |network| api.inspect(network, verbose).await).await.print(format.as_deref())
+            Outcomes::read(&networks, async |network| api.inspect(network, verbose).await)
+                .await
+                .print(format.as_deref())
         }
         Command::Rm { force, networks } => {
             batch::remove(&networks, async |network| remove(api, network, force).await).await
@@ -239,7 +241,7 @@ impl IpamFlags {
 /// A line of `ls`. The flags are texts, as in Docker's JSON.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct NetworkRow<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     name: &'a str,
@@ -253,7 +255,7 @@ struct Row<'a> {
     labels: Labels,
 }
 
-impl<'a> Row<'a> {
+impl<'a> NetworkRow<'a> {
     fn new(network: &'a Network, no_trunc: bool) -> Self {
         Self {
             id: if no_trunc { network.id() } else { human::short_id(network.id()) },
@@ -270,7 +272,8 @@ impl<'a> Row<'a> {
 
 async fn ls(api: Networks<'_>, args: &ListArgs) -> Result<()> {
     let networks = api.list(&Filters::parse(&args.filters)?).await?;
-    let mut rows: Vec<Row<'_>> = networks.iter().map(|network| Row::new(network, args.no_trunc)).collect();
+    let mut rows: Vec<NetworkRow<'_>> =
+        networks.iter().map(|network| NetworkRow::new(network, args.no_trunc)).collect();
     rows.sort_by_key(|row| row.name);
     Table::new(&COLUMNS, &rows).labels(|row| &row.labels).print(args)
 }

@@ -12,7 +12,7 @@ use skep_client::{Filters, OrNone as _};
 use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
-use crate::ui::batch::{self, Batch};
+use crate::ui::batch::{self, Outcomes};
 use crate::ui::human;
 use crate::ui::output::{ListArgs, line};
 use crate::ui::table::{Column, Labels, Priority, Table};
@@ -79,7 +79,7 @@ pub(crate) async fn run(api: Secrets<'_>, command: Command) -> Result<()> {
             let inspect = async |name: &str| {
                 api.inspect(name).await.or_none()?.with_context(|| format!("no such {}: {name}", api.kind()))
             };
-            Batch::read(&names, inspect).await.print(format.as_deref())
+            Outcomes::read(&names, inspect).await.print(format.as_deref())
         }
         Command::Rm { names } => batch::remove(&names, async |name| Ok(api.remove(name).await.map(|()| true)?)).await,
     }
@@ -99,7 +99,7 @@ fn data(file: &str) -> Result<String> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct SecretRow<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     name: &'a str,
@@ -110,7 +110,7 @@ struct Row<'a> {
     labels: Labels,
 }
 
-impl<'a> Row<'a> {
+impl<'a> SecretRow<'a> {
     fn new(secret: &'a Secret) -> Self {
         Self {
             id: secret.id(),
@@ -125,7 +125,7 @@ impl<'a> Row<'a> {
 
 async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
     let secrets = api.list(&Filters::parse(&args.filters)?).await?;
-    let mut rows: Vec<Row<'_>> = secrets.iter().map(Row::new).collect();
+    let mut rows: Vec<SecretRow<'_>> = secrets.iter().map(SecretRow::new).collect();
     rows.sort_by_key(|row| row.name);
     let columns = [
         Column::new("ID", "ID").priority(Priority::Low),

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use skep_client::{Client, Filters, OrNone};
 
-use crate::ui::batch::Batch;
+use crate::ui::batch::Outcomes;
 use crate::ui::logs::{self, LogSource};
 use crate::ui::tasks::{self, PsArgs};
 
@@ -48,5 +48,5 @@ async fn inspect(client: &Client, format: Option<&str>, tasks: &[String]) -> Res
     let read = async |task: &str| {
         client.tasks().inspect(task).await.or_none()?.with_context(|| format!("no such task: {task}"))
     };
-    Batch::read(tasks, read).await.print(format)
+    Outcomes::read(tasks, read).await.print(format)
 }

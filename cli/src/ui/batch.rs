@@ -6,13 +6,13 @@ use serde_json::Value;
 use crate::ui::output::{self, error_text, line};
 
 /// The results of one request for each name.
-pub(crate) struct Batch<T> {
+pub(crate) struct Outcomes<T> {
     /// The results of the requests that have succeeded.
     pub(crate) found: Vec<T>,
     failed: Vec<String>,
 }
 
-impl<T> Batch<T> {
+impl<T> Outcomes<T> {
     /// Sends the requests one after the other.
     pub(crate) async fn read<E>(names: &[String], read: impl AsyncFn(&str) -> Result<T, E>) -> Self
     where
@@ -34,7 +34,7 @@ impl<T> Batch<T> {
     }
 }
 
-impl Batch<Value> {
+impl Outcomes<Value> {
     /// Prints the objects as `inspect` does, and then fails for the others.
     pub(crate) fn print(self, format: Option<&str>) -> Result<()> {
         output::inspect(&self.found, format)?;

@@ -7,6 +7,9 @@ use skep_image::reference::Parts;
 use crate::ui::output;
 use crate::ui::style::Tone;
 
+/// The fewest columns that a text is wrapped to.
+const MIN_WIDTH: usize = 5;
+
 /// The columns of the terminal, or no limit if the output goes elsewhere.
 pub(crate) fn width() -> usize {
     output::terminal_width().unwrap_or(usize::MAX)
@@ -17,7 +20,7 @@ pub(crate) fn wrap(text: &str, width: usize, indent: &str) -> String {
     if measure_text_width(text) <= width {
         return text.to_owned();
     }
-    let options = textwrap::Options::new(width).subsequent_indent(indent).break_words(false);
+    let options = textwrap::Options::new(width.max(MIN_WIDTH)).subsequent_indent(indent).break_words(false);
     textwrap::fill(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation))
 }
 

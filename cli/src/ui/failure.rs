@@ -11,7 +11,7 @@ use skep_model::docker::TaskState;
 use skep_model::service::Service;
 use skep_model::task::Task;
 
-use crate::ui::names::Names;
+use crate::ui::names::NameCache;
 
 /// After so many consecutive failures of a task, the service counts as failed.
 const MAX_FAILURES: usize = 3;
@@ -102,7 +102,7 @@ pub(crate) async fn explain(client: &Client, service_id: &str, error: String) ->
 /// Describes the newest failed task with the end of its log. A reason that `preceding` contains is not repeated.
 async fn last(client: &Client, tasks: &[Task], preceding: &str) -> Option<String> {
     let task = tasks.iter().find(|task| has_failed(task))?;
-    let mut names = Names::new(client, true);
+    let mut names = NameCache::new(client, true);
     let service = names.service(&task.service_id).await;
     let mut text = format!("task {} on {}", task.slot_name(&service), names.node(&task.node_id).await);
     if !preceding.contains(&task.status.err) {

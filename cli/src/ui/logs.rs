@@ -19,7 +19,7 @@ use skep_model::task::Task;
 use tokio::time::{Instant, timeout_at};
 
 use crate::flags::parse;
-use crate::ui::names::Names;
+use crate::ui::names::NameCache;
 use crate::ui::style::Tone;
 use crate::ui::{human, output};
 
@@ -131,7 +131,8 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
             Err(error) => failed.push(output::error_text(&error.into())),
         }
     }
-    let mut origins = Origins { client, names: Names::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
+    let mut origins =
+        Origins { client, names: NameCache::new(client, !flags.no_resolve), known: BTreeMap::new(), flags };
     let mut waiting = Waiting::default();
     loop {
         let next = match waiting.deadline().filter(|_| raw.follow) {
@@ -159,7 +160,7 @@ pub(crate) async fn print(client: &Client, sources: &[LogSource<'_>], flags: &Fl
 
 /// The task that has written a line.
 #[derive(Clone)]
-struct Origin {
+struct TaskOrigin {
     /// `web.1.<task>@<node>`.
     name: String,
     tone: Tone,
@@ -169,7 +170,7 @@ struct Line {
     stream: Output,
     /// Empty, or the time and a space. All times have the same format, so they can be compared as texts.
     time: String,
-    origin: Origin,
+    origin: TaskOrigin,
     message: String,
 }
 
@@ -234,8 +235,8 @@ impl Waiting {
 /// Resolves the task and node of log lines to names, and caches them.
 struct Origins<'a> {
     client: &'a Client,
-    names: Names<'a>,
-    known: BTreeMap<String, Origin>,
+    names: NameCache<'a>,
+    known: BTreeMap<String, TaskOrigin>,
     flags: &'a Flags,
 }
 
@@ -251,12 +252,12 @@ impl Origins<'_> {
         Line { stream: frame.output, time: time.to_owned(), origin, message }
     }
 
-    async fn origin(&mut self, task_id: &str, node_id: &str) -> Origin {
+    async fn origin(&mut self, task_id: &str, node_id: &str) -> TaskOrigin {
         if let Some(origin) = self.known.get(task_id) {
             return origin.clone();
         }
         let name = format!("{}@{}", self.task_name(task_id).await, self.names.node(node_id).await);
-        let origin = Origin { name, tone: Tone::Source(self.known.len()) };
+        let origin = TaskOrigin { name, tone: Tone::Source(self.known.len()) };
         self.known.insert(task_id.to_owned(), origin.clone());
         origin
     }
@@ -282,7 +283,7 @@ mod tests {
             ("03 ", "web.1@n1", "a\n"),
             ("02 ", "web.10@node2", "no end"),
         ] {
-            let origin = Origin { name: task.to_owned(), tone: Tone::Plain };
+            let origin = TaskOrigin { name: task.to_owned(), tone: Tone::Plain };
             waiting.push(Line { stream: Output::Stdout, time: time.to_owned(), origin, message: message.to_owned() });
         }
         let lines = waiting.take_sorted();

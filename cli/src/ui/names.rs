@@ -7,13 +7,13 @@ use skep_client::nodes::NodeExt;
 use skep_client::services::ServiceSpecExt;
 
 /// Resolves ids to names, and caches them. The name of an object that was removed is its id.
-pub(crate) struct Names<'a> {
+pub(crate) struct NameCache<'a> {
     client: &'a Client,
     known: BTreeMap<String, String>,
     resolve: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> NameCache<'a> {
     /// Creates a resolver. If `resolve` is false, it returns the ids unchanged.
     pub(crate) fn new(client: &'a Client, resolve: bool) -> Self {
         Self { client, known: BTreeMap::new(), resolve }

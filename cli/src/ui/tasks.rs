@@ -10,7 +10,7 @@ use skep_client::{Client, Filters};
 use skep_model::task::Task;
 
 use crate::ui::human;
-use crate::ui::names::Names;
+use crate::ui::names::NameCache;
 use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
 use crate::ui::table::{Column, Priority, Table};
@@ -27,7 +27,7 @@ pub(crate) struct PsArgs {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct TaskRow {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -53,7 +53,7 @@ const COLUMNS: [Column; 8] = [
 /// Lists the matching tasks, sorted by service and slot; the newest task of each slot comes first.
 pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> Result<()> {
     let tasks = client.tasks().list(filters).await?;
-    let mut names = Names::new(client, !args.no_resolve);
+    let mut names = NameCache::new(client, !args.no_resolve);
     let mut named = Vec::new();
     for task in &tasks {
         named.push((names.service(&task.service_id).await, task));
@@ -70,7 +70,7 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
     Table::new(&COLUMNS, &rows).print(&args.list)
 }
 
-fn row(task: &Task, name: String, node: String, args: &ListArgs) -> Row {
+fn row(task: &Task, name: String, node: String, args: &ListArgs) -> TaskRow {
     let status = &task.status;
     let error = match status.err.as_str() {
         "" => String::new(),
@@ -79,7 +79,7 @@ fn row(task: &Task, name: String, node: String, args: &ListArgs) -> Row {
     };
     let ports: Vec<String> = status.port_status.ports.iter().flat_map(human::published_port).collect();
     let age = human::ago(&status.timestamp).to_lowercase();
-    Row {
+    TaskRow {
         id: if args.no_trunc || args.quiet { &task.id } else { human::short_id(&task.id) }.to_owned(),
         name,
         image: if args.no_trunc { task.spec.image() } else { task.spec.image_name() }.to_owned(),

@@ -7,7 +7,7 @@ use super::functions::text;
 use super::render::Budget;
 
 /// What is between `%` and the verb.
-struct Options<'a> {
+struct Modifiers<'a> {
     flags: &'a str,
     width: usize,
     precision: Option<usize>,
@@ -18,7 +18,7 @@ pub(super) fn printf(format: &str, arguments: &[Value], budget: &mut Budget) -> 
     let (mut out, mut rest, mut arguments) = (String::new(), format, arguments.iter());
     while let Some((before, directive)) = rest.split_once('%') {
         out.push_str(before);
-        let (options, after) = Options::parse(directive)?;
+        let (options, after) = Modifiers::parse(directive)?;
         budget.spend(options.width + options.precision.unwrap_or(0))?;
         let mut characters = after.chars();
         out += &match characters.next() {
@@ -34,7 +34,7 @@ pub(super) fn printf(format: &str, arguments: &[Value], budget: &mut Budget) -> 
     Ok(out + rest)
 }
 
-impl<'a> Options<'a> {
+impl<'a> Modifiers<'a> {
     /// Also returns the text from the verb on.
     fn parse(text: &'a str) -> Result<(Self, &'a str), Error> {
         let rest = text.trim_start_matches(['-', '+', '0']);

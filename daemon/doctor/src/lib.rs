@@ -15,8 +15,8 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 pub use machine::{
-    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, Kernel, Machine, Memory, Protocol, Route, Uplink,
-    UsedPort,
+    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Machine, Memory, Protocol,
+    Uplink, UsedPort,
 };
 
 /// The settings of the daemon that the checks depend on.

@@ -24,7 +24,7 @@ pub struct Machine {
     /// The state of the system clock.
     pub clock: Clock,
     /// The routes of other programs, without default routes.
-    pub routes: Vec<Route>,
+    pub routes: Vec<HostRoute>,
     /// The file system of the data directory.
     pub disk: Option<Disk>,
     /// How much memory the machine has.
@@ -153,7 +153,7 @@ pub struct Clock {
 
 /// A route of another program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Route {
+pub struct HostRoute {
     /// The subnet that the route leads to.
     pub destination: Ipv4Net,
     /// The name of the link that the route uses.

@@ -137,7 +137,7 @@ pub struct Config {
     /// The default addresses of a member of a swarm.
     pub swarm: SwarmAddresses,
     /// Settings for all containers.
-    pub containers: Containers,
+    pub containers: ContainerSettings,
     /// The subnet of the gateway bridge.
     pub gateway_subnet: String,
     /// The load balancer for services.
@@ -164,7 +164,7 @@ pub struct Config {
 
 /// Settings for all containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Containers {
+pub struct ContainerSettings {
     /// The parent cgroup of all containers.
     pub cgroup_parent: String,
     /// The user whose subordinate ids the containers use. Empty: no user namespaces.
@@ -357,7 +357,7 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             data_path: options.data_path_addr.clone().or(file.data_path_addr).unwrap_or_default(),
             data_path_port: options.data_path_port.or(file.data_path_port).unwrap_or_default(),
         },
-        containers: Containers {
+        containers: ContainerSettings {
             cgroup_parent: options.cgroup_parent.clone().or(file.cgroup_parent).unwrap_or_else(|| "skep".into()),
             userns_remap: file.userns_remap.unwrap_or_default(),
             selinux: file.selinux.unwrap_or_default(),

@@ -155,7 +155,7 @@ impl Dialer {
         let certificate_expiry = certificate::read(stream.get_ref().1.peer_certificates()?.first()?).ok()?.not_after;
         let client = CertificateAuthorityClient::new(channel_over(stream, address).await.ok()?);
         let answer = client.max_decoding_message_size(MAX_ANSWER).get_root_ca(GetRootCaRequest {}).await.ok();
-        let time = answer.map(|answer| *skep_plan::untrusted::clock(answer.into_inner()));
+        let time = answer.map(|answer| std::time::UNIX_EPOCH + *skep_plan::untrusted::clock(answer.into_inner()));
         Some(NodeClock { time, certificate_expiry })
     }
 }

@@ -14,7 +14,7 @@ use skep_common::file::replace;
 use crate::layout::OUTSIDE;
 use crate::lock::LabLock;
 use crate::machine::{self, Init};
-use crate::progress::{Progress, STEP};
+use crate::progress::{STEP, StepPrinter};
 use crate::{Lab, until};
 
 /// How long a virtual machine may take from power-on until its daemon answers.
@@ -53,7 +53,7 @@ impl Lab {
             daemon.end(Signal::TERM).with_context(|| format!("the daemon of {node}"))?;
         }
         self.start_daemon(node)?;
-        self.wait_for_daemon(node, &mut Progress::new(&mut |_| {}))
+        self.wait_for_daemon(node, &mut StepPrinter::new(&mut |_| {}))
     }
 
     /// The program that a node's daemon runs.
@@ -116,7 +116,7 @@ impl Lab {
     }
 
     /// Waits until a node's daemon accepts connections. Fails at once if the daemon has exited.
-    pub(crate) fn wait_for_daemon(&self, node: &str, progress: &mut Progress<'_>) -> Result<()> {
+    pub(crate) fn wait_for_daemon(&self, node: &str, progress: &mut StepPrinter<'_>) -> Result<()> {
         let what = format!("the daemon of {node}");
         let answered = if self.record.virtual_machines {
             progress.wait(GUEST_DEADLINE, &what, || {

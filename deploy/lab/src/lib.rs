@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use layout::{Layout, OUTSIDE, SWITCH};
 use lock::LabLock;
 use machine::Init;
-use progress::Progress;
+use progress::StepPrinter;
 
 /// How long one command may take.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(60);
@@ -392,7 +392,7 @@ impl Lab {
             return Ok(());
         }
         self.start_daemon(machine)?;
-        self.wait_for_daemon(machine, &mut Progress::new(&mut |_| {}))
+        self.wait_for_daemon(machine, &mut StepPrinter::new(&mut |_| {}))
     }
 
     /// Cuts the network between groups of machines, each written `n1,n2`, and returns the resulting sides.

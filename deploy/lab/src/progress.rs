@@ -13,13 +13,13 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reports the steps of one command.
-pub(crate) struct Progress<'a> {
+pub(crate) struct StepPrinter<'a> {
     say: &'a mut dyn FnMut(&str),
     begun: Instant,
     reported: Instant,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> StepPrinter<'a> {
     /// `say` gets a line for each step that ends after the first few seconds, and one now and then during a long step.
     pub(crate) fn new(say: &'a mut dyn FnMut(&str)) -> Self {
         let begun = Instant::now();

@@ -14,7 +14,7 @@ use skep_common::file::replace;
 
 use crate::layout::{OUTSIDE, SWITCH};
 use crate::machine::Init;
-use crate::progress::{Progress, STEP};
+use crate::progress::{STEP, StepPrinter};
 use crate::{Lab, Stage, switch};
 
 /// How often a node tries to enter the swarm, and the pause before it tries again.
@@ -110,7 +110,7 @@ impl Lab {
 
     /// Gives the lab all that it lacks.
     pub(crate) fn complete(&mut self, say: &mut dyn FnMut(&str)) -> Result<()> {
-        let mut progress = Progress::new(say);
+        let mut progress = StepPrinter::new(say);
         if self.init(SWITCH).is_err() {
             self.boot(SWITCH)?;
         }
@@ -181,7 +181,7 @@ impl Lab {
     }
 
     /// Creates the swarm, or continues an interrupted creation.
-    fn make_swarm(&self, progress: &mut Progress<'_>) -> Result<()> {
+    fn make_swarm(&self, progress: &mut StepPrinter<'_>) -> Result<()> {
         let (managers, all) = (self.record.managers, self.nodes());
         let Some((first, others)) = all.split_first() else { return Ok(()) };
         let address = self.address(first)?;
@@ -203,7 +203,7 @@ impl Lab {
     /// Runs the command that creates or joins a swarm, unless the node is a member already. First waits for an earlier
     /// request that the daemon may still be processing. Retries, because calls between nodes can time out on a busy
     /// machine.
-    fn enter_swarm(&self, node: &str, command: &[&str], progress: &mut Progress<'_>) -> Result<()> {
+    fn enter_swarm(&self, node: &str, command: &[&str], progress: &mut StepPrinter<'_>) -> Result<()> {
         let (end, what) = (Instant::now() + STEP, format!("{node} to enter the swarm"));
         let mut failed = None;
         for _ in 0..ATTEMPTS {
@@ -226,7 +226,7 @@ impl Lab {
     }
 
     /// Whether a node is in a swarm. Waits while its state is pending.
-    fn settled(&self, node: &str, progress: &mut Progress<'_>) -> Result<bool> {
+    fn settled(&self, node: &str, progress: &mut StepPrinter<'_>) -> Result<bool> {
         let state = progress.wait(STEP, &format!("{node} to enter the swarm"), || {
             let state = self.skep_ok(node, &["info", "--format", "{{.Swarm.LocalNodeState}}"]).ok()?;
             let state = state.trim().to_owned();

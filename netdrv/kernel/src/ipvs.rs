@@ -85,7 +85,7 @@ fn failed(what: &'static str) -> impl Fn(netlink::Error) -> Error {
 
 /// A virtual service: packets of one family with one mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Service {
+pub struct VirtualService {
     /// IPv6 instead of IPv4.
     pub v6: bool,
     /// The mark of its packets.
@@ -134,7 +134,7 @@ impl Socket {
     ///
     /// # Errors
     /// The kernel refuses the request.
-    pub fn services(&mut self) -> Result<BTreeMap<Service, Destinations>> {
+    pub fn services(&mut self) -> Result<BTreeMap<VirtualService, Destinations>> {
         let mut services = Vec::new();
         self.list("list virtual services", GET_SERVICE, None, |answer| {
             services.extend(read_service(answer.inside(SERVICE)));
@@ -156,7 +156,7 @@ impl Socket {
     /// The kernel refuses the request.
     pub fn change(
         &mut self,
-        service: Service,
+        service: VirtualService,
         held: Option<&Destinations>,
         wanted: Option<&Destinations>,
     ) -> Result<()> {
@@ -204,7 +204,7 @@ impl Socket {
         &mut self,
         what: &'static str,
         request: u8,
-        of: Option<Service>,
+        of: Option<VirtualService>,
         mut each: impl FnMut(Attributes<'_>),
     ) -> Result<()> {
         let mut message = Writer::default();
@@ -226,7 +226,7 @@ fn ignore(result: Result<()>, done: &[Errno]) -> Result<()> {
 const INET: u16 = 2;
 const INET6: u16 = 10;
 
-fn write_service(w: &mut Writer, service: Service, whole: bool) {
+fn write_service(w: &mut Writer, service: VirtualService, whole: bool) {
     w.nest(SERVICE, |w| {
         w.attribute(SERVICE_FAMILY, &if service.v6 { INET6 } else { INET }.to_ne_bytes());
         w.attribute(SERVICE_MARK, &service.mark.to_ne_bytes());
@@ -268,9 +268,9 @@ fn word(attributes: Attributes<'_>, kind: u16) -> Option<u32> {
 }
 
 /// `None` for a service that is selected by its address: another program created it.
-fn read_service(attributes: Attributes<'_>) -> Option<Service> {
+fn read_service(attributes: Attributes<'_>) -> Option<VirtualService> {
     let family = attributes.get(SERVICE_FAMILY)?.try_into().ok().map(u16::from_ne_bytes)?;
-    Some(Service { v6: family == INET6, mark: word(attributes, SERVICE_MARK)? })
+    Some(VirtualService { v6: family == INET6, mark: word(attributes, SERVICE_MARK)? })
 }
 
 fn read_destination(attributes: Attributes<'_>, v6: bool) -> Option<(SocketAddr, u32)> {
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn written_services_and_destinations_are_read_back() {
         for (v6, address) in [(false, "10.0.0.11:80"), (true, "[fd00::11]:80")] {
-            let (service, address) = (Service { v6, mark: 7 }, address.parse().unwrap());
+            let (service, address) = (VirtualService { v6, mark: 7 }, address.parse().unwrap());
             let mut w = Writer::default();
             write_service(&mut w, service, true);
             write_destination(&mut w, address, Some(1));

@@ -12,7 +12,7 @@ use skep_common::labels::{DRAIN, DrainOrder};
 use skep_model::docker::{NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
 
 use super::update::change;
-use crate::ui::names::Names;
+use crate::ui::names::NameCache;
 use crate::ui::output::{line, warning};
 
 /// Interval between two requests for the tasks of a node.
@@ -90,7 +90,7 @@ async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
 
 /// Why tasks wait for a suitable node, by their names.
 async fn unplaced_tasks(client: &Client) -> Result<BTreeMap<String, String>> {
-    let mut names = Names::new(client, true);
+    let mut names = NameCache::new(client, true);
     let mut found = BTreeMap::new();
     for task in client.tasks().list(&Filters::by("desired-state", "running")).await? {
         if task.status.state == TaskState::PENDING && !task.status.err.is_empty() {

@@ -24,7 +24,7 @@ const COLUMNS: [Column; 7] = [
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct NodeRow<'a> {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "Self")]
@@ -53,7 +53,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
     nodes.sort_by(|a, b| a.hostname().cmp(b.hostname()).then_with(|| a.id().cmp(b.id())));
     let membership = client.swarm().membership().await?;
     let is_for_people = args.format.is_none() && !args.quiet;
-    let rows: Vec<Row<'_>> = nodes.iter().map(|node| Row::new(node, &membership, is_for_people)).collect();
+    let rows: Vec<NodeRow<'_>> = nodes.iter().map(|node| NodeRow::new(node, &membership, is_for_people)).collect();
     Table::new(&COLUMNS, &rows).print(args)?;
     if is_for_people {
         for node in nodes.iter().filter(|node| node.problem().is_some_and(|problem| problem != NodeProblem::Slow)) {
@@ -63,7 +63,7 @@ pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
     Ok(())
 }
 
-impl<'a> Row<'a> {
+impl<'a> NodeRow<'a> {
     /// `marks_self`: the id of the node that answers gets a star.
     fn new(node: &'a Node, membership: &SwarmInfo, marks_self: bool) -> Self {
         let is_self = membership.node_id() == Some(node.id());

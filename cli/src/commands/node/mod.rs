@@ -13,7 +13,7 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Filters, OrNone as _};
 use skep_model::docker::NodeSpecRoleEnum as Role;
 
-use crate::ui::batch::{self, Batch};
+use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::ListArgs;
 use crate::ui::tasks;
 
@@ -103,11 +103,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 async fn inspect(client: &Client, args: &Inspect) -> Result<()> {
     let nodes = client.nodes();
     if args.pretty {
-        let batch = Batch::read(&args.nodes, async |node| require(node, nodes.get(node).await)).await;
+        let batch = Outcomes::read(&args.nodes, async |node| require(node, nodes.get(node).await)).await;
         batch.found.iter().try_for_each(pretty::print)?;
         return batch.finish();
     }
-    Batch::read(&args.nodes, async |node| require(node, nodes.inspect(node).await)).await.print(args.format.as_deref())
+    Outcomes::read(&args.nodes, async |node| require(node, nodes.inspect(node).await))
+        .await
+        .print(args.format.as_deref())
 }
 
 /// Replaces the manager's text for a missing node by that of `docker node inspect`.
@@ -119,7 +121,7 @@ async fn ps(client: &Client, args: &tasks::PsArgs, mut nodes: Vec<String>) -> Re
     if nodes.is_empty() {
         nodes.push("self".to_owned());
     }
-    let batch = Batch::read(&nodes, async |node| client.nodes().get(node).await).await;
+    let batch = Outcomes::read(&nodes, async |node| client.nodes().get(node).await).await;
     if !batch.found.is_empty() {
         let filters = Filters::parse(&args.list.filters)?;
         let filters = batch.found.iter().fold(filters, |filters, node| filters.with("node", node.id()));

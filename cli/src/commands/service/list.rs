@@ -14,7 +14,7 @@ use crate::ui::table::{Column, Priority, Table};
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct ServiceRow<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     name: &'a str,
@@ -40,9 +40,9 @@ pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
     Table::new(&COLUMNS, &rows).print(&args)
 }
 
-fn row(service: &Service, full_id: bool) -> Row<'_> {
+fn row(service: &Service, full_id: bool) -> ServiceRow<'_> {
     let ports = service.endpoint.ports.iter().filter(|port| port.config.publish_mode != Some(PublishMode::HOST));
-    Row {
+    ServiceRow {
         id: if full_id { &service.id } else { human::short_id(&service.id) },
         name: service.spec.name(),
         mode: match service.spec.mode() {

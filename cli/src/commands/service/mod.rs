@@ -19,7 +19,7 @@ use clap::Subcommand;
 use skep_client::{Client, Filters, OrNone};
 use skep_model::service::{Service, Updated};
 
-use crate::ui::batch::{self, Batch};
+use crate::ui::batch::{self, Outcomes};
 use crate::ui::logs::{self, LogSource};
 use crate::ui::output::{self, ListArgs, line};
 use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
@@ -189,9 +189,11 @@ async fn wait(client: &Client, waiting: WaitFlags, service: &Changed, operation:
 }
 
 /// Reads several services, with Docker's error for a missing one.
-async fn read_each<T>(services: &[String], read: impl AsyncFn(&str) -> skep_client::Result<T>) -> Batch<T> {
-    Batch::read(services, async |name| read(name).await.or_none()?.with_context(|| format!("no such service: {name}")))
-        .await
+async fn read_each<T>(services: &[String], read: impl AsyncFn(&str) -> skep_client::Result<T>) -> Outcomes<T> {
+    Outcomes::read(services, async |name| {
+        read(name).await.or_none()?.with_context(|| format!("no such service: {name}"))
+    })
+    .await
 }
 
 async fn ps(client: &Client, args: PsArgs, services: Vec<String>) -> Result<()> {

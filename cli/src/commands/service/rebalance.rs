@@ -6,7 +6,7 @@ use skep_client::{Client, Filters};
 use skep_model::service::{Rebalance, RebalanceQuery};
 
 use super::{WaitFlags, wait};
-use crate::ui::names::Names;
+use crate::ui::names::NameCache;
 use crate::ui::output::{error_text, join_errors, line};
 use crate::ui::progress::{Changed, Operation};
 
@@ -31,7 +31,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
     for service in &args.services {
         services.push(client.services().get(service).await?);
     }
-    let mut names = Names::new(client, true);
+    let mut names = NameCache::new(client, true);
     let mut moving = Vec::new();
     for service in &services {
         let name = service.spec.name();

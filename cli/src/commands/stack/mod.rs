@@ -248,14 +248,15 @@ async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         let stack = service["Spec"]["Labels"][NAMESPACE_LABEL].as_str().unwrap_or_default();
         *stacks.entry(stack).or_default() += 1;
     }
-    let rows: Vec<Row> = stacks.into_iter().map(|(name, count)| Row { name, services: count.to_string() }).collect();
+    let rows: Vec<StackRow> =
+        stacks.into_iter().map(|(name, count)| StackRow { name, services: count.to_string() }).collect();
     Table::new(&[Column::new("Name", "NAME"), Column::new("Services", "SERVICES")], &rows).print(args)
 }
 
 /// A line of `stack ls`.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct StackRow<'a> {
     name: &'a str,
     services: String,
 }

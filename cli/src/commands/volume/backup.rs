@@ -200,21 +200,21 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     let (api, volume) = (repository.api(client), &repository.volume);
     let request = BackupRequest { snapshot, from, force, ..repository.request(Purpose::Read)? };
     let restored: RestoredVolume = follow("Restoring", volume, api.restore(&request).await?).await?;
-    let Row { snapshot, created, node, .. } = Row::new(&restored.snapshot);
+    let SnapshotRow { snapshot, created, node, .. } = SnapshotRow::new(&restored.snapshot);
     line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))
 }
 
 /// A snapshot as it is shown.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row<'a> {
+struct SnapshotRow<'a> {
     snapshot: &'a str,
     created: String,
     time: &'a str,
     node: &'a str,
 }
 
-impl<'a> Row<'a> {
+impl<'a> SnapshotRow<'a> {
     fn new(Snapshot { id, time, host }: &'a Snapshot) -> Self {
         Self { snapshot: short(id), created: human::ago(time), time, node: host }
     }
@@ -223,7 +223,7 @@ impl<'a> Row<'a> {
 /// Runs `skep volume backups`.
 pub(super) async fn list(client: &Client, ListArgs { repository, format }: &ListArgs) -> Result<()> {
     let snapshots = repository.api(client).list(&repository.request(Purpose::Read)?).await?;
-    let rows: Vec<Row<'_>> = snapshots.iter().map(Row::new).collect();
+    let rows: Vec<SnapshotRow<'_>> = snapshots.iter().map(SnapshotRow::new).collect();
     Table::new(&COLUMNS, &rows).print_as(format.as_deref())
 }
 

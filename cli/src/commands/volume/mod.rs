@@ -10,7 +10,7 @@ use skep_model::docker::VolumeCreateRequest;
 use skep_model::volume::Volume;
 
 use crate::flags::parse;
-use crate::ui::batch::{self, Batch};
+use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line};
 use crate::ui::table::{Column, Labels, Priority, Table};
 use crate::ui::{human, prompt};
@@ -100,7 +100,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Restore(args) => backup::restore(client, args).await,
         Command::Ls { list, all } => ls(client, &list, all).await,
         Command::Inspect { format, volumes } => {
-            Batch::read(&volumes, async |volume| api.inspect(volume).await).await.print(format.as_deref())
+            Outcomes::read(&volumes, async |volume| api.inspect(volume).await).await.print(format.as_deref())
         }
         Command::Rm { force, volumes } => {
             batch::remove(&volumes, async |volume| Ok(api.remove(volume, force).await.map(|()| true)?)).await
@@ -120,7 +120,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct VolumeRow {
     driver: String,
     name: String,
     mountpoint: String,
@@ -129,7 +129,7 @@ struct Row {
     backup: String,
 }
 
-impl From<Volume> for Row {
+impl From<Volume> for VolumeRow {
     fn from(Volume { driver, name, mountpoint, scope, labels, status, .. }: Volume) -> Self {
         let backup = status.map(|status| backup::summary(&status.backup)).unwrap_or_default();
         Self { driver, name, mountpoint, scope, labels: labels.into_iter().flatten().collect(), backup }
@@ -149,6 +149,6 @@ async fn ls(client: &Client, args: &ListArgs, all: bool) -> Result<()> {
         Column::new("Labels", "LABELS").hidden(),
         Column::new("Backup", "LAST BACKUP").shown_if(has_backups).tone(backup::summary_tone),
     ];
-    let rows: Vec<Row> = list.volumes.into_iter().map(Row::from).collect();
+    let rows: Vec<VolumeRow> = list.volumes.into_iter().map(VolumeRow::from).collect();
     Table::new(&columns, &rows).labels(|row| &row.labels).print(args)
 }

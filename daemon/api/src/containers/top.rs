@@ -14,7 +14,7 @@ use crate::protocol::params::{Params, Path};
 
 /// Properties of the host that the columns need.
 #[derive(Debug, Default)]
-struct Machine {
+struct HostFacts {
     /// User names by uid.
     users: BTreeMap<u32, String>,
     /// Time since boot.
@@ -26,7 +26,7 @@ struct Machine {
 }
 
 /// A column of ps: keyword, title, and its value for a process.
-type Column = (&'static str, &'static str, fn(&Process, &Machine) -> String);
+type Column = (&'static str, &'static str, fn(&Process, &HostFacts) -> String);
 
 const COLUMNS: &[Column] = &[
     ("user", "USER", |p, m| user(p, m)),
@@ -99,12 +99,12 @@ const FORMATS: [(bool, &str, &str); 11] = [
     (false, "", "pid,tty=TTY,time,comm=CMD"),
 ];
 
-fn user(process: &Process, machine: &Machine) -> String {
+fn user(process: &Process, machine: &HostFacts) -> String {
     machine.users.get(&process.uid).cloned().unwrap_or_else(|| process.uid.to_string())
 }
 
 /// CPU usage since the process started, in percent of one CPU.
-fn share(process: &Process, machine: &Machine) -> f64 {
+fn share(process: &Process, machine: &HostFacts) -> f64 {
     let ran = machine.uptime.saturating_sub(process.started).as_secs_f64();
     if ran > 0.0 { process.cpu.as_secs_f64() * 100.0 / ran } else { 0.0 }
 }
@@ -118,7 +118,7 @@ fn terminal(process: &Process) -> String {
     }
 }
 
-fn started(process: &Process, machine: &Machine) -> String {
+fn started(process: &Process, machine: &HostFacts) -> String {
     let age = machine.uptime.saturating_sub(process.started);
     let second = machine.now.saturating_sub(i64::try_from(age.as_secs()).unwrap_or(0));
     let time = jiff::Timestamp::from_second(second).unwrap_or_default().to_zoned_datetime(jiff::tz::TimeZone::system());
@@ -178,12 +178,12 @@ fn column(text: &str) -> Result<(String, String), ApiError> {
     Ok((name.to_owned(), title.unwrap_or(own).to_owned()))
 }
 
-fn row(process: &Process, machine: &Machine, columns: &[(String, String)]) -> Vec<String> {
+fn row(process: &Process, machine: &HostFacts, columns: &[(String, String)]) -> Vec<String> {
     let value = |name: &str| COLUMNS.iter().find(|(keyword, ..)| *keyword == name).map(|(.., value)| value);
     columns.iter().filter_map(|(name, _)| value(name)).map(|value| value(process, machine)).collect()
 }
 
-fn machine() -> Machine {
+fn machine() -> HostFacts {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let user = |line: &str| {
         let mut parts = line.split(':');
@@ -192,7 +192,7 @@ fn machine() -> Machine {
     };
     // If a uid has several names, the first one is used.
     let users = read("/etc/passwd").lines().rev().filter_map(user).collect();
-    Machine {
+    HostFacts {
         users,
         uptime: Uptime::current().map(|uptime| uptime.uptime_duration()).unwrap_or_default(),
         now: jiff::Timestamp::now().as_second(),
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_process_is_formatted_like_ps() {
-        let machine = Machine {
+        let machine = HostFacts {
             users: [(0, "root".to_owned())].into(),
             uptime: Duration::from_secs(90_100),
             now: 1_000_000,

@@ -4,7 +4,7 @@ use ipnet::Ipv4Net;
 
 use super::{finding, or_ok};
 use crate::Severity::{Error, Note, Warning};
-use crate::{DropChain, Finding, Firewall, Hook, Protocol, Route, Settings, Uplink, UsedPort};
+use crate::{DropChain, Finding, Firewall, Hook, HostRoute, Protocol, Settings, Uplink, UsedPort};
 
 /// VXLAN adds 50 bytes to each packet, and IPv6 needs packets of 1280 bytes.
 const SMALLEST_MTU: u32 = 1280 + 50;
@@ -96,7 +96,7 @@ pub(super) fn mtu(uplink: Option<&Uplink>, settings: &Settings) -> Vec<Finding> 
     or_ok("mtu", problems, format!("{name} has an MTU of {mtu}"))
 }
 
-pub(super) fn addresses(routes: &[Route], settings: &Settings) -> Vec<Finding> {
+pub(super) fn addresses(routes: &[HostRoute], settings: &Settings) -> Vec<Finding> {
     let mut problems = Vec::new();
     for (name, subnet) in &settings.subnets {
         // A route inside of the subnet is an error. A route to a larger range still works for addresses outside of the
@@ -118,7 +118,7 @@ pub(super) fn addresses(routes: &[Route], settings: &Settings) -> Vec<Finding> {
         problems.push(finding("addresses", severity, message, advice));
     }
     // Managers avoid the subnets of nodes' links, but don't know what is behind gateways.
-    let is_behind_gateway = |route: &&Route| route.has_gateway && overlap(settings.overlay_pool, route.destination);
+    let is_behind_gateway = |route: &&HostRoute| route.has_gateway && overlap(settings.overlay_pool, route.destination);
     if let Some(route) = routes.iter().find(is_behind_gateway) {
         let message = format!(
             "the machine reaches {} through {}, and new overlay networks can get these addresses",

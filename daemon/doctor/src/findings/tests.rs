@@ -8,7 +8,8 @@ use anyhow::Result;
 use super::*;
 use crate::Severity::{Error, Note, Ok as Fine, Warning};
 use crate::{
-    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, Kernel, Memory, Protocol, Route, Uplink, UsedPort,
+    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Memory, Protocol, Uplink,
+    UsedPort,
 };
 
 /// Changes a healthy machine.
@@ -64,7 +65,8 @@ fn drops(hook: Hook, manager: &'static str, has_exception: bool) -> impl Fn(&mut
 fn route(destination: &str, has_gateway: bool) -> impl Fn(&mut Machine) {
     move |machine| {
         let destination = destination.parse().into_iter();
-        machine.routes = destination.map(|net| Route { destination: net, link: "wg0".into(), has_gateway }).collect();
+        machine.routes =
+            destination.map(|net| HostRoute { destination: net, link: "wg0".into(), has_gateway }).collect();
     }
 }
 

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use skep_net_kernel::link::{Handle, Link, TABLE_MAIN};
 use skep_net_kernel::nft::{ChainInfo, Family, RuleInfo, Socket, TableId};
 
-use crate::machine::{DropChain, Firewall, Hook, Route, Uplink};
+use crate::machine::{DropChain, Firewall, Hook, HostRoute, Uplink};
 
 /// Prefix of the names of Skep's tables and links, and of the aliases of its links.
 const OWN: &str = "skep";
@@ -17,7 +17,7 @@ const MANAGER_PORT: u16 = 2377;
 #[derive(Debug, Default)]
 pub(super) struct NetworkFacts {
     pub(super) uplink: Option<Uplink>,
-    pub(super) routes: Vec<Route>,
+    pub(super) routes: Vec<HostRoute>,
     pub(super) firewall: Option<Firewall>,
 }
 
@@ -32,7 +32,7 @@ fn is_own(link: &Link) -> bool {
     link.name.starts_with(OWN) || link.alias.as_ref().is_some_and(|alias| alias.starts_with(OWN))
 }
 
-fn routes() -> (Option<Uplink>, Vec<Route>) {
+fn routes() -> (Option<Uplink>, Vec<HostRoute>) {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     let (Ok(runtime), Ok(handle)) = (runtime, Handle::here()) else { return Default::default() };
     let found = runtime.block_on(async { (handle.links().await, handle.routes(Some(TABLE_MAIN)).await) });
@@ -46,10 +46,10 @@ fn routes() -> (Option<Uplink>, Vec<Route>) {
         if destination.prefix_len() == 0 {
             uplink.get_or_insert_with(|| Uplink { name: link.name.clone(), mtu: link.mtu });
         } else if !is_own(link) {
-            others.push(Route { destination, link: link.name.clone(), has_gateway: route.via.is_some() });
+            others.push(HostRoute { destination, link: link.name.clone(), has_gateway: route.via.is_some() });
         }
     }
-    others.sort_by_key(|route: &Route| (route.destination.network(), route.destination.prefix_len()));
+    others.sort_by_key(|route: &HostRoute| (route.destination.network(), route.destination.prefix_len()));
     others.dedup_by_key(|route| route.destination);
     (uplink, others)
 }

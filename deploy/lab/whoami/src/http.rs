@@ -10,7 +10,7 @@ const HEADERS_MAX: usize = 100;
 const BODY_MAX: u64 = 1 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct HttpRequest {
     pub(crate) method: String,
     /// Path and query as sent.
     pub(crate) target: String,
@@ -22,7 +22,7 @@ pub(crate) struct Request {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Refusal(pub(crate) u16);
 
-impl Request {
+impl HttpRequest {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
@@ -45,7 +45,7 @@ impl Request {
 }
 
 /// Reads a request and its body. `Ok(None)`: the client has closed the connection.
-pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Option<Request>, Refusal>> {
+pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Option<HttpRequest>, Refusal>> {
     let mut head = stream.by_ref().take(HEAD_MAX);
     let mut line = match read_line(&mut head)? {
         Line::End => return Ok(Ok(None)),
@@ -71,7 +71,7 @@ pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Optio
     if !matches!(version, "HTTP/1.1" | "HTTP/1.0") {
         return Ok(Err(Refusal(505)));
     }
-    let mut request = Request {
+    let mut request = HttpRequest {
         method: method.to_owned(),
         target: target.to_owned(),
         version: version.to_owned(),
@@ -106,7 +106,7 @@ pub(crate) fn read_request(stream: &mut impl BufRead) -> io::Result<Result<Optio
 }
 
 /// Reads and drops the body, so that the next request starts at the right position.
-fn skip_body(request: &Request, stream: &mut impl Read) -> io::Result<Option<Refusal>> {
+fn skip_body(request: &HttpRequest, stream: &mut impl Read) -> io::Result<Option<Refusal>> {
     if request.header("transfer-encoding").is_some() {
         return Ok(Some(Refusal(501)));
     }
@@ -196,7 +196,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn read(text: &str) -> Result<Option<Request>, Refusal> {
+    fn read(text: &str) -> Result<Option<HttpRequest>, Refusal> {
         read_request(&mut text.as_bytes()).unwrap()
     }
 

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::host::Identity;
-use crate::http::{self, Request};
+use crate::http::{self, HttpRequest};
 use crate::udp::{self, canonical};
 
 const CONNECTIONS_MAX: usize = 1024;
@@ -308,7 +308,7 @@ fn serve_connection(stream: &TcpStream, guard: &ConnectionGuard, identity: &Iden
 /// Handles one request. Returns whether the connection stays open.
 fn answer(
     stream: &mut impl Write,
-    request: &Request,
+    request: &HttpRequest,
     peer: SocketAddr,
     identity: &Identity,
     shared: &Shared,
@@ -341,7 +341,7 @@ fn answer(
     Ok(keep_alive)
 }
 
-fn describe(request: &Request, peer: SocketAddr, identity: &Identity) -> String {
+fn describe(request: &HttpRequest, peer: SocketAddr, identity: &Identity) -> String {
     let mut body = format!("Name: {}\nHostname: {}\n", identity.name, identity.hostname);
     for address in identity.addresses().iter() {
         let _ = writeln!(body, "IP: {address}");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::SystemTime;
+use std::time::Duration;
 
 use skep_common::text;
 use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId, TaskId};
@@ -55,10 +55,10 @@ pub fn announcement_answer(answer: AnnounceLeaderResponse) -> Checked<Announceme
     Checked(AnnouncementAnswer { manages_other_swarm, manager: manager_address.parse().ok() })
 }
 
-/// The time that a node shows. It is between 1970 and 2262, so that sums and differences with it do not overflow.
-pub fn clock(answer: GetRootCaResponse) -> Checked<SystemTime> {
+/// The time that a node shows, since 1970. It is before 2262, so that sums and differences with it do not overflow.
+pub fn clock(answer: GetRootCaResponse) -> Checked<Duration> {
     let GetRootCaResponse { root_pem: _, now_ns } = answer;
-    Checked(SystemTime::UNIX_EPOCH + skep_proto::time::duration(now_ns))
+    Checked(skep_proto::time::duration(now_ns))
 }
 
 /// Validates a message of a node's stream of logs. `asked`: the tasks whose logs the node still has to send. A task with a
