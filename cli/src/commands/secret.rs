@@ -31,6 +31,7 @@ pub(crate) enum Command {
         /// Name
         name: String,
         /// File with the content; - is STDIN
+        #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
     /// Change the content to that of a file or STDIN. The services that use it are updated
@@ -38,6 +39,7 @@ pub(crate) enum Command {
         /// Name
         name: String,
         /// File with the content; - is STDIN
+        #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
     /// List all

@@ -60,6 +60,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t)]
     progress: ProgressMode,
     /// Directory with the build context; - reads a tar archive or a Dockerfile from STDIN
+    #[arg(value_hint = clap::ValueHint::DirPath)]
     path: String,
 }
 

@@ -129,8 +129,10 @@ pub(crate) enum Command {
         #[arg(short, long)]
         archive: bool,
         /// CONTAINER:PATH, a local path, or - for a tar archive from STDIN
+        #[arg(value_hint = clap::ValueHint::AnyPath)]
         source: String,
         /// CONTAINER:PATH, a local path, or - for a tar archive to STDOUT
+        #[arg(value_hint = clap::ValueHint::AnyPath)]
         target: String,
     },
     /// Inspect changes to files or directories on a container's filesystem

@@ -73,6 +73,7 @@ pub(crate) enum Short {
         #[arg(short, long, default_value = "")]
         message: String,
         /// Tar archive of a root file system; - is STDIN
+        #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
         /// Name of the image
         #[arg(default_value = "")]
