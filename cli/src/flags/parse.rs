@@ -43,8 +43,8 @@ pub(crate) enum Error {
     In { text: String, error: Box<Error> },
     #[error("{option} in {text:?} needs a value")]
     NoValue { option: String, text: String },
-    #[error("invalid {option} {value:?} in {text:?}")]
-    Value { option: String, value: String, text: String },
+    #[error("invalid {option} {value:?} in {text:?}: give {known}")]
+    Value { option: String, value: String, text: String, known: &'static str },
     #[error("invalid value for {option}: {value:?}: give true or false")]
     Boolean { option: String, value: String },
     #[error("unknown option {option:?} in {text:?}: use {known}")]
@@ -145,11 +145,11 @@ impl<'a> Setting<'a> {
         }
     }
 
-    /// A variant of one of the API's enums.
-    fn choice<T: FromStr>(&self) -> Result<Option<T>> {
+    /// A variant of one of the API's enums. `known` lists the variants for the error.
+    fn choice<T: FromStr>(&self, known: &'static str) -> Result<Option<T>> {
         let value = self.value()?;
         let invalid =
-            || Error::Value { option: self.name.clone(), value: value.to_owned(), text: self.text.to_owned() };
+            || Error::Value { option: self.name.clone(), value: value.to_owned(), text: self.text.to_owned(), known };
         variant(&value.to_lowercase()).map(Some).ok_or_else(invalid)
     }
 
@@ -242,8 +242,8 @@ fn publish_long(text: &str) -> Result<ServicePort> {
             ("published", "0") => config.published_port = Some(0),
             ("published", value) => config.published_port = Some(port(value)?.into()),
             ("target", value) => config.target_port = Some(port(value)?.into()),
-            ("protocol", _) => config.protocol = option.choice()?,
-            ("mode", _) => config.publish_mode = option.choice()?,
+            ("protocol", _) => config.protocol = option.choice("tcp, udp or sctp")?,
+            ("mode", _) => config.publish_mode = option.choice("ingress or host")?,
             ("host_ip" | "host-ip", value) => address = Some(labels::ports::address(value)?),
             _ => return Err(option.unknown("published, target, protocol, mode or host_ip")),
         }
@@ -260,11 +260,14 @@ pub(crate) fn mount(text: &str) -> Result<Mount> {
     for option in options(text) {
         let Mount { bind_options: bind, tmpfs_options: tmpfs, volume_options: volume, .. } = &mut mount;
         match option.name.as_str() {
-            "type" => mount.typ = option.choice()?,
+            "type" => mount.typ = option.choice("bind, volume, tmpfs or image")?,
             "source" | "src" => mount.source = option.string()?,
             "target" | "dst" | "destination" => mount.target = option.string()?,
             "readonly" | "ro" => mount.read_only = option.boolean()?,
-            "bind-propagation" => bind.get_or_insert_default().propagation = option.choice()?,
+            "bind-propagation" => {
+                let known = "private, rprivate, shared, rshared, slave or rslave";
+                bind.get_or_insert_default().propagation = option.choice(known)?;
+            }
             "bind-create-src" => bind.get_or_insert_default().create_mountpoint = option.boolean()?,
             "tmpfs-size" => tmpfs.get_or_insert_default().size_bytes = Some(bytes(option.value()?)?),
             "tmpfs-mode" => tmpfs.get_or_insert_default().mode = Some(option.file_mode()?.into()),
@@ -479,7 +482,8 @@ mod tests {
             json!({ "SizeBytes": 1 << 20, "Mode": 0o1777 })
         );
         assert!(mount("type=bind").is_err() && mount("target=/a,volume-fast").is_err());
-        assert_eq!(mount("type=disk").unwrap_err().to_string(), r#"invalid type "disk" in "type=disk""#);
+        let said = mount("type=disk").unwrap_err().to_string();
+        assert_eq!(said, r#"invalid type "disk" in "type=disk": give bind, volume, tmpfs or image"#);
         let file = file_reference("source=s,target=t,mode=0400").unwrap();
         assert_eq!((file.source.as_str(), file.file.mode), ("s", Some(0o400)));
         assert_eq!(file_reference("s").unwrap().file.name.unwrap(), "s");
