@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use console::truncate_str;
 use futures::future::try_join_all;
 use serde::Serialize;
 use skep_client::Client;
@@ -60,8 +59,11 @@ pub(super) async fn processes(
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {
         // Like `ps`, cut long commands at the edge of a terminal.
-        let width = output::terminal_width().filter(|_| format.is_none()).unwrap_or(usize::MAX);
-        return table::plain(titles, rows).lines().try_for_each(|row| output::line(truncate_str(row, width, "…")));
+        let text = match output::terminal_width().filter(|_| format.is_none()) {
+            Some(width) => table::narrow(titles, rows, width),
+            None => table::plain(titles, rows),
+        };
+        return output::raw(text.as_bytes());
     }
     let named = |row: &Vec<String>| serde_json::to_value(titles.iter().zip(row).collect::<BTreeMap<_, _>>());
     output::inspect(&rows.iter().map(named).collect::<Result<Vec<_>, _>>()?, format)

@@ -23,6 +23,15 @@ pub(crate) fn plain(header: Vec<String>, rows: Vec<Vec<String>>) -> String {
     lines.iter().map(|line| join(line, &widths, count) + "\n").collect()
 }
 
+/// A table without colours and with narrow gaps. Its lines are cut at `limit`.
+pub(crate) fn narrow(header: Vec<String>, rows: Vec<Vec<String>>, limit: usize) -> String {
+    let printable = |row: Vec<String>| row.iter().map(|cell| text::line(cell, usize::MAX)).collect();
+    let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).map(printable).collect();
+    let widths: Vec<usize> = widths(&lines, measure_text_width).into_iter().map(|width| width + NARROW_GAP).collect();
+    let cut = |line: String| truncate_str(&line, limit, "…").into_owned();
+    lines.iter().map(|line| cut(join(line, &widths, measure_text_width)) + "\n").collect()
+}
+
 /// A table with colours, if they are enabled. With a `limit`, no line is wider than that.
 pub(super) fn styled(columns: &[Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> String {
     let header = columns.iter().map(|column| column.header.to_owned()).collect();

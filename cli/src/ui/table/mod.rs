@@ -17,7 +17,7 @@ use skep_common::template::Template;
 use crate::ui::output::{self, ListArgs, line, raw};
 use crate::ui::style::Tone;
 
-pub(crate) use layout::plain;
+pub(crate) use layout::{narrow, plain};
 
 /// Which columns remain if the terminal is too narrow for all. Among equals, those on the left remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
