@@ -89,6 +89,11 @@ pub(crate) fn inspect(values: &[Value], format: Option<&str>) -> Result<()> {
     }
 }
 
+/// Prints one line for each item of a list that is no table: JSON, or the result of a template.
+pub(crate) fn items(items: &[impl Serialize], format: &str) -> Result<()> {
+    inspect(&items.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?, Some(format))
+}
+
 /// Refuses a template whose top-level fields do not exist in the object. Optional and nested fields can't be checked,
 /// because the API leaves out empty ones.
 pub(crate) fn check_fields(template: &Template, value: &Value) -> Result<()> {

@@ -15,8 +15,12 @@ use crate::ui::{changes, human, output};
 /// The most changed values that are shown for a specification.
 const MAX_CHANGES: usize = 5;
 
-pub(super) async fn print(client: &Client, service: &str) -> Result<()> {
-    output::raw(text(&client.services().history(service).await?, changes::width()).as_bytes())
+pub(super) async fn print(client: &Client, service: &str, format: Option<&str>) -> Result<()> {
+    let revisions = client.services().history(service).await?;
+    match format {
+        Some(format) => output::items(&revisions, format),
+        None => output::raw(text(&revisions, changes::width()).as_bytes()),
+    }
 }
 
 /// Formats the history. `revisions`: the newest first. `width`: the width of the terminal.

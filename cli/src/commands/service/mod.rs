@@ -63,6 +63,9 @@ pub(crate) enum Command {
     Update(Box<update::Args>),
     /// Show the last specifications of a service, and what changed
     History {
+        /// Print a line for each revision: json, or a template: '{{.Revision}}'
+        #[arg(long)]
+        format: Option<String>,
         /// Service
         service: String,
     },
@@ -140,7 +143,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Update(args) => update::run(client, *args).await?,
         Command::Runs(args) => runs::print(client, &args).await?,
         Command::Rebalance(args) => rebalance::run(client, &args).await?,
-        Command::History { service } => history::print(client, &service).await?,
+        Command::History { format, service } => history::print(client, &service, format.as_deref()).await?,
         Command::Rollback { waiting, to, service } => rollback(client, waiting, to, &service).await?,
         Command::Rm { services } => {
             batch::remove(&services, async |name| Ok(client.services().remove(name).await.map(|()| true)?)).await?;

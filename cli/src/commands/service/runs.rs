@@ -14,12 +14,18 @@ pub(crate) struct Args {
     /// Lines from the end of each log that are shown; old logs are removed
     #[arg(short = 'n', long, default_value_t = 3)]
     tail: u64,
+    /// Print a line for each run: json, or a template: '{{.State}}'
+    #[arg(long)]
+    format: Option<String>,
     /// Service
     service: String,
 }
 
 pub(super) async fn print(client: &Client, args: &Args) -> Result<()> {
     let job = client.services().runs(&args.service).await?;
+    if let Some(format) = &args.format {
+        return output::items(&job.runs, format);
+    }
     let mut logs = Vec::new();
     for run in &job.runs {
         let task = if args.tail == 0 { None } else { client.tasks().get(&run.task_id).await.ok() };
