@@ -86,7 +86,7 @@ fn services_publish_ports_on_one_address() -> Result<()> {
     // The label would apply to no port, and the new port would be open.
     let refused =
         docker(&cluster.lab, "n1", None, &words("service update --detach --publish-rm 80 --publish-add 6000:80 s_db"));
-    ensure!(format!("{refused:?}").contains("names no published port"), "{refused:?}");
+    ensure!(format!("{refused:?}").contains("this port is not published"), "{refused:?}");
 
     skep("network create --driver overlay --internal inner")?;
     docker(
