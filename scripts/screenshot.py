@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pyte
 
-COLUMNS, MAX_LINES = 120, 60
+COLUMNS, MAX_LINES = 100, 60
 CELL_WIDTH, CELL_HEIGHT, MARGIN = 8.4, 19, 18
 BACKGROUND = "#161b22"
 # pyte's name for yellow is "brown".
