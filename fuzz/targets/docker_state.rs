@@ -36,8 +36,8 @@ fn read_engine(root: &Path) {
 fn read_swarm(directory: &Path) {
     let Ok(store) = Store::read(directory, None) else { return };
     for hold in [Hold::CompletedJobs, Hold::All] {
-        for service in request(&store, None, hold).body["Services"].as_array().into_iter().flatten() {
-            let _ = started(&service["Spec"], true);
+        for service in request(&store, None, hold).body.services {
+            let _ = serde_json::from_value(service.spec).map(|spec| started(&spec, true));
         }
     }
 }
