@@ -106,7 +106,8 @@ fn encode(question: &Message, records: Vec<Record>, code: ResponseCode, udp: boo
     let mut answer = Message::error_msg(question.metadata.id, question.metadata.op_code, code);
     answer.metadata.recursion_desired = question.metadata.recursion_desired;
     answer.metadata.recursion_available = true;
-    answer.add_queries(question.queries.iter().cloned());
+    // A valid query has one question. Repeating all of an invalid one could exceed a datagram.
+    answer.add_queries(question.queries.iter().take(1).cloned());
     answer.add_answers(records);
     let limit = if question.edns.is_some() { question.max_payload() } else { 0 };
     let limit = usize::from(limit.clamp(UDP_SIZES.0, UDP_SIZES.1));
