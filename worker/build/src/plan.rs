@@ -103,14 +103,21 @@ impl Plan {
             if std::mem::replace(&mut self.stages[index].needed, true) {
                 continue;
             }
-            let named = self.file.stages[index].steps.iter().flat_map(|step| names(&step.instruction));
-            let origins = named.map(|name| find(&self.file, index, &name, options, true));
-            let origins: Vec<Origin> = origins.chain([self.stages[index].origin.clone()]).collect();
-            open.extend(origins.into_iter().filter_map(|origin| match origin {
-                Origin::Stage(index) => Some(index),
-                _ => None,
-            }));
+            let steps = self.file.stages[index].steps.iter();
+            open.extend(steps.flat_map(|step| self.source_stages(index, &step.instruction, options)));
+            if let Origin::Stage(base) = self.stages[index].origin {
+                open.push(base);
+            }
         }
+    }
+
+    /// The earlier stages from which an instruction of a stage takes files.
+    pub(crate) fn source_stages(&self, stage: usize, instruction: &Instruction, options: &Options) -> Vec<usize> {
+        let stages = names(instruction).into_iter().filter_map(|name| match self.origin(stage, &name, options) {
+            Origin::Stage(index) => Some(index),
+            _ => None,
+        });
+        stages.collect()
     }
 
     fn number(&mut self) {
@@ -217,5 +224,8 @@ mod tests {
         assert_eq!(origins, [Origin::Image("busybox".to_owned()), Origin::Stage(0), Origin::Stage(0), Origin::Scratch]);
         assert_eq!(plan.origin(3, "other/image", &Options::default()), Origin::Image("other/image".to_owned()));
         assert_eq!(plan.steps().len(), 1 + 2 + 4);
+        let steps = plan.file.stages[3].steps.iter();
+        let sources: Vec<_> = steps.map(|step| plan.source_stages(3, &step.instruction, &Options::default())).collect();
+        assert_eq!(sources, [vec![1], vec![0], vec![]]);
     }
 }

@@ -18,7 +18,7 @@ pub enum Output {
 /// An event of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The step started.
+    /// The step started. The stages that it needs are complete.
     Started,
     /// Its command wrote output. Includes line ends.
     Printed(Output, Vec<u8>),

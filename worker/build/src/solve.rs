@@ -272,17 +272,18 @@ impl Context {
         self.options.args.keys().filter(|name| !is_known(name)).cloned().collect()
     }
 
+    /// Waits until a stage is built.
+    async fn finished_stage(&self, index: usize) -> Result<Arc<StageState>, Error> {
+        let stage = self.stages().get(index).cloned();
+        stage.ok_or_else(|| Error::Invalid(format!("stage {index} does not exist any more")))?.await
+    }
+
     /// The files of a stage, an image or a context.
     pub(crate) async fn files(&self, stage: usize, origin: &Origin) -> Result<Files, Error> {
         let snapshot = match origin {
             Origin::Context(NamedContext::Directory(path)) => return Ok(Files::Directory(path.clone())),
             Origin::Scratch => Snapshot::default(),
-            Origin::Stage(index) if *index < stage => {
-                let earlier = self.stages().get(*index).cloned();
-                let earlier =
-                    earlier.ok_or_else(|| Error::Invalid(format!("stage {index} does not exist any more")))?;
-                earlier.await?.files.clone()
-            }
+            Origin::Stage(index) if *index < stage => self.finished_stage(*index).await?.files.clone(),
             Origin::Stage(index) => return Err(Error::Invalid(format!("stage {index} comes later"))),
             Origin::Image(name) | Origin::Context(NamedContext::Image(name)) => {
                 self.image(name, &self.plan.stages[stage].platform).await?.1
@@ -325,9 +326,13 @@ impl Context {
         found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
     }
 
+    /// Builds a stage. A step starts after the stages that it needs, so that clients do not show the wait as its work.
     async fn stage(self: &Arc<Self>, index: usize) -> Result<StageState, Error> {
         let planned = &self.plan.stages[index];
         let first = planned.first;
+        if let Origin::Stage(base) = planned.origin {
+            self.finished_stage(base).await?;
+        }
         self.progress.event(first, Event::Started);
         let mut state = self.begin(index, &planned.origin).await.map_err(|error| self.failed(first, 0, error))?;
         for trigger in state.image.take_triggers() {
@@ -337,6 +342,9 @@ impl Context {
         }
         self.progress.event(first, Event::Done { cached: true, id: short(&state.files) });
         for (number, step) in (first + 1..).zip(&self.plan.file.stages[index].steps) {
+            for source in self.plan.source_stages(index, &step.instruction, &self.options) {
+                self.finished_stage(source).await?;
+            }
             self.progress.event(number, Event::Started);
             let cached = self.step(index, number, step, &mut state).await;
             let cached = cached.map_err(|error| self.failed(number, step.line, error))?;
@@ -364,9 +372,7 @@ impl Context {
                 (Image::scratch(architecture.unwrap_or(skep_image::host_architecture())), Snapshot::default())
             }
             Origin::Stage(earlier) => {
-                let stage = self.stages().get(*earlier).cloned();
-                let state =
-                    stage.ok_or_else(|| Error::Invalid(format!("stage {earlier} does not exist any more")))?.await?;
+                let state = self.finished_stage(*earlier).await?;
                 steps.clone_from(&state.steps);
                 // A stage inherits the variables of the stage that it begins with.
                 args.clone_from(&state.args);
