@@ -32,6 +32,9 @@ enum Kind {
     Scale,
     Node,
     Stack,
+    Volume,
+    /// `VOLUME:PATH`
+    VolumeMount,
 }
 
 /// If a shell has started this process to complete a word, prints the candidates and exits. Call before threads are started.
@@ -59,6 +62,8 @@ fn kinds(noun: &str, argument: &str) -> &'static [Kind] {
         ("status", "name") => &[Kind::Service, Kind::Node, Kind::Stack],
         ("service", "scales") => &[Kind::Scale],
         ("service", "target") | ("exec", "container") | (_, "service" | "services") => &[Kind::Service],
+        ("volume", "volume" | "volumes" | "from") => &[Kind::Volume],
+        ("run" | "create" | "container", "volume") => &[Kind::VolumeMount],
         (_, "node" | "nodes") => &[Kind::Node],
         (_, "stack" | "stacks") => &[Kind::Stack],
         _ => &[],
@@ -87,18 +92,35 @@ fn candidates(kinds: &[Kind]) -> Result<Vec<CompletionCandidate>> {
     // Dropping the runtime would wait for a name server that does not answer.
     runtime.shutdown_background();
     // A node chooses its own host name, and the shell inserts it without quotes.
-    let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-=".contains(c));
+    let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-=:".contains(c));
     let names: BTreeSet<String> = found??.into_iter().flatten().filter(is_plain).collect();
     Ok(names.into_iter().map(CompletionCandidate::new).collect())
 }
 
 async fn names(client: &Client, kind: Kind) -> Result<Vec<String>> {
     let all = Filters::default();
-    let services = client.services().list(&all);
+    let (services, volumes) = (client.services().list(&all), client.volumes().list(&all));
     Ok(match kind {
         Kind::Service => services.await?.iter().map(|service| service.spec.name().to_owned()).collect(),
         Kind::Scale => services.await?.iter().map(|service| format!("{}=", service.spec.name())).collect(),
         Kind::Stack => services.await?.into_iter().filter_map(|it| it.spec.labels?.remove(NAMESPACE_LABEL)).collect(),
+        Kind::Volume => volumes.await?.volumes.into_iter().map(|volume| volume.name).collect(),
+        Kind::VolumeMount => volumes.await?.volumes.into_iter().map(|volume| volume.name + ":").collect(),
         Kind::Node => client.nodes().list(&all).await?.iter().map(|node| node.hostname().to_owned()).collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_that_name_volumes_have_candidates() {
+        let skep = with_names(command_line::definition(), "");
+        for (path, id) in [("run", "volume"), ("container create", "volume"), ("volume rm", "volumes")] {
+            let command = path.split(' ').try_fold(&skep, Command::find_subcommand);
+            let argument = command.and_then(|command| command.get_arguments().find(|it| it.get_id() == id));
+            assert!(argument.is_some_and(|argument| argument.get::<ArgValueCandidates>().is_some()), "{path}");
+        }
+    }
 }

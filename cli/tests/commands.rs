@@ -286,6 +286,7 @@ async fn a_shell_completes_commands_and_names() {
     ] {
         assert_eq!(node.complete(line).await, names, "{line}");
     }
+    assert_eq!(node.complete("volume backup data /pro").await, ["/proc/"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,6 +49,7 @@ struct Repository {
     /// Volume
     volume: String,
     /// Directory on the volume's node, or s3://BUCKET/PATH (default: that of the volume's schedule)
+    #[arg(value_hint = clap::ValueHint::DirPath)]
     target: Option<String>,
     /// Read the repository's password from a file (default: $RESTIC_PASSWORD, or a prompt)
     #[arg(long, value_name = "FILE", conflicts_with = "env_file")]
