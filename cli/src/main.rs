@@ -3,7 +3,6 @@
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "doc comments are the help texts")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "output belongs to the command line")]
 
-mod client;
 mod command_line;
 mod commands;
 mod completion;
@@ -13,7 +12,6 @@ mod flags;
 mod reference;
 mod ui;
 mod user_config;
-mod value;
 
 use std::process::ExitCode;
 

@@ -6,9 +6,9 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 use skep_compose::NAMESPACE_LABEL;
 
-use crate::client::{Client, Untyped, escape, is_not_found};
+use super::stack::untyped::{Client, Untyped, escape, is_not_found};
+use super::stack::value::At;
 use crate::ui::{changes, output};
-use crate::value::At;
 
 /// The most lines of a summary.
 const MAX_LINES: usize = 10;

@@ -13,7 +13,8 @@ use skep_model::service::{Created, Updated};
 use super::ComposeFlags;
 use super::existing::{Existing, Ids};
 use super::plan::{self, Action, Change, IMAGE, UnreachableVolume};
-use crate::client::{Client, Untyped, escape, is_not_found};
+use super::untyped::{Client, Untyped, escape, is_not_found};
+use super::value::At;
 use crate::commands::{build, service};
 use crate::credentials;
 use crate::flags::parse;
@@ -21,7 +22,6 @@ use crate::ui::changes::{short_digest, width};
 use crate::ui::output::{self, line, note};
 use crate::ui::progress::{self, Changed, Operation, ProgressOutput};
 use crate::ui::prompt::confirmed;
-use crate::value::At;
 
 /// Flags of `deploy`.
 #[derive(Debug, clap::Args)]

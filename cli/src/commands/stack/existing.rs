@@ -7,8 +7,8 @@ use serde_json::Value;
 use skep_compose::Stack;
 
 use super::objects;
-use crate::client::{Client, Untyped, escape};
-use crate::value::At;
+use super::untyped::{Client, Untyped, escape};
+use super::value::At;
 
 /// The objects of a stack by name.
 #[derive(Debug, Default)]

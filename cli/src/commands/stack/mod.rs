@@ -3,6 +3,8 @@
 mod deploy;
 mod existing;
 mod plan;
+pub(super) mod untyped;
+pub(super) mod value;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,6 @@ use serde_json::Value;
 use skep_client::Filters;
 use skep_compose::{NAMESPACE_LABEL, Sources, Stack};
 
-use crate::client::{Client, Untyped, escape, filters, is_not_found};
 use crate::commands::service;
 use crate::flags::input;
 use crate::ui::changes::width;
@@ -21,7 +22,8 @@ use crate::ui::output::{self, ListArgs, error_text, line, note};
 use crate::ui::progress::{self, Operation};
 use crate::ui::table::{Column, Table};
 use crate::ui::{logs, tasks};
-use crate::value::At;
+use untyped::{Client, Untyped, escape, filters, is_not_found};
+use value::At;
 
 /// The names that Compose files have if the user names none, in the order of precedence.
 const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use skep_compose::{Difference, Object, Service, Stack, differences};
 
 use super::existing::Existing;
+use super::value::At;
 use crate::ui::changes;
-use crate::value::At;
 
 /// The path of the image in a service's specification.
 pub(super) const IMAGE: &str = "TaskTemplate.ContainerSpec.Image";
