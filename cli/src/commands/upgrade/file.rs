@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
-use sha2::{Digest as _, Sha256};
+use skep_image::Digest;
 
 /// Size limit of a program in bytes, as on the nodes.
 const MAX_BYTES: u64 = 1 << 30;
@@ -38,7 +38,7 @@ fn program(path: &Path) -> Result<NewProgram> {
     }
     let architecture =
         architecture(&bytes).context("it is neither a skep program for Linux nor a .tar.gz of a release")?;
-    Ok(NewProgram { architecture, digest: format!("sha256:{:x}", Sha256::digest(&bytes)), bytes: bytes.into() })
+    Ok(NewProgram { architecture, digest: Digest::of(&bytes).to_string(), bytes: bytes.into() })
 }
 
 fn unpack(archive: &[u8]) -> Result<Vec<u8>> {
