@@ -65,7 +65,17 @@ pub(crate) enum Error {
     RestartPolicy(String),
 }
 
-type Result<T> = std::result::Result<T, Error>;
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Parses the value of a flag, if the flag is given.
+pub(crate) fn given<T>(value: &Option<String>, parse: impl Fn(&str) -> Result<T>) -> Result<Option<T>> {
+    value.as_deref().map(parse).transpose()
+}
+
+/// Parses each value of a repeatable flag.
+pub(crate) fn each<T, E>(values: &[String], parse: impl Fn(&str) -> Result<T, E>) -> Result<Vec<T>, E> {
+    values.iter().map(|value| parse(value)).collect()
+}
 
 /// Parses a duration such as `1h30m`, `500ms` or `2.5s`.
 pub(crate) fn duration(text: &str) -> Result<Duration> {

@@ -67,7 +67,8 @@ pub(super) async fn run(client: &Client, RunArgs { detach, flags }: RunArgs) -> 
         };
         Ok(ExitCode::from(code))
     };
-    let id = match create::container(client, &flags, !detach).await {
+    let (input, end) = (flags.interactive(), if flags.rm { WaitFor::Removed } else { WaitFor::NextExit });
+    let id = match create::container(client, *flags, !detach).await {
         Ok(id) => id,
         Err(error) => return not_run(error),
     };
@@ -77,8 +78,7 @@ pub(super) async fn run(client: &Client, RunArgs { detach, flags }: RunArgs) -> 
             Err(error) => not_run(error.into()),
         };
     }
-    let end = if flags.rm { WaitFor::Removed } else { WaitFor::NextExit };
-    start(client, &id, flags.interactive(), end).await.or_else(not_run)
+    start(client, &id, input, end).await.or_else(not_run)
 }
 
 /// Starts a container and attaches to it.

@@ -220,7 +220,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
     let api = client.containers();
     match command {
         Command::Run(args) => return attach::run(client, args).await,
-        Command::Create(flags) => line(create::container(client, &flags, true).await?)?,
+        Command::Create(flags) => line(create::container(client, *flags, true).await?)?,
         Command::Start { attach, interactive, containers } if attach || interactive => {
             let [container] = &containers[..] else { bail!("you cannot start and attach multiple containers at once") };
             return attach::start(client, container, interactive, WaitFor::NextExit).await;
