@@ -175,6 +175,7 @@ async fn nodes_secrets_and_events() {
         assert!(shown.contains(part), "{shown}");
     }
     node.ok("node update --label-rm a fake").await;
+    assert_eq!(node.ok("node ls --format {{.Self}}").await, "true\n");
     for verb in [
         "service rm",
         "service inspect",
@@ -286,7 +287,7 @@ async fn a_shell_completes_commands_and_names() {
     ] {
         assert_eq!(node.complete(line).await, names, "{line}");
     }
-    assert_eq!(node.complete("volume backup data /pro").await, ["/proc/"]);
+    assert_eq!(node.complete("volume backup data /proc").await, ["/proc/"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

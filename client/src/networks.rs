@@ -70,21 +70,3 @@ impl Networks<'_> {
 fn path(network: &str) -> String {
     format!("/networks/{}", escape(network))
 }
-
-/// Reads the optional members of a network. A missing text is empty.
-pub trait NetworkExt {
-    /// The id.
-    fn id(&self) -> &str;
-    /// The name.
-    fn name(&self) -> &str;
-}
-
-impl NetworkExt for Network {
-    fn id(&self) -> &str {
-        self.id.as_deref().unwrap_or_default()
-    }
-
-    fn name(&self) -> &str {
-        self.name.as_deref().unwrap_or_default()
-    }
-}

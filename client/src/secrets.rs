@@ -74,7 +74,7 @@ impl Secrets<'_> {
     /// Replaces the spec of an object, and updates the services that use it. Fails if the object has changed since `current`
     /// was read.
     pub async fn update(self, current: &Secret, spec: &SecretSpec) -> Result<()> {
-        let request = self.client.post(format!("{}/update", self.path(current.id())));
+        let request = self.client.post(self.path(current.id.as_deref().unwrap_or_default()) + "/update");
         request.version(current.version.as_ref()).body(spec).done().await
     }
 
@@ -85,23 +85,5 @@ impl Secrets<'_> {
 
     fn path(self, name: &str) -> String {
         format!("/{}s/{}", self.kind, escape(name))
-    }
-}
-
-/// Reads the optional members of a secret or config. A missing text is empty.
-pub trait SecretExt {
-    /// The id.
-    fn id(&self) -> &str;
-    /// The name.
-    fn name(&self) -> &str;
-}
-
-impl SecretExt for Secret {
-    fn id(&self) -> &str {
-        self.id.as_deref().unwrap_or_default()
-    }
-
-    fn name(&self) -> &str {
-        self.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or_default()
     }
 }

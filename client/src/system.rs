@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_model::docker::{ContainerSummary, ImageSummary, SystemInfo, SystemVersion, VolumeUsageData};
+use skep_model::docker::{ContainerSummary, ImageSummary, SystemInfo, SystemVersion};
 use skep_model::usage::{ContainerUsage, UsageQuery};
+use skep_model::volume::Volume;
 
 use crate::{Client, Filters, Messages, Result, escape};
 
@@ -60,36 +61,35 @@ pub struct DiskUsage {
     pub image_usage: Stored<ImageSummary>,
     /// What containers have written.
     pub container_usage: Stored<ContainerSummary>,
-    /// Volumes.
-    pub volume_usage: Stored<VolumeSize>,
+    /// Local volumes, with their `usage_data`.
+    pub volume_usage: Stored<Volume>,
     /// Results of builds.
-    pub build_cache_usage: Stored<serde::de::IgnoredAny>,
+    pub build_cache_usage: StorageTotals,
 }
 
 /// The objects of one kind on a node's disk.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default, bound = "T: DeserializeOwned + Default")]
 pub struct Stored<T> {
-    /// Their number.
-    pub total_count: u64,
-    /// The number of those in use.
-    pub active_count: u64,
-    /// Their size in bytes.
-    pub total_size: u64,
-    /// The bytes that removing the unused ones would free.
-    pub reclaimable: u64,
-    /// The objects.
+    /// The sums of all items.
+    #[serde(flatten)]
+    pub totals: StorageTotals,
+    /// Each object as in its list, with its size measured.
     pub items: Vec<T>,
 }
 
-/// A volume in [`DiskUsage`].
-#[derive(Debug, Clone, Default, Deserialize)]
+/// What the objects of one kind occupy on a node's disk.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct VolumeSize {
-    /// Its name.
-    pub name: String,
-    /// Its size and the number of its users.
-    pub usage_data: Option<VolumeUsageData>,
+pub struct StorageTotals {
+    /// The number of objects, used or not.
+    pub total_count: u64,
+    /// The number of objects that are in use.
+    pub active_count: u64,
+    /// The size of all objects in bytes.
+    pub total_size: u64,
+    /// The bytes that removing the unused objects would free.
+    pub reclaimable: u64,
 }
 
 /// The kinds of objects that have names.

@@ -13,18 +13,11 @@ use skep_image::Digest;
 use crate::flags::input;
 use crate::ui::output::{self, ListArgs, line};
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use crate::user_config::{self, UserConfig};
 
 /// The context that is used if the user has selected none.
 const DEFAULT: &str = "default";
-
-const COLUMNS: [Column; 4] = [
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("Current", "CURRENT").priority(Priority::Essential).tone(|_| Tone::Good),
-    Column::new("Description", "DESCRIPTION").priority(Priority::Low),
-    Column::new("DockerEndpoint", "DOCKER ENDPOINT").shortens_to(24),
-];
 
 /// Manage contexts: names for nodes
 #[derive(Debug, Subcommand)]
@@ -167,7 +160,7 @@ pub(crate) fn address(name: Option<&str>) -> Result<NodeAddress> {
 pub(crate) fn run(command: Command) -> Result<()> {
     match command {
         Command::Create { name, description, docker } => create(&name, &description, &docker),
-        Command::Ls(args) => Table::new(&COLUMNS, &rows()?).print(&args),
+        Command::Ls(args) => ls(&args),
         Command::Inspect { format, mut names } => {
             if names.is_empty() {
                 names.push(current()?);
@@ -191,29 +184,19 @@ fn choose(name: &str) -> Result<()> {
     settings.write()
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContextRow {
-    name: String,
-    current: &'static str,
-    description: String,
-    docker_endpoint: String,
-}
-
-fn rows() -> Result<Vec<ContextRow>> {
+fn ls(args: &ListArgs) -> Result<()> {
     let mut contexts = vec![ContextFile::of_environment()];
     for entry in std::fs::read_dir(user_config::directory()?.join("contexts/meta")).into_iter().flatten() {
         contexts.extend(user_config::read_json::<ContextFile>(&entry?.path().join("meta.json"))?);
     }
     contexts.sort_by(|a, b| a.name.cmp(&b.name));
     let current = current()?;
-    let row = |ContextFile { name, metadata, endpoints }| ContextRow {
-        current: if name == current { "*" } else { "" },
-        name,
-        description: metadata.and_then(|metadata| metadata.description).unwrap_or_default(),
-        docker_endpoint: endpoints.docker.host,
-    };
-    Ok(contexts.into_iter().map(row).collect())
+    let mut table = Table::new(&contexts);
+    table.column("Name", "NAME", |it| &it.name).essential();
+    table.column("Current", "CURRENT", |it| (it.name == current).then_some("*")).essential().tone(|_| Tone::Good);
+    table.column("Description", "DESCRIPTION", |it| it.metadata.as_ref()?.description.as_ref()).low_priority();
+    table.column("DockerEndpoint", "DOCKER ENDPOINT", |it| &it.endpoints.docker.host).shortens_to(24);
+    table.print(args)
 }
 
 fn create(name: &str, description: &str, docker: &str) -> Result<()> {

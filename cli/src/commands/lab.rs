@@ -12,15 +12,7 @@ use skep_lab::{
 use crate::flags::parse;
 use crate::ui::output;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
-
-const COLUMNS: [Column; 5] = [
-    Column::new("name", "NAME").priority(Priority::Essential),
-    Column::new("address", "ADDRESS"),
-    Column::new("role", "ROLE"),
-    Column::new("state", "STATE").priority(Priority::Essential).tone(state_tone),
-    Column::new("socket", "SOCKET").priority(Priority::Low),
-];
+use crate::ui::table::Table;
 
 /// The subcommands of `skep lab`.
 #[derive(Debug, clap::Subcommand)]
@@ -318,7 +310,13 @@ fn exec(name: &str, node: &str, command: &[String]) -> Result<ExitCode> {
 fn show(lab: &Lab) -> Result<()> {
     let nodes = lab.status()?;
     if output::terminal_width().is_some() {
-        return Table::new(&COLUMNS, &nodes).print_as(None);
+        let mut table = Table::new(&nodes);
+        table.column("Name", "NAME", |node| &node.name).essential();
+        table.column("Address", "ADDRESS", |node| &node.address);
+        table.column("Role", "ROLE", |node| node.role);
+        table.column("State", "STATE", |node| node.state).essential().tone(state_tone);
+        table.column("Socket", "SOCKET", |node| node.socket.to_string_lossy()).low_priority();
+        return table.print_as(None);
     }
     // Scripts rely on these fixed widths.
     output::line(format!("{:<6} {:<16} {:<9} {:<12} SOCKET", "NAME", "ADDRESS", "ROLE", "STATE"))?;

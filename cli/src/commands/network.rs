@@ -5,26 +5,15 @@ use std::net::IpAddr;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use ipnet::IpNet;
-use serde::Serialize;
-use skep_client::networks::{NetworkExt as _, Networks};
+use skep_client::networks::Networks;
 use skep_client::{Client, Filters};
-use skep_model::docker::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
+use skep_model::docker::{ConfigReference, Ipam, IpamConfig, NetworkCreateRequest};
 
 use crate::flags::parse;
 use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line, warning};
-use crate::ui::table::{Column, Labels, Priority, Table};
-use crate::ui::{human, prompt};
-
-const COLUMNS: [Column; 7] = [
-    Column::new("ID", "NETWORK ID").priority(Priority::Low),
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("Driver", "DRIVER"),
-    Column::new("Scope", "SCOPE"),
-    Column::new("Internal", "INTERNAL").hidden(),
-    Column::new("IPv6", "IPV6").hidden(),
-    Column::new("CreatedAt", "CREATED AT").hidden(),
-];
+use crate::ui::prompt;
+use crate::ui::table::Table;
 
 /// Manage networks
 #[derive(Debug, Subcommand)]
@@ -238,42 +227,18 @@ impl IpamFlags {
     }
 }
 
-/// A line of `ls`. The flags are texts, as in Docker's JSON.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkRow<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    driver: &'a str,
-    scope: &'a str,
-    internal: String,
-    #[serde(rename = "IPv6")]
-    ipv6: String,
-    created_at: &'a str,
-    #[serde(skip)]
-    labels: Labels,
-}
-
-impl<'a> NetworkRow<'a> {
-    fn new(network: &'a Network, no_trunc: bool) -> Self {
-        Self {
-            id: if no_trunc { network.id() } else { human::short_id(network.id()) },
-            name: network.name(),
-            driver: network.driver.as_deref().unwrap_or_default(),
-            scope: network.scope.as_deref().unwrap_or_default(),
-            internal: network.internal.unwrap_or(false).to_string(),
-            ipv6: network.enable_ipv6.unwrap_or(false).to_string(),
-            created_at: network.created.as_deref().unwrap_or_default(),
-            labels: network.labels.iter().flatten().collect(),
-        }
-    }
-}
-
 async fn ls(api: Networks<'_>, args: &ListArgs) -> Result<()> {
-    let networks = api.list(&Filters::parse(&args.filters)?).await?;
-    let mut rows: Vec<NetworkRow<'_>> =
-        networks.iter().map(|network| NetworkRow::new(network, args.no_trunc)).collect();
-    rows.sort_by_key(|row| row.name);
-    Table::new(&COLUMNS, &rows).labels(|row| &row.labels).print(args)
+    let mut networks = api.list(&Filters::parse(&args.filters)?).await?;
+    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut table = Table::new(&networks);
+    table.column("ID", "NETWORK ID", |network| network.id.as_deref().map(|id| args.id(id))).low_priority();
+    table.column("Name", "NAME", |network| &network.name).essential();
+    table.column("Driver", "DRIVER", |network| &network.driver);
+    table.column("Scope", "SCOPE", |network| &network.scope);
+    // The flags are texts, as in Docker's JSON.
+    table.column("Internal", "INTERNAL", |network| network.internal.unwrap_or(false).to_string()).hidden();
+    table.column("IPv6", "IPV6", |network| network.enable_ipv6.unwrap_or(false).to_string()).hidden();
+    table.column("CreatedAt", "CREATED AT", |network| &network.created).hidden();
+    table.labels(|network| network.labels.as_ref());
+    table.print(args)
 }

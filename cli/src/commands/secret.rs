@@ -6,8 +6,7 @@ use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
-use serde::Serialize;
-use skep_client::secrets::{SecretExt as _, SecretKind, Secrets};
+use skep_client::secrets::{SecretKind, Secrets};
 use skep_client::{Filters, OrNone as _};
 use skep_model::docker::{Secret, SecretSpec};
 
@@ -15,7 +14,7 @@ use crate::flags::parse;
 use crate::ui::batch::{self, Outcomes};
 use crate::ui::human;
 use crate::ui::output::{ListArgs, line};
-use crate::ui::table::{Column, Labels, Priority, Table};
+use crate::ui::table::Table;
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
@@ -99,43 +98,17 @@ fn data(file: &str) -> Result<String> {
     Ok(STANDARD.encode(data))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SecretRow<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    /// Always empty: Skep has no drivers for secrets, but scripts expect Docker's columns.
-    driver: &'a str,
-    created_at: String,
-    updated_at: String,
-    labels: Labels,
-}
-
-impl<'a> SecretRow<'a> {
-    fn new(secret: &'a Secret) -> Self {
-        Self {
-            id: secret.id(),
-            name: secret.name(),
-            driver: "",
-            created_at: human::ago(secret.created_at.as_deref().unwrap_or_default()),
-            updated_at: human::ago(secret.updated_at.as_deref().unwrap_or_default()),
-            labels: secret.spec.iter().flat_map(|spec| &spec.labels).flatten().collect(),
-        }
-    }
-}
-
 async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
-    let secrets = api.list(&Filters::parse(&args.filters)?).await?;
-    let mut rows: Vec<SecretRow<'_>> = secrets.iter().map(SecretRow::new).collect();
-    rows.sort_by_key(|row| row.name);
-    let columns = [
-        Column::new("ID", "ID").priority(Priority::Low),
-        Column::new("Name", "NAME").priority(Priority::Essential),
-        Column::new("Driver", "DRIVER").priority(Priority::Low).shown_if(api.kind() == SecretKind::Secret),
-        Column::new("CreatedAt", "CREATED"),
-        Column::new("UpdatedAt", "UPDATED"),
-        Column::new("Labels", "LABELS").hidden(),
-    ];
-    Table::new(&columns, &rows).labels(|row| &row.labels).print(args)
+    let mut secrets = api.list(&Filters::parse(&args.filters)?).await?;
+    let name = |secret: &Secret| secret.spec.as_ref()?.name.clone();
+    secrets.sort_by_cached_key(name);
+    let mut table = Table::new(&secrets);
+    table.column("ID", "ID", |secret| &secret.id).low_priority();
+    table.column("Name", "NAME", name).essential();
+    // Skep has no drivers for secrets, but scripts expect Docker's columns.
+    table.column("Driver", "DRIVER", |_| "").low_priority().shown_if(api.kind() == SecretKind::Secret);
+    table.column("CreatedAt", "CREATED", |secret| secret.created_at.as_deref().map(human::ago));
+    table.column("UpdatedAt", "UPDATED", |secret| secret.updated_at.as_deref().map(human::ago));
+    table.labels(|secret| secret.spec.as_ref()?.labels.as_ref());
+    table.print(args)
 }

@@ -93,7 +93,8 @@ pub(crate) fn pruned_image(item: &skep_model::docker::ImageDeleteResponseItem) -
 }
 
 /// Capitalizes the first letter.
-pub(crate) fn title(word: &str) -> String {
+pub(crate) fn title(word: impl ToString) -> String {
+    let word = word.to_string();
     let mut chars = word.chars();
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }

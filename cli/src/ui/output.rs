@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_common::template::Template;
 
+use crate::ui::human;
 use crate::ui::style::Tone;
 
 /// Fields that the API may leave out when they are empty.
@@ -36,6 +37,13 @@ pub(crate) struct ListArgs {
     /// Don't truncate output
     #[arg(long)]
     pub(crate) no_trunc: bool,
+}
+
+impl ListArgs {
+    /// An id as the list shows it.
+    pub(crate) fn id<'a>(&self, id: &'a str) -> &'a str {
+        if self.no_trunc { id } else { human::short_id(id) }
+    }
 }
 
 /// The columns of the terminal; `None` if standard output goes elsewhere, or the terminal does not tell its size.

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use anyhow::Result;
-use serde::Serialize;
+use itertools::Itertools as _;
 use skep_client::services::ContainerSpecExt;
 use skep_client::tasks::TaskExt;
 use skep_client::{Client, Filters};
@@ -13,7 +13,7 @@ use crate::ui::human;
 use crate::ui::names::NameCache;
 use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 
 /// Flags of `ps` and `task ls`.
 #[derive(Debug, Clone, clap::Args)]
@@ -24,31 +24,6 @@ pub(crate) struct PsArgs {
     #[arg(long)]
     pub(crate) no_resolve: bool,
 }
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TaskRow {
-    #[serde(rename = "ID")]
-    id: String,
-    name: String,
-    image: String,
-    node: String,
-    desired_state: String,
-    current_state: String,
-    error: String,
-    ports: String,
-}
-
-const COLUMNS: [Column; 8] = [
-    Column::new("ID", "ID").priority(Priority::Low),
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("Image", "IMAGE").priority(Priority::Low),
-    Column::new("Node", "NODE").priority(Priority::Essential).shortens_to(12),
-    Column::new("DesiredState", "DESIRED STATE").priority(Priority::Low),
-    Column::new("CurrentState", "CURRENT STATE").priority(Priority::Essential).tone(Tone::of_state),
-    Column::new("Error", "ERROR").shortens_to(12).tone(|_| Tone::Bad),
-    Column::new("Ports", "PORTS").priority(Priority::Low),
-];
 
 /// Lists the matching tasks, sorted by service and slot; the newest task of each slot comes first.
 pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> Result<()> {
@@ -64,29 +39,38 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
         let slot = task.slot_name(&service);
         let is_replaced = slot == previous && args.list.format.is_none();
         let name = if is_replaced { format!(" \\_ {slot}") } else { slot.clone() };
-        rows.push(row(task, name, names.node(&task.node_id).await, &args.list));
+        rows.push((task, name, names.node(&task.node_id).await));
         previous = slot;
     }
-    Table::new(&COLUMNS, &rows).print(&args.list)
+    let args = &args.list;
+    let mut table = Table::new(&rows);
+    table.column("ID", "ID", |(task, ..)| if args.quiet { &task.id } else { args.id(&task.id) }).low_priority();
+    table.column("Name", "NAME", |(_, name, _)| name).essential();
+    table.column("Image", "IMAGE", |(task, ..)| image(task, args)).low_priority();
+    table.column("Node", "NODE", |(.., node)| node).essential().shortens_to(12);
+    table.column("DesiredState", "DESIRED STATE", |(task, ..)| human::title(task.desired_state)).low_priority();
+    table.column("CurrentState", "CURRENT STATE", |(task, ..)| state(task)).essential().tone(Tone::of_state);
+    table.column("Error", "ERROR", |(task, ..)| error(task, args)).shortens_to(12).tone(|_| Tone::Bad);
+    table.column("Ports", "PORTS", |(task, ..)| ports(task)).low_priority();
+    table.print(args)
 }
 
-fn row(task: &Task, name: String, node: String, args: &ListArgs) -> TaskRow {
-    let status = &task.status;
-    let error = match status.err.as_str() {
+fn image<'a>(task: &'a Task, args: &ListArgs) -> &'a str {
+    if args.no_trunc { task.spec.image() } else { task.spec.image_name() }
+}
+
+fn state(Task { status, .. }: &Task) -> String {
+    format!("{} {}", human::title(status.state), human::ago(&status.timestamp).to_lowercase())
+}
+
+fn error(task: &Task, args: &ListArgs) -> String {
+    match task.status.err.as_str() {
         "" => String::new(),
         error if args.no_trunc => format!("\"{error}\""),
         error => format!("\"{}\"", human::ellipsis(error, 30)),
-    };
-    let ports: Vec<String> = status.port_status.ports.iter().flat_map(human::published_port).collect();
-    let age = human::ago(&status.timestamp).to_lowercase();
-    TaskRow {
-        id: if args.no_trunc || args.quiet { &task.id } else { human::short_id(&task.id) }.to_owned(),
-        name,
-        image: if args.no_trunc { task.spec.image() } else { task.spec.image_name() }.to_owned(),
-        node,
-        desired_state: human::title(&task.desired_state.to_string()),
-        current_state: format!("{} {age}", human::title(&status.state.to_string())),
-        error,
-        ports: ports.join(","),
     }
+}
+
+fn ports(task: &Task) -> String {
+    task.status.port_status.ports.iter().flat_map(human::published_port).join(",")
 }

@@ -1,15 +1,15 @@
 //! `skep image ls` and `skep history`.
 
 use anyhow::Result;
-use serde::Serialize;
+use itertools::Itertools as _;
 use skep_client::{Client, Filters};
 use skep_image::reference::Parts;
-use skep_model::docker::{ImageHistoryResponseItem, ImageSummary};
+use skep_model::docker::ImageSummary;
 
 use crate::ui::human;
 use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 
 /// Stands for a name, tag or digest that an image does not have.
 const NONE: &str = "<none>";
@@ -32,30 +32,6 @@ pub(crate) struct LsArgs {
     reference: String,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ImageRow<'a> {
-    repository: &'a str,
-    tag: &'a str,
-    digest: &'a str,
-    #[serde(rename = "ID")]
-    id: &'a str,
-    created_since: String,
-    created_at: String,
-    size: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct StepRow<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    created_since: String,
-    created_by: String,
-    size: String,
-    comment: &'a str,
-}
-
 /// Lists images.
 pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
     let mut filters = Filters::parse(&args.list.filters)?;
@@ -63,59 +39,44 @@ pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
         filters = filters.with("reference", args.reference);
     }
     let images = client.images().list(&filters).await?;
-    let rows: Vec<ImageRow<'_>> = images.iter().flat_map(|image| rows(image, args.list.no_trunc)).collect();
-    let columns = [
-        Column::new("Repository", "REPOSITORY").priority(Priority::Essential).shortens_to(24).tone(faint_if_missing),
-        Column::new("Tag", "TAG").priority(Priority::Essential).shortens_to(12).tone(faint_if_missing),
-        Column::new("Digest", "DIGEST").shown_if(args.digests).shortens_to(20).tone(faint_if_missing),
-        Column::new("ID", "IMAGE ID").key(),
-        Column::new("CreatedSince", "CREATED"),
-        Column::new("CreatedAt", "CREATED AT").hidden(),
-        Column::new("Size", "SIZE").priority(Priority::Essential),
-    ];
-    Table::new(&columns, &rows).print(&args.list)
+    let rows: Vec<_> = images.iter().flat_map(rows).collect();
+    let mut table = Table::new(&rows);
+    table.column("Repository", "REPOSITORY", |(_, name, _)| name).essential().shortens_to(24).tone(faint_if_missing);
+    table.column("Tag", "TAG", |(.., tag)| tag).essential().shortens_to(12).tone(faint_if_missing);
+    let digests = table.column("Digest", "DIGEST", |(image, ..)| digest(image));
+    digests.shown_if(args.digests).shortens_to(20).tone(faint_if_missing);
+    table.column("ID", "IMAGE ID", |(image, ..)| args.list.id(&image.id)).key();
+    table.column("CreatedSince", "CREATED", |(image, ..)| age(image.created));
+    table.column("CreatedAt", "CREATED AT", |(image, ..)| image.created).hidden();
+    table.column("Size", "SIZE", |(image, ..)| human::decimal_size(image.size as f64)).essential();
+    table.print(&args.list)
 }
 
-/// One row for each name of an image; an image without names gets one row.
-fn rows<'a>(image: &'a ImageSummary, full: bool) -> Vec<ImageRow<'a>> {
-    let row = |repository: &'a str, tag: &'a str| ImageRow {
-        repository,
-        tag,
-        digest: image.repo_digests.first().and_then(|name| Parts::of(name).digest).unwrap_or(NONE),
-        id: if full { &image.id } else { human::short_id(&image.id) },
-        created_since: age(image.created),
-        created_at: image.created.to_string(),
-        size: human::decimal_size(image.size as f64),
-    };
+/// An image with the repository and tag of each of its names; an image without names gets one row.
+fn rows(image: &ImageSummary) -> Vec<(&ImageSummary, &str, &str)> {
     if image.repo_tags.is_empty() {
-        return vec![row(NONE, NONE)];
+        return vec![(image, NONE, NONE)];
     }
     let names = image.repo_tags.iter().map(|name| Parts::of(name));
-    names.map(|name| row(name.repository, name.tag.unwrap_or_default())).collect()
+    names.map(|name| (image, name.repository, name.tag.unwrap_or_default())).collect()
+}
+
+fn digest(image: &ImageSummary) -> &str {
+    image.repo_digests.first().and_then(|name| Parts::of(name).digest).unwrap_or(NONE)
 }
 
 /// Lists the steps that made an image.
 pub(super) async fn history(client: &Client, image: &str, args: &ListArgs) -> Result<()> {
-    const COLUMNS: [Column; 5] = [
-        Column::new("ID", "IMAGE").tone(faint_if_missing),
-        Column::new("CreatedSince", "CREATED"),
-        Column::new("CreatedBy", "CREATED BY").priority(Priority::Essential).shortens_to(30),
-        Column::new("Size", "SIZE").priority(Priority::Essential),
-        Column::new("Comment", "COMMENT").priority(Priority::Low),
-    ];
     let steps = client.images().history(image).await?;
-    let rows: Vec<StepRow<'_>> = steps.iter().map(|step| step_row(step, args.no_trunc)).collect();
-    Table::new(&COLUMNS, &rows).print(args)
-}
-
-fn step_row(step: &ImageHistoryResponseItem, full: bool) -> StepRow<'_> {
-    StepRow {
-        id: if full { &step.id } else { human::short_id(&step.id) },
-        created_since: age(step.created),
-        created_by: step.created_by.chars().take(if full { usize::MAX } else { MAX_INSTRUCTION }).collect(),
-        size: human::decimal_size(step.size as f64),
-        comment: &step.comment,
-    }
+    let length = if args.no_trunc { usize::MAX } else { MAX_INSTRUCTION };
+    let mut table = Table::new(&steps);
+    table.column("ID", "IMAGE", |step| args.id(&step.id)).tone(faint_if_missing);
+    table.column("CreatedSince", "CREATED", |step| age(step.created));
+    let instructions = table.column("CreatedBy", "CREATED BY", |step| step.created_by.chars().take(length).join(""));
+    instructions.essential().shortens_to(30);
+    table.column("Size", "SIZE", |step| human::decimal_size(step.size as f64)).essential();
+    table.column("Comment", "COMMENT", |step| &step.comment).low_priority();
+    table.print(args)
 }
 
 /// The age of an image. Reproducible builds set the creation time to the Unix epoch; then it is not known.

@@ -3,11 +3,10 @@
 use std::io::Read;
 
 use anyhow::{Result, bail, ensure};
-use serde::Serialize;
 use skep_client::images::PullOptions;
 use skep_client::{Client, Filters};
 use skep_image::reference::Parts;
-use skep_model::docker::{AuthConfig, ImageSearchResponseItem};
+use skep_model::docker::{AuthConfig, ImageSearchResponseItem as Hit};
 
 use crate::credentials::{self, CredentialStore, DOCKER_HUB, Login, server_of};
 use crate::flags::parse;
@@ -15,7 +14,7 @@ use crate::ui::layers::{self, Report};
 use crate::ui::output::{self, line};
 use crate::ui::prompt;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 
 /// Flags of `pull`.
 #[derive(Debug, clap::Args)]
@@ -79,33 +78,6 @@ pub(crate) struct SearchArgs {
     term: String,
 }
 
-const SEARCH_COLUMNS: [Column; 4] = [
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("StarCount", "STARS"),
-    Column::new("IsOfficial", "OFFICIAL").tone(|_| Tone::Good),
-    Column::new("Description", "DESCRIPTION").shortens_to(15),
-];
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SearchRow {
-    name: String,
-    star_count: String,
-    is_official: &'static str,
-    description: String,
-}
-
-impl From<ImageSearchResponseItem> for SearchRow {
-    fn from(hit: ImageSearchResponseItem) -> Self {
-        Self {
-            name: hit.name.unwrap_or_default(),
-            star_count: hit.star_count.unwrap_or_default().to_string(),
-            is_official: if hit.is_official == Some(true) { "[OK]" } else { "" },
-            description: hit.description.unwrap_or_default().chars().filter(|c| !c.is_control()).collect(),
-        }
-    }
-}
-
 /// Pulls an image.
 pub(crate) async fn pull(client: &Client, args: PullArgs) -> Result<()> {
     let (image, tag) = selection(&args.image, args.all_tags);
@@ -166,13 +138,21 @@ pub(crate) fn logout(server: &str) -> Result<()> {
 /// Searches Docker Hub, or the registry that the term starts with.
 pub(crate) async fn search(client: &Client, args: SearchArgs) -> Result<()> {
     let found = client.images().search(&args.term, args.limit, &Filters::parse(&args.filters)?).await?;
-    let rows: Vec<SearchRow> = found.into_iter().map(SearchRow::from).collect();
+    let stars = |hit: &Hit| hit.star_count.unwrap_or(0);
+    let official = |hit: &Hit| if hit.is_official == Some(true) { "[OK]" } else { "" };
+    let description = |hit: &Hit| hit.description.as_deref().unwrap_or_default().replace(char::is_control, "");
     if args.format.is_some() || output::terminal_width().is_some() {
-        return Table::new(&SEARCH_COLUMNS, &rows).print_as(args.format.as_deref());
+        let mut table = Table::new(&found);
+        table.column("Name", "NAME", |hit| &hit.name).essential();
+        table.column("StarCount", "STARS", stars);
+        table.column("IsOfficial", "OFFICIAL", official).tone(|_| Tone::Good);
+        table.column("Description", "DESCRIPTION", description).shortens_to(15);
+        return table.print_as(args.format.as_deref());
     }
     // Scripts rely on these fixed columns.
     line(format!("{:<40} {:>6}  {:<9} DESCRIPTION", "NAME", "STARS", "OFFICIAL"))?;
-    rows.iter().try_for_each(|row| {
-        line(format!("{:<40} {:>6}  {:<9} {:.60}", row.name, row.star_count, row.is_official, row.description))
+    found.iter().try_for_each(|hit| {
+        let name = hit.name.as_deref().unwrap_or_default();
+        line(format!("{name:<40} {:>6}  {:<9} {:.60}", stars(hit), official(hit), description(hit)))
     })
 }

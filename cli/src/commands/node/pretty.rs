@@ -43,7 +43,7 @@ fn status(node: &Node) -> Result<()> {
 }
 
 fn state(state: impl Display) -> String {
-    let word = human::title(&state.to_string());
+    let word = human::title(state);
     Tone::of_state(&word).paint(&word)
 }
 

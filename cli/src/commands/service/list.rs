@@ -1,7 +1,7 @@
 //! `skep service ls`.
 
 use anyhow::Result;
-use serde::Serialize;
+use itertools::Itertools as _;
 use skep_client::services::{ContainerSpecExt, Mode, ServiceSpecExt};
 use skep_client::{Client, Filters};
 use skep_model::docker::EndpointPortConfigPublishModeEnum as PublishMode;
@@ -10,51 +10,33 @@ use skep_model::service::Service;
 use crate::ui::human;
 use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServiceRow<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    mode: &'static str,
-    replicas: String,
-    image: &'a str,
-    ports: String,
-}
-
-const COLUMNS: [Column; 6] = [
-    Column::new("ID", "ID").priority(Priority::Low),
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("Mode", "MODE").priority(Priority::Low),
-    Column::new("Replicas", "REPLICAS").priority(Priority::Essential).tone(Tone::of_state),
-    Column::new("Image", "IMAGE").shortens_to(20),
-    Column::new("Ports", "PORTS").shortens_to(16),
-];
+use crate::ui::table::Table;
 
 pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
     let mut services = client.services().list(&Filters::parse(&args.filters)?).await?;
     services.sort_by(|a, b| a.spec.name().cmp(b.spec.name()));
-    let rows: Vec<_> = services.iter().map(|service| row(service, args.no_trunc || args.quiet)).collect();
-    Table::new(&COLUMNS, &rows).print(&args)
+    let mut table = Table::new(&services);
+    table.column("ID", "ID", |service| if args.quiet { &service.id } else { args.id(&service.id) }).low_priority();
+    table.column("Name", "NAME", |service| service.spec.name()).essential();
+    table.column("Mode", "MODE", mode).low_priority();
+    table.column("Replicas", "REPLICAS", replicas).essential().tone(Tone::of_state);
+    table.column("Image", "IMAGE", |service| service.spec.image_name()).shortens_to(20);
+    table.column("Ports", "PORTS", ports).shortens_to(16);
+    table.print(&args)
 }
 
-fn row(service: &Service, full_id: bool) -> ServiceRow<'_> {
-    let ports = service.endpoint.ports.iter().filter(|port| port.config.publish_mode != Some(PublishMode::HOST));
-    ServiceRow {
-        id: if full_id { &service.id } else { human::short_id(&service.id) },
-        name: service.spec.name(),
-        mode: match service.spec.mode() {
-            Mode::Replicated { .. } => "replicated",
-            Mode::Global => "global",
-            Mode::ReplicatedJob { .. } => "replicated job",
-            Mode::GlobalJob => "global job",
-        },
-        replicas: replicas(service),
-        image: service.spec.image_name(),
-        ports: ports.flat_map(human::published_port).collect::<Vec<_>>().join(", "),
+fn mode(service: &Service) -> &'static str {
+    match service.spec.mode() {
+        Mode::Replicated { .. } => "replicated",
+        Mode::Global => "global",
+        Mode::ReplicatedJob { .. } => "replicated job",
+        Mode::GlobalJob => "global job",
     }
+}
+
+fn ports(service: &Service) -> String {
+    let ports = service.endpoint.ports.iter().filter(|port| port.config.publish_mode != Some(PublishMode::HOST));
+    ports.flat_map(human::published_port).join(", ")
 }
 
 fn replicas(service: &Service) -> String {

@@ -20,7 +20,7 @@ use crate::flags::input;
 use crate::ui::changes::width;
 use crate::ui::output::{self, ListArgs, error_text, line, note};
 use crate::ui::progress::{self, Operation};
-use crate::ui::table::{Column, Table};
+use crate::ui::table::Table;
 use crate::ui::{logs, tasks};
 use untyped::{Client, Untyped, escape, filters, is_not_found};
 use value::At;
@@ -250,17 +250,11 @@ async fn ls(client: &Client, args: &ListArgs) -> Result<()> {
         let stack = service["Spec"]["Labels"][NAMESPACE_LABEL].as_str().unwrap_or_default();
         *stacks.entry(stack).or_default() += 1;
     }
-    let rows: Vec<StackRow> =
-        stacks.into_iter().map(|(name, count)| StackRow { name, services: count.to_string() }).collect();
-    Table::new(&[Column::new("Name", "NAME"), Column::new("Services", "SERVICES")], &rows).print(args)
-}
-
-/// A line of `stack ls`.
-#[derive(serde::Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct StackRow<'a> {
-    name: &'a str,
-    services: String,
+    let stacks = Vec::from_iter(stacks);
+    let mut table = Table::new(&stacks);
+    table.column("Name", "NAME", |(name, _)| name);
+    table.column("Services", "SERVICES", |(_, services)| services);
+    table.print(args)
 }
 
 /// Removes everything that belongs to a stack. Volumes stay.

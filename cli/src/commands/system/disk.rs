@@ -1,45 +1,12 @@
 //! `skep system df` and `skep system prune`: what the node stores, and the removal of what it does not use.
 
 use anyhow::{Result, bail};
-use serde::Serialize;
-use skep_client::system::{DiskUsage, Stored};
+use skep_client::system::{DiskUsage, StorageTotals};
 use skep_client::{Client, Filters};
 
 use crate::ui::output::line;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use crate::ui::{human, prompt};
-
-const TOTAL_COLUMNS: [Column; 5] = [
-    Column::new("Type", "TYPE").priority(Priority::Essential),
-    Column::new("TotalCount", "TOTAL"),
-    Column::new("Active", "ACTIVE").priority(Priority::Low),
-    Column::new("Size", "SIZE").priority(Priority::Essential),
-    Column::new("Reclaimable", "RECLAIMABLE"),
-];
-
-const OBJECT_COLUMNS: [Column; 3] = [
-    Column::new("Kind", "KIND"),
-    Column::new("Name", "NAME").priority(Priority::Essential).shortens_to(20),
-    Column::new("Size", "SIZE").priority(Priority::Essential),
-];
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TotalRow {
-    r#type: &'static str,
-    total_count: String,
-    active: String,
-    size: String,
-    reclaimable: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ObjectRow {
-    kind: &'static str,
-    name: String,
-    size: String,
-}
 
 /// Prints the disk usage of each kind of object; with `verbose`, also that of each object.
 pub(super) async fn usage(client: &Client, filters: &[String], verbose: bool, format: Option<&str>) -> Result<()> {
@@ -47,13 +14,19 @@ pub(super) async fn usage(client: &Client, filters: &[String], verbose: bool, fo
         bail!("invalid filter {other:?}: write it like node=n2");
     }
     let usage = client.system().disk_usage(&Filters::parse(filters)?).await?;
-    let totals = [
-        total("Images", &usage.image_usage),
-        total("Containers", &usage.container_usage),
-        total("Local Volumes", &usage.volume_usage),
-        total("Build Cache", &usage.build_cache_usage),
+    let kinds = [
+        ("Images", usage.image_usage.totals),
+        ("Containers", usage.container_usage.totals),
+        ("Local Volumes", usage.volume_usage.totals),
+        ("Build Cache", usage.build_cache_usage),
     ];
-    Table::new(&TOTAL_COLUMNS, &totals).print_as(format)?;
+    let mut table = Table::new(&kinds);
+    table.column("Type", "TYPE", |(kind, _)| kind).essential();
+    table.column("TotalCount", "TOTAL", |(_, totals)| totals.total_count);
+    table.column("Active", "ACTIVE", |(_, totals)| totals.active_count).low_priority();
+    table.column("Size", "SIZE", |(_, totals)| human::decimal_size(totals.total_size as f64)).essential();
+    table.column("Reclaimable", "RECLAIMABLE", |(_, totals)| reclaimable(totals));
+    table.print_as(format)?;
     if !verbose {
         return Ok(());
     }
@@ -62,30 +35,28 @@ pub(super) async fn usage(client: &Client, filters: &[String], verbose: bool, fo
     if format.is_none() {
         line("")?;
     }
-    Table::new(&OBJECT_COLUMNS, &objects(usage)).print_as(format)
+    let objects = objects(usage);
+    let mut table = Table::new(&objects);
+    table.column("Kind", "KIND", |(kind, ..)| kind);
+    table.column("Name", "NAME", |(_, name, _)| name).essential().shortens_to(20);
+    table.column("Size", "SIZE", |(.., bytes)| human::decimal_size(*bytes as f64)).essential();
+    table.print_as(format)
 }
 
-fn total<T>(kind: &'static str, stored: &Stored<T>) -> TotalRow {
-    let share = stored.reclaimable.saturating_mul(100).checked_div(stored.total_size);
-    let share = share.map(|percent| format!(" ({percent}%)")).unwrap_or_default();
-    TotalRow {
-        r#type: kind,
-        total_count: stored.total_count.to_string(),
-        active: stored.active_count.to_string(),
-        size: human::decimal_size(stored.total_size as f64),
-        reclaimable: human::decimal_size(stored.reclaimable as f64) + &share,
-    }
+fn reclaimable(totals: &StorageTotals) -> String {
+    let share = totals.reclaimable.saturating_mul(100).checked_div(totals.total_size);
+    human::decimal_size(totals.reclaimable as f64) + &share.map(|percent| format!(" ({percent}%)")).unwrap_or_default()
 }
 
-fn objects(usage: DiskUsage) -> Vec<ObjectRow> {
-    let row = |kind, name, bytes: i64| ObjectRow { kind, name, size: human::decimal_size(bytes as f64) };
-    let images = usage.image_usage.items.into_iter().map(|image| row("image", image.repo_tags.join(" "), image.size));
+/// The kind, the name and the bytes of each object.
+fn objects(usage: DiskUsage) -> Vec<(&'static str, String, i64)> {
+    let images = usage.image_usage.items.into_iter().map(|image| ("image", image.repo_tags.join(" "), image.size));
     let containers = usage.container_usage.items.into_iter().map(|container| {
         let name = container.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'));
-        row("container", name.to_owned(), container.size_rw.unwrap_or(0))
+        ("container", name.to_owned(), container.size_rw.unwrap_or(0))
     });
     let volumes = usage.volume_usage.items.into_iter();
-    let volumes = volumes.map(|volume| row("volume", volume.name, volume.usage_data.map_or(0, |usage| usage.size)));
+    let volumes = volumes.map(|volume| ("volume", volume.name, volume.usage_data.map_or(0, |usage| usage.size)));
     images.chain(containers).chain(volumes).collect()
 }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
-use serde::Serialize;
 use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::MembershipExt as _;
 use skep_client::{Client, Filters};
@@ -24,19 +23,12 @@ use tokio::time::Instant;
 use crate::flags::parse;
 use crate::ui::output::{error_text, line};
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use next::{Next, ProgramReport, Role, Targets, UpgradeNode, UpgradeState};
 use replace::{POLL_INTERVAL, REPEAT};
 
 /// How long managers may take to become ready for the next step.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-const PLAN_COLUMNS: [Column; 4] = [
-    Column::new("Node", "NODE").priority(Priority::Essential),
-    Column::new("Role", "ROLE"),
-    Column::new("Version", "VERSION").shortens_to(12),
-    Column::new("Program", "PROGRAM").priority(Priority::Essential).shortens_to(48).tone(step_tone),
-];
 
 /// Flags of `upgrade`.
 #[derive(Debug, clap::Args)]
@@ -68,9 +60,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let ids = args.nodes.iter().map(|name| Ok(find(&members, name)?.id.clone())).collect::<Result<Vec<_>>>()?;
     let chosen = |member: &UpgradeNode| ids.is_empty() || ids.contains(&member.id);
     if args.plan {
-        let rows: Vec<_> =
-            next::in_order(&members, chosen).into_iter().map(|member| PlanRow::new(member, &targets)).collect();
-        return Table::new(&PLAN_COLUMNS, &rows).print_as(args.format.as_deref());
+        return print_plan(&next::in_order(&members, chosen), &targets, args.format.as_deref());
     }
     let mut until = Instant::now() + SETTLE_TIMEOUT;
     let mut replaced = BTreeSet::new();
@@ -165,34 +155,29 @@ async fn report(client: &Client, node: Option<&str>) -> ProgramReport {
     }
 }
 
-/// A line of `--plan`.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PlanRow<'a> {
-    node: &'a str,
-    role: Role,
-    version: String,
-    program: String,
-}
-
 const CURRENT: &str = "has the program";
 const OUTDATED: &str = "to be replaced";
 const BLOCKED: &str = "stops the upgrade";
 
-impl<'a> PlanRow<'a> {
-    fn new(member: &'a UpgradeNode, targets: &Targets) -> Self {
-        let facts = member.facts();
-        let program = match member.state(targets) {
-            UpgradeState::Current => CURRENT.to_owned(),
-            UpgradeState::Outdated if facts.is_some_and(|facts| facts.packaged) => {
-                format!("{OUTDATED} (it is from a package, which will list the old version)")
-            }
-            UpgradeState::Outdated => OUTDATED.to_owned(),
-            UpgradeState::Skipped(reason) => format!("skipped: {reason}"),
-            UpgradeState::Blocked(reason) => format!("{BLOCKED}: {reason}"),
-        };
-        let version = facts.map_or_else(|| "unknown".to_owned(), |facts| facts.version.to_string());
-        Self { node: &member.name, role: member.role, version, program }
+fn print_plan(members: &[&UpgradeNode], targets: &Targets, format: Option<&str>) -> Result<()> {
+    let version = |member: &&UpgradeNode| member.facts().map_or("unknown".to_owned(), |it| it.version.to_string());
+    let mut table = Table::new(members);
+    table.column("Node", "NODE", |member| &member.name).essential();
+    table.column("Role", "ROLE", |member| member.role);
+    table.column("Version", "VERSION", version).shortens_to(12);
+    table.column("Program", "PROGRAM", |member| step(member, targets)).essential().shortens_to(48).tone(step_tone);
+    table.print_as(format)
+}
+
+fn step(member: &UpgradeNode, targets: &Targets) -> String {
+    match member.state(targets) {
+        UpgradeState::Current => CURRENT.to_owned(),
+        UpgradeState::Outdated if member.facts().is_some_and(|facts| facts.packaged) => {
+            format!("{OUTDATED} (it is from a package, which will list the old version)")
+        }
+        UpgradeState::Outdated => OUTDATED.to_owned(),
+        UpgradeState::Skipped(reason) => format!("skipped: {reason}"),
+        UpgradeState::Blocked(reason) => format!("{BLOCKED}: {reason}"),
     }
 }
 

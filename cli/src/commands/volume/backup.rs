@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
-use serde::Serialize;
 use skep_client::backups::Backups;
 use skep_client::{Client, Messages};
 use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
@@ -14,7 +13,7 @@ use crate::flags::input;
 use crate::ui::bars::{Bars, Layout};
 use crate::ui::output::line;
 use crate::ui::style::Tone;
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use crate::ui::{human, prompt};
 
 /// Variable with the password of the repository, as restic has it.
@@ -35,13 +34,6 @@ const SHORT: usize = 8;
 const NEVER: &str = "never";
 /// In the list of volumes: the last backup has failed.
 const THEN_FAILED: &str = ", then failed";
-
-const COLUMNS: [Column; 4] = [
-    Column::new("Snapshot", "SNAPSHOT").priority(Priority::Essential),
-    Column::new("Created", "CREATED").priority(Priority::Essential),
-    Column::new("Time", "TIME").priority(Priority::Low),
-    Column::new("Node", "NODE").shortens_to(16),
-];
 
 /// The volume and its repository.
 #[derive(Debug, clap::Args)]
@@ -201,31 +193,20 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     let (api, volume) = (repository.api(client), &repository.volume);
     let request = BackupRequest { snapshot, from, force, ..repository.request(Purpose::Read)? };
     let restored: RestoredVolume = follow("Restoring", volume, api.restore(&request).await?).await?;
-    let SnapshotRow { snapshot, created, node, .. } = SnapshotRow::new(&restored.snapshot);
+    let Snapshot { id, time, host: node } = &restored.snapshot;
+    let (snapshot, created) = (short(id), human::ago(time));
     line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))
-}
-
-/// A snapshot as it is shown.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SnapshotRow<'a> {
-    snapshot: &'a str,
-    created: String,
-    time: &'a str,
-    node: &'a str,
-}
-
-impl<'a> SnapshotRow<'a> {
-    fn new(Snapshot { id, time, host }: &'a Snapshot) -> Self {
-        Self { snapshot: short(id), created: human::ago(time), time, node: host }
-    }
 }
 
 /// Runs `skep volume backups`.
 pub(super) async fn list(client: &Client, ListArgs { repository, format }: &ListArgs) -> Result<()> {
     let snapshots = repository.api(client).list(&repository.request(Purpose::Read)?).await?;
-    let rows: Vec<SnapshotRow<'_>> = snapshots.iter().map(SnapshotRow::new).collect();
-    Table::new(&COLUMNS, &rows).print_as(format.as_deref())
+    let mut table = Table::new(&snapshots);
+    table.column("Snapshot", "SNAPSHOT", |snapshot| short(&snapshot.id)).essential();
+    table.column("Created", "CREATED", |snapshot| human::ago(&snapshot.time)).essential();
+    table.column("Time", "TIME", |snapshot| &snapshot.time).low_priority();
+    table.column("Node", "NODE", |snapshot| &snapshot.host).shortens_to(16);
+    table.print_as(format.as_deref())
 }
 
 /// The age of the last good backup of a volume, for `skep volume ls`.

@@ -4,7 +4,6 @@ mod backup;
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde::Serialize;
 use skep_client::{Client, Filters};
 use skep_model::docker::VolumeCreateRequest;
 use skep_model::volume::Volume;
@@ -12,7 +11,7 @@ use skep_model::volume::Volume;
 use crate::flags::parse;
 use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line};
-use crate::ui::table::{Column, Labels, Priority, Table};
+use crate::ui::table::Table;
 use crate::ui::{human, prompt};
 
 /// Manage volumes
@@ -118,37 +117,18 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeRow {
-    driver: String,
-    name: String,
-    mountpoint: String,
-    scope: String,
-    labels: Labels,
-    backup: String,
-}
-
-impl From<Volume> for VolumeRow {
-    fn from(Volume { driver, name, mountpoint, scope, labels, status, .. }: Volume) -> Self {
-        let backup = status.map(|status| backup::summary(&status.backup)).unwrap_or_default();
-        Self { driver, name, mountpoint, scope, labels: labels.into_iter().flatten().collect(), backup }
-    }
-}
-
 async fn ls(client: &Client, args: &ListArgs, all: bool) -> Result<()> {
     let filters = Filters::parse(&args.filters)?;
     let list = client.volumes().list(&if all { filters.with("scope", "swarm") } else { filters }).await?;
     // Docker has no such column, so it is shown only if it has a value.
     let has_backups = list.volumes.iter().any(|volume| volume.status.is_some());
-    let columns = [
-        Column::new("Driver", "DRIVER").priority(Priority::Low),
-        Column::new("Name", "VOLUME NAME").key().priority(Priority::Essential).shortens_to(32),
-        Column::new("Mountpoint", "MOUNTPOINT").hidden(),
-        Column::new("Scope", "SCOPE").hidden(),
-        Column::new("Labels", "LABELS").hidden(),
-        Column::new("Backup", "LAST BACKUP").shown_if(has_backups).tone(backup::summary_tone),
-    ];
-    let rows: Vec<VolumeRow> = list.volumes.into_iter().map(VolumeRow::from).collect();
-    Table::new(&columns, &rows).labels(|row| &row.labels).print(args)
+    let last_backup = |volume: &Volume| volume.status.as_ref().map(|status| backup::summary(&status.backup));
+    let mut table = Table::new(&list.volumes);
+    table.column("Driver", "DRIVER", |volume| &volume.driver).low_priority();
+    table.column("Name", "VOLUME NAME", |volume| &volume.name).key().essential().shortens_to(32);
+    table.column("Mountpoint", "MOUNTPOINT", |volume| &volume.mountpoint).hidden();
+    table.column("Scope", "SCOPE", |volume| &volume.scope).hidden();
+    table.labels(|volume| volume.labels.as_ref());
+    table.column("Backup", "LAST BACKUP", last_backup).shown_if(has_backups).tone(backup::summary_tone);
+    table.print(args)
 }

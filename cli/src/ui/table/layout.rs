@@ -33,7 +33,7 @@ pub(crate) fn narrow(header: Vec<String>, rows: Vec<Vec<String>>, limit: usize) 
 }
 
 /// A table with colours, if they are enabled. With a `limit`, no line is wider than that.
-pub(super) fn styled(columns: &[Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> String {
+pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<usize>) -> String {
     let header = columns.iter().map(|column| column.header.to_owned()).collect();
     let printable = |cell: &String| if limit.is_some() { text::line(cell, usize::MAX) } else { text::lines(cell) };
     let rows = rows.iter().map(|row| row.iter().map(printable).collect());
@@ -56,7 +56,8 @@ pub(super) fn styled(columns: &[Column], rows: Vec<Vec<String>>, limit: Option<u
     let mut out = String::new();
     for (number, line) in lines.iter().enumerate() {
         let cell = |&index: &usize| {
-            let tone = if number == 0 { Tone::Heading } else { (columns[index].tone)(&line[index]) };
+            let own = || columns[index].tone.map_or(Tone::Plain, |tone| tone(&line[index]));
+            let tone = if number == 0 { Tone::Heading } else { own() };
             tone.paint(truncate_str(&line[index], limit.map_or(usize::MAX, |_| widths[index]), "…"))
         };
         out += &join(&shown.iter().map(cell).collect::<Vec<_>>(), &padded, measure);
@@ -66,7 +67,7 @@ pub(super) fn styled(columns: &[Column], rows: Vec<Vec<String>>, limit: Option<u
 }
 
 /// The width of each column on a narrow terminal; 0 for those that are left out.
-fn fit(columns: &[Column], natural: &[usize], is_empty: impl Fn(usize) -> bool, limit: usize) -> Vec<usize> {
+fn fit(columns: &[&Column], natural: &[usize], is_empty: impl Fn(usize) -> bool, limit: usize) -> Vec<usize> {
     let shortest = |index: usize| columns[index].min_width.map_or(natural[index], |width| width.min(natural[index]));
     let priority = |index: usize| if is_empty(index) { Priority::Low } else { columns[index].priority };
     let mut order: Vec<usize> = (0..columns.len()).collect();

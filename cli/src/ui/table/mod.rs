@@ -1,7 +1,6 @@
 //! Prints lists as tables, as JSON or with a template.
 //!
-//! A row is a struct that derives `Serialize`. Its fields are what `--format` offers, and [`Column`]s refer to them by their
-//! serialized names.
+//! Each [`Column`] is a field that `--format` offers, with the function that reads it from an object.
 
 mod layout;
 #[cfg(test)]
@@ -9,9 +8,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail};
-use serde::{Serialize, Serializer};
-use serde_json::Value;
+use anyhow::{Result, bail};
+use itertools::Itertools as _;
+use serde::Serialize;
+use serde_json::{Value, json};
 use skep_common::template::Template;
 
 use crate::ui::output::{self, ListArgs, line, raw};
@@ -20,99 +20,123 @@ use crate::ui::style::Tone;
 pub(crate) use layout::{narrow, plain};
 
 /// Which columns remain if the terminal is too narrow for all. Among equals, those on the left remain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Priority {
-    /// Always shown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
     Essential,
-    /// Shown if there is room after other columns were shortened. The default.
+    /// Shown if there is room after other columns were shortened.
+    #[default]
     Normal,
-    /// Shown only if no column has to be shortened for it.
     Low,
 }
 
-/// A field of the rows, and how a table shows it.
-#[derive(Debug, Clone, Copy)]
+/// A field of the objects, and how a table shows it.
+#[derive(Debug, Default)]
 pub(crate) struct Column {
     field: &'static str,
     header: &'static str,
-    is_shown: bool,
+    /// One text or boolean for each object.
+    cells: Vec<Value>,
+    is_hidden: bool,
     is_key: bool,
     priority: Priority,
     min_width: Option<usize>,
-    tone: fn(&str) -> Tone,
+    tone: Option<fn(&str) -> Tone>,
 }
 
 impl Column {
-    /// A column of the default table.
-    pub(crate) const fn new(field: &'static str, header: &'static str) -> Self {
-        let priority = Priority::Normal;
-        Self { field, header, is_shown: true, is_key: false, priority, min_width: None, tone: |_| Tone::Plain }
-    }
-
     /// Makes this the field that `--quiet` prints. Without such a column, it prints the first one.
-    pub(crate) const fn key(self) -> Self {
-        Self { is_key: true, ..self }
+    pub(crate) fn key(&mut self) -> &mut Self {
+        self.is_key = true;
+        self
     }
 
     /// Offers the field only to `--format`.
-    pub(crate) const fn hidden(self) -> Self {
+    pub(crate) fn hidden(&mut self) -> &mut Self {
         self.shown_if(false)
     }
 
     /// Sets whether the default table has the column.
-    pub(crate) const fn shown_if(self, is_shown: bool) -> Self {
-        Self { is_shown, ..self }
+    pub(crate) fn shown_if(&mut self, is_shown: bool) -> &mut Self {
+        self.is_hidden = !is_shown;
+        self
     }
 
-    /// Sets the priority on a narrow terminal.
-    pub(crate) const fn priority(self, priority: Priority) -> Self {
-        Self { priority, ..self }
+    /// Shows the column on every terminal.
+    pub(crate) fn essential(&mut self) -> &mut Self {
+        self.priority = Priority::Essential;
+        self
+    }
+
+    /// Shows the column on a terminal only if no other one has to be shortened for it.
+    pub(crate) fn low_priority(&mut self) -> &mut Self {
+        self.priority = Priority::Low;
+        self
     }
 
     /// Allows a narrow terminal to cut the cells to this width.
-    pub(crate) const fn shortens_to(self, width: usize) -> Self {
-        Self { min_width: Some(width), ..self }
+    pub(crate) fn shortens_to(&mut self, width: usize) -> &mut Self {
+        self.min_width = Some(width);
+        self
     }
 
     /// Colours each cell according to its text, for example with [`Tone::of_state`].
-    pub(crate) const fn tone(self, tone: fn(&str) -> Tone) -> Self {
-        Self { tone, ..self }
+    pub(crate) fn tone(&mut self, tone: fn(&str) -> Tone) -> &mut Self {
+        self.tone = Some(tone);
+        self
     }
-}
 
-/// The labels of a row. As a field they are one text: `a=1,b=2`.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Labels(BTreeMap<String, String>);
-
-impl<K: Into<String>, V: Into<String>> FromIterator<(K, V)> for Labels {
-    fn from_iter<I: IntoIterator<Item = (K, V)>>(labels: I) -> Self {
-        Self(labels.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
-    }
-}
-
-impl Serialize for Labels {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let pairs: Vec<String> = self.0.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        serializer.serialize_str(&pairs.join(","))
+    fn text(&self, row: usize) -> String {
+        let cell = &self.cells[row];
+        cell.as_str().map_or_else(|| cell.to_string(), str::to_owned)
     }
 }
 
 /// A printable list.
-pub(crate) struct Table<'a, R> {
-    columns: &'a [Column],
-    rows: &'a [R],
-    labels: Option<fn(&R) -> &Labels>,
+pub(crate) struct Table<'a, T> {
+    objects: &'a [T],
+    columns: Vec<Column>,
+    /// The labels of each object, if such objects have labels.
+    labels: Option<Vec<BTreeMap<&'a str, &'a str>>>,
 }
 
-impl<'a, R: Serialize> Table<'a, R> {
-    /// A list with its columns, in the order of the default table.
-    pub(crate) fn new(columns: &'a [Column], rows: &'a [R]) -> Self {
-        Self { columns, rows, labels: None }
+impl<'a, T> Table<'a, T> {
+    /// A list with one row for each object, and no columns yet.
+    pub(crate) fn new(objects: &'a [T]) -> Self {
+        Self { objects, columns: Vec::new(), labels: None }
     }
 
-    /// Offers `{{.Label "name"}}` to templates.
-    pub(crate) fn labels(self, labels: fn(&R) -> &Labels) -> Self {
-        Self { labels: Some(labels), ..self }
+    /// Adds a column on the right. As in Docker's JSON, a number becomes a text, and `None` an empty one.
+    pub(crate) fn column<V: Serialize>(
+        &mut self,
+        field: &'static str,
+        header: &'static str,
+        read: impl Fn(&'a T) -> V,
+    ) -> &mut Column {
+        let cells = self.objects.iter().map(|object| match json!(read(object)) {
+            Value::Null => "".into(),
+            Value::Number(number) => number.to_string().into(),
+            cell => cell,
+        });
+        self.add(field, header, cells.collect())
+    }
+
+    /// Offers `{{.Label "name"}}` to templates, and all labels in the field `Labels`: `a=1,b=2`.
+    pub(crate) fn labels<L>(&mut self, read: impl Fn(&'a T) -> Option<&'a L>)
+    where
+        L: 'a,
+        &'a L: IntoIterator<Item = (&'a String, &'a String)>,
+    {
+        let of = |object| read(object).into_iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
+        let labels: Vec<BTreeMap<_, _>> = self.objects.iter().map(|object| of(object).collect()).collect();
+        let texts = labels.iter().map(|labels| labels.iter().map(|(name, value)| format!("{name}={value}")).join(","));
+        self.add("Labels", "LABELS", texts.map(Value::from).collect()).hidden();
+        self.labels = Some(labels);
+    }
+
+    fn add(&mut self, field: &'static str, header: &'static str, cells: Vec<Value>) -> &mut Column {
+        let index = self.columns.len();
+        self.columns.push(Column { field, header, cells, ..Column::default() });
+        &mut self.columns[index]
     }
 
     /// Prints the list as the flags ask for.
@@ -120,10 +144,9 @@ impl<'a, R: Serialize> Table<'a, R> {
         match args.format.as_deref() {
             None if args.quiet => {
                 let key = self.columns.iter().find(|column| column.is_key).or(self.columns.first());
-                self.rows.iter().try_for_each(|row| line(cells(row, key)?.concat()))
+                self.texts(key.as_slice()).iter().flatten().try_for_each(line)
             }
-            None if !args.no_trunc => raw(self.render(output::terminal_width())?.as_bytes()),
-            None => raw(self.render(None)?.as_bytes()),
+            None => raw(self.render(output::terminal_width().filter(|_| !args.no_trunc)).as_bytes()),
             Some(format) => raw(self.format(format)?.as_bytes()),
         }
     }
@@ -134,32 +157,41 @@ impl<'a, R: Serialize> Table<'a, R> {
     }
 
     /// The default table. With a width, no line is longer than that.
-    pub(crate) fn render(&self, width: Option<usize>) -> Result<String> {
-        let (columns, rows) = self.default_cells()?;
-        Ok(layout::styled(&columns, rows, width))
+    pub(crate) fn render(&self, width: Option<usize>) -> String {
+        let columns = self.shown();
+        layout::styled(&columns, self.texts(&columns), width)
     }
 
-    fn default_cells(&self) -> Result<(Vec<Column>, Vec<Vec<String>>)> {
-        let columns: Vec<Column> = self.columns.iter().filter(|column| column.is_shown).copied().collect();
-        let rows = self.rows.iter().map(|row| cells(row, &columns)).collect::<Result<_>>()?;
-        Ok((columns, rows))
+    fn shown(&self) -> Vec<&Column> {
+        self.columns.iter().filter(|column| !column.is_hidden).collect()
+    }
+
+    /// The texts of each row in the given columns.
+    fn texts(&self, columns: &[&Column]) -> Vec<Vec<String>> {
+        (0..self.objects.len()).map(|row| columns.iter().map(|column| column.text(row)).collect()).collect()
+    }
+
+    /// All fields of a row. A `Value` sorts them by name, as Docker does.
+    fn fields(&self, row: usize) -> Value {
+        self.columns.iter().map(|column| (column.field, column.cells[row].clone())).collect()
     }
 
     /// The output for `--format`, which is the same on a terminal and in a pipe.
     fn format(&self, format: &str) -> Result<String> {
         if matches!(format, "" | "table") {
-            let (columns, rows) = self.default_cells()?;
-            return Ok(layout::plain(columns.iter().map(|column| column.header.to_owned()).collect(), rows));
+            let columns = self.shown();
+            let header = columns.iter().map(|column| column.header.to_owned()).collect();
+            return Ok(layout::plain(header, self.texts(&columns)));
         }
+        let rows = 0..self.objects.len();
         if format == "json" {
-            // A `Value` sorts the fields by name, as Docker does.
-            return self.rows.iter().map(|row| Ok(format!("{}\n", serde_json::to_value(row)?))).collect();
+            return Ok(rows.map(|row| format!("{}\n", self.fields(row))).collect());
         }
         let columns = format.strip_prefix("table ");
         let template = self.template(columns.unwrap_or(format))?;
-        let lines = self.rows.iter().map(|row| -> Result<String> {
-            let label = |name: &str| self.labels.and_then(|labels| labels(row).0.get(name).cloned());
-            Ok(template.render_with(&serde_json::to_value(row)?, &|_, name| Ok(label(name).unwrap_or_default()))?)
+        let lines = rows.map(|row| -> Result<String> {
+            let label = |name: &str| self.labels.as_ref().and_then(|labels| labels[row].get(name).copied());
+            Ok(template.render_with(&self.fields(row), &|_, name| Ok(label(name).unwrap_or_default().to_owned()))?)
         });
         if columns.is_none() {
             return lines.map(|line| Ok(line? + "\n")).collect();
@@ -184,18 +216,4 @@ impl<'a, R: Serialize> Table<'a, R> {
         let known = self.columns.iter().find(|column| column.field == field);
         known.map_or_else(|| field.to_uppercase(), |column| column.header.to_owned())
     }
-}
-
-/// The texts of a row in the given columns.
-fn cells<'a>(row: &impl Serialize, columns: impl IntoIterator<Item = &'a Column>) -> Result<Vec<String>> {
-    let row = serde_json::to_value(row)?;
-    let cell = |column: &Column| {
-        let value = row.get(column.field).with_context(|| format!("the rows have no field {:?}", column.field))?;
-        Ok(match value {
-            Value::Null => String::new(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        })
-    };
-    columns.into_iter().map(cell).collect()
 }

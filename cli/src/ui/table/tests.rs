@@ -3,28 +3,25 @@
 
 use super::*;
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
 struct Row {
-    #[serde(rename = "ID")]
-    id: &'static str,
     name: &'static str,
-    image: &'static str,
     ports: &'static str,
-    labels: Labels,
+    labels: BTreeMap<String, String>,
 }
 
-const COLUMNS: [Column; 5] = [
-    Column::new("ID", "ID").priority(Priority::Low),
-    Column::new("Name", "NAME").priority(Priority::Essential),
-    Column::new("Image", "IMAGE").shortens_to(8),
-    Column::new("Ports", "PORTS"),
-    Column::new("Labels", "LABELS").hidden(),
-];
-
 fn rows(name: &'static str, ports: &'static str) -> [Row; 1] {
-    let labels = [("a", "1,b=3"), ("b", "2")].into_iter().collect();
-    [Row { id: "z24u6mnj4rjt", name, image: "library/nginx", ports, labels }]
+    let labels = [("a", "1,b=3"), ("b", "2")].map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    [Row { name, ports, labels }]
+}
+
+fn table(rows: &[Row]) -> Table<'_, Row> {
+    let mut table = Table::new(rows);
+    table.column("ID", "ID", |_| "z24u6mnj4rjt").low_priority();
+    table.column("Name", "NAME", |row| row.name).essential();
+    table.column("Image", "IMAGE", |_| "library/nginx").shortens_to(8);
+    table.column("Ports", "PORTS", |row| row.ports);
+    table.labels(|row| Some(&row.labels));
+    table
 }
 
 #[test]
@@ -48,13 +45,13 @@ fn a_narrow_terminal_drops_and_shortens_columns_by_priority() {
         (Some(27), "NAME  IMAGE\nweb   library/nginx\n"),
         (Some(3), "NA…\nweb\n"),
     ] {
-        assert_eq!(Table::new(&COLUMNS, &rows).render(width).unwrap(), expected, "{width:?}");
+        assert_eq!(table(&rows).render(width), expected, "{width:?}");
     }
 }
 
 #[test]
 fn an_empty_column_is_dropped_first() {
-    let table = Table::new(&COLUMNS, &rows("web", "")).render(Some(35)).unwrap();
+    let table = table(&rows("web", "")).render(Some(35));
     assert_eq!(table, "ID            NAME  IMAGE\nz24u6mnj4rjt  web   library/nginx\n");
 }
 
@@ -62,7 +59,7 @@ fn an_empty_column_is_dropped_first() {
 fn no_line_is_wider_than_the_terminal() {
     let rows = rows("日本語のサービス", "one\ttwo\nthree\x1b[2J");
     for width in 1..100 {
-        let table = Table::new(&COLUMNS, &rows).render(Some(width)).unwrap();
+        let table = table(&rows).render(Some(width));
         assert!(table.lines().count() == 2 && !table.contains(['\t', '\x1b']), "{table}");
         assert!(table.lines().all(|line| console::measure_text_width(line) <= width), "{width}: {table}");
     }
@@ -78,12 +75,14 @@ fn formats_offer_all_fields() {
         (r#"{{.Label "a"}} {{.Label "none"}}|{{printf "%-5s|" .Name}}"#, "1,b=3 |web  |"),
         (r"table {{.Name}}\t{{.Labels}}", "NAME      LABELS\nweb       a=1,b=3,b=2"),
     ] {
-        assert_eq!(Table::new(&COLUMNS, &rows).labels(|row| &row.labels).format(format).unwrap().trim_end(), expected);
+        assert_eq!(table(&rows).format(format).unwrap().trim_end(), expected);
     }
 }
 
 #[test]
 fn a_template_with_an_unknown_field_is_an_error_that_lists_the_known_ones() {
-    let error = Table::<Row>::new(&COLUMNS[..2], &[]).format("{{.Bogus}}").unwrap_err();
+    let mut table = table(&[]);
+    table.columns.truncate(2);
+    let error = table.format("{{.Bogus}}").unwrap_err();
     assert_eq!(error.to_string(), "template: there is no field \"Bogus\" in this list; it has ID, Name");
 }

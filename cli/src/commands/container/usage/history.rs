@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use serde::Serialize;
 use skep_model::usage::{ContainerUsage, Reading};
 
 use super::view::{Metric, Order, View};
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use crate::ui::{human, output};
 
 /// The width for output that does not go to a terminal.
@@ -20,13 +19,12 @@ const GRAPH: std::ops::RangeInclusive<usize> = 20..=60;
 const NUMBERS: usize = 3 * 12;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
+/// A line of the table. The numbers have the unit of [`values`].
 struct HistoryRow {
     name: String,
-    minimum: String,
-    average: String,
-    maximum: String,
+    minimum: f64,
+    average: f64,
+    maximum: f64,
     graph: String,
 }
 
@@ -34,22 +32,27 @@ struct HistoryRow {
 pub(super) fn show(containers: &[ContainerUsage], view: &View, metric: Metric) -> Result<()> {
     let width = output::terminal_width().unwrap_or(DEFAULT_WIDTH);
     let rows = rows(containers, view, metric, jiff::Timestamp::now().as_second(), width);
-    Table::new(&columns(view, metric), &rows).print_as(view.format.as_deref())
+    table(&rows, view, metric).print_as(view.format.as_deref())
 }
 
-fn columns(view: &View, metric: Metric) -> [Column; 5] {
+fn table<'a>(rows: &'a [HistoryRow], view: &View, metric: Metric) -> Table<'a, HistoryRow> {
     let graph = match metric {
         Metric::Cpu => "CPU OF THE LAST HOUR",
         Metric::Memory => "MEMORY OF THE LAST HOUR",
         Metric::Network => "NETWORK/S OF THE LAST HOUR",
     };
-    [
-        view.group().column(),
-        Column::new("Minimum", "MINIMUM"),
-        Column::new("Average", "AVERAGE").priority(Priority::Essential),
-        Column::new("Maximum", "MAXIMUM"),
-        Column::new("Graph", graph).priority(Priority::Essential),
-    ]
+    let text = |value: f64| match metric {
+        Metric::Cpu => format!("{value:.1}%"),
+        Metric::Memory => human::binary_size(value.round()),
+        Metric::Network => human::decimal_size(value.round()),
+    };
+    let mut table = Table::new(rows);
+    table.column("Name", view.group().header(), |row| &row.name).essential().shortens_to(17);
+    table.column("Minimum", "MINIMUM", |row| text(row.minimum));
+    table.column("Average", "AVERAGE", |row| text(row.average)).essential();
+    table.column("Maximum", "MAXIMUM", |row| text(row.maximum));
+    table.column("Graph", graph, |row| &row.graph).essential();
+    table
 }
 
 /// The graphs get the room that the other columns leave of `width`. `now`: Unix seconds.
@@ -64,13 +67,13 @@ fn rows(containers: &[ContainerUsage], view: &View, metric: Metric, now: i64, wi
     let columns = width.saturating_sub(longest + NUMBERS).clamp(*GRAPH.start(), *GRAPH.end());
     let mut lines: Vec<_> = groups.into_iter().map(|(name, of)| line(name, &of, metric, now, columns)).collect();
     if view.sort != Order::Name {
-        lines.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+        lines.sort_by(|a, b| b.average.total_cmp(&a.average));
     }
-    lines.into_iter().map(|(_, row)| row).collect()
+    lines
 }
 
-/// Adds up containers, and returns their average with their row. Each column of the graph has the average of its time.
-fn line(name: String, containers: &[&ContainerUsage], metric: Metric, now: i64, columns: usize) -> (f64, HistoryRow) {
+/// Adds up containers. Each column of the graph has the average of its time.
+fn line(name: String, containers: &[&ContainerUsage], metric: Metric, now: i64, columns: usize) -> HistoryRow {
     let mut sums: Vec<Option<f64>> = vec![None; columns];
     for container in containers {
         let mut own: Vec<(f64, u32)> = vec![(0.0, 0); columns];
@@ -86,17 +89,11 @@ fn line(name: String, containers: &[&ContainerUsage], metric: Metric, now: i64, 
     }
     let known: Vec<f64> = sums.iter().flatten().copied().collect();
     let most = known.iter().copied().fold(0.0, f64::max);
-    let least = known.iter().copied().fold(f64::INFINITY, f64::min);
+    let minimum = known.iter().copied().reduce(f64::min).unwrap_or(0.0);
     #[expect(clippy::cast_precision_loss, reason = "at most 60 values")]
     let average = known.iter().fold(0.0, |sum, value| sum + value) / known.len().max(1) as f64;
     let graph = sums.iter().map(|sum| sum.map_or(' ', |sum| bar(sum, most))).collect::<String>();
-    let least = if known.is_empty() { 0.0 } else { least };
-    let [minimum, mean, maximum] = [least, average, most].map(|value| match metric {
-        Metric::Cpu => format!("{value:.1}%"),
-        Metric::Memory => human::binary_size(value.round()),
-        Metric::Network => human::decimal_size(value.round()),
-    });
-    (average, HistoryRow { name, minimum, average: mean, maximum, graph })
+    HistoryRow { name, minimum, average, maximum: most, graph }
 }
 
 fn bar(value: f64, most: f64) -> char {
@@ -160,8 +157,8 @@ mod tests {
             (Group::Container, Metric::Network, 160),
         ] {
             let view = View { by: Some(by), ..View::default() };
-            let table = Table::new(&columns(&view, metric), &rows(&entries, &view, metric, 3600, width)).render(None);
-            text.push_str(&format!("{width} columns\n{}\n", table.unwrap_or_default()));
+            let table = table(&rows(&entries, &view, metric, 3600, width), &view, metric).render(None);
+            text.push_str(&format!("{width} columns\n{table}\n"));
         }
         let longest = text.lines().map(|line| line.trim_end().chars().count()).max();
         assert!(longest <= Some(160));

@@ -9,11 +9,10 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::Result;
-use serde::Serialize;
 use skep_client::Client;
 use skep_model::usage::{ContainerUsage, UsageQuery};
 
-use crate::ui::table::{Column, Priority, Table};
+use crate::ui::table::Table;
 use crate::ui::{human, output};
 pub(crate) use view::View;
 use view::{Group, Order};
@@ -34,18 +33,8 @@ struct UsageSums {
     sent: u64,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct UsageRow<'a> {
-    name: &'a str,
-    node: &'a str,
-    containers: String,
-    #[serde(rename = "CPUPerc")]
-    cpu_perc: String,
-    memory: String,
-    received: String,
-    sent: String,
-}
+/// The name and the node of a line, and its sums.
+type UsageRow<'a> = ((&'a str, &'a str), UsageSums);
 
 /// Prints the table. On a terminal, repeats this until the user ends the program.
 pub(super) async fn show(client: &Client, view: &View) -> Result<()> {
@@ -53,13 +42,12 @@ pub(super) async fn show(client: &Client, view: &View) -> Result<()> {
     if let Some(metric) = view.history {
         return history::show(&read().await?, view, metric);
     }
-    let columns = columns(view.group());
     if view.no_stream || view.format.is_some() || !std::io::stdout().is_terminal() {
-        return Table::new(&columns, &rows(&read().await?, view)).print_as(view.format.as_deref());
+        return table(&rows(&read().await?, view), view.group()).print_as(view.format.as_deref());
     }
     let terminal = console::Term::stdout();
     loop {
-        let text = Table::new(&columns, &rows(&read().await?, view)).render(output::terminal_width())?;
+        let text = table(&rows(&read().await?, view), view.group()).render(output::terminal_width());
         let (height, _) = terminal.size();
         terminal.clear_screen()?;
         output::line(text.lines().take(usize::from(height.max(2)) - 1).collect::<Vec<_>>().join("\n"))?;
@@ -67,19 +55,18 @@ pub(super) async fn show(client: &Client, view: &View) -> Result<()> {
     }
 }
 
-fn columns(group: Group) -> [Column; 7] {
-    [
-        group.column(),
-        Column::new("Node", "NODE").shown_if(group == Group::Container).shortens_to(10),
-        Column::new("Containers", "CONTAINERS").shown_if(group != Group::Container),
-        Column::new("CPUPerc", "CPU %").priority(Priority::Essential),
-        Column::new("Memory", "MEMORY").priority(Priority::Essential),
-        Column::new("Received", "RECEIVED/S"),
-        Column::new("Sent", "SENT/S"),
-    ]
+fn table<'a>(rows: &'a [UsageRow<'a>], group: Group) -> Table<'a, UsageRow<'a>> {
+    let mut table = Table::new(rows);
+    table.column("Name", group.header(), |((name, _), _)| name).essential().shortens_to(17);
+    table.column("Node", "NODE", |((_, node), _)| node).shown_if(group == Group::Container).shortens_to(10);
+    table.column("Containers", "CONTAINERS", |(_, sums)| sums.containers).shown_if(group != Group::Container);
+    table.column("CPUPerc", "CPU %", |(_, sums)| format!("{:.2}%", sums.cpu)).essential();
+    table.column("Memory", "MEMORY", |(_, sums)| human::binary_size(sums.memory as f64)).essential();
+    table.column("Received", "RECEIVED/S", |(_, sums)| human::decimal_size(sums.received as f64));
+    table.column("Sent", "SENT/S", |(_, sums)| human::decimal_size(sums.sent as f64));
+    table
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a few digits are shown")]
 fn rows<'a>(containers: &'a [ContainerUsage], view: &View) -> Vec<UsageRow<'a>> {
     let mut sums: BTreeMap<(&str, &str), UsageSums> = BTreeMap::new();
     for container in containers {
@@ -99,24 +86,15 @@ fn rows<'a>(containers: &'a [ContainerUsage], view: &View) -> Vec<UsageRow<'a>> 
         Order::Network => sums.sort_by_key(|(_, usage)| Reverse(usage.received.saturating_add(usage.sent))),
         Order::Name => {}
     }
-    let rows = sums.into_iter().map(|((name, node), usage)| UsageRow {
-        name,
-        node,
-        containers: usage.containers.to_string(),
-        cpu_perc: format!("{:.2}%", usage.cpu),
-        memory: human::binary_size(usage.memory as f64),
-        received: human::decimal_size(usage.received as f64),
-        sent: human::decimal_size(usage.sent as f64),
-    });
-    rows.collect()
+    sums
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn table(containers: &[ContainerUsage], view: View, width: usize) -> String {
-        Table::new(&columns(view.group()), &rows(containers, &view)).render(Some(width)).unwrap_or_default()
+    fn text(containers: &[ContainerUsage], view: View, width: usize) -> String {
+        table(&rows(containers, &view), view.group()).render(Some(width))
     }
 
     #[test]
@@ -137,11 +115,11 @@ mod tests {
             entry("frontend.12.jbmxpew2c2g30rfzfw6lpaugt", "n3", Some("frontend"), 0.5, 1 << 28),
         ];
         let first = |by, sort| {
-            let text = table(&entries, View { by: Some(by), sort, ..View::default() }, 80);
+            let text = text(&entries, View { by: Some(by), sort, ..View::default() }, 80);
             let line = text.lines().nth(1).unwrap_or_default();
             line.split_whitespace().collect::<Vec<_>>().join(" ")
         };
-        insta::assert_snapshot!([80, 160].map(|width| table(&entries, View::default(), width)).join("\n"));
+        insta::assert_snapshot!([80, 160].map(|width| text(&entries, View::default(), width)).join("\n"));
         for (by, sort, expected) in [
             (Group::Container, Order::Cpu, "db n1 3.00% 5MiB 1kB 0B"),
             (Group::Container, Order::Name, "db n1 3.00% 5MiB 1kB 0B"),

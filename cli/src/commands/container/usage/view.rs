@@ -4,8 +4,6 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use skep_model::usage::ContainerUsage;
 
-use crate::ui::table::{Column, Priority};
-
 /// The grouping of the table's rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Group {
@@ -88,13 +86,12 @@ impl Group {
         }
     }
 
-    /// The column with the names of the lines.
-    pub(super) fn column(self) -> Column {
-        let header = match self {
+    /// The header of the column with the names of the lines.
+    pub(super) fn header(self) -> &'static str {
+        match self {
             Self::Container => "NAME",
             Self::Service => "SERVICE",
             Self::Node => "NODE",
-        };
-        Column::new("Name", header).priority(Priority::Essential).shortens_to(17)
+        }
     }
 }
