@@ -44,6 +44,16 @@ impl ListArgs {
     pub(crate) fn id<'a>(&self, id: &'a str) -> &'a str {
         if self.no_trunc { id } else { human::short_id(id) }
     }
+
+    /// Whether the default table goes to a terminal. Any other output is for scripts, and has exactly Docker's cells.
+    pub(crate) fn is_for_terminal(&self) -> bool {
+        self.format.is_none() && terminal_width().is_some()
+    }
+
+    /// The characters of a long text that its cell gets, if Docker shows `usual`. On a terminal, the layout cuts it.
+    pub(crate) fn max_chars(&self, usual: usize) -> usize {
+        if self.no_trunc || self.is_for_terminal() { usize::MAX } else { usual }
+    }
 }
 
 /// The columns of the terminal; `None` if standard output goes elsewhere, or the terminal does not tell its size.

@@ -15,6 +15,9 @@ use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
 
+/// The characters of an error that Docker shows without `--no-trunc`.
+const MAX_ERROR: usize = 30;
+
 /// Flags of `ps` and `task ls`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct PsArgs {
@@ -42,7 +45,7 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
         rows.push((task, name, names.node(&task.node_id).await));
         previous = slot;
     }
-    let args = &args.list;
+    let (args, length) = (&args.list, args.list.max_chars(MAX_ERROR));
     let mut table = Table::new(&rows);
     table.column("ID", "ID", |(task, ..)| if args.quiet { &task.id } else { args.id(&task.id) }).low_priority();
     table.column("Name", "NAME", |(_, name, _)| name).essential();
@@ -50,7 +53,8 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
     table.column("Node", "NODE", |(.., node)| node).essential().shortens_to(12);
     table.column("DesiredState", "DESIRED STATE", |(task, ..)| human::title(task.desired_state)).low_priority();
     table.column("CurrentState", "CURRENT STATE", |(task, ..)| state(task)).essential().tone(Tone::of_state);
-    table.column("Error", "ERROR", |(task, ..)| error(task, args)).shortens_to(12).tone(|_| Tone::Bad);
+    let errors = table.column("Error", "ERROR", |(task, ..)| error(task, length));
+    errors.shortens_to(12).grows_from(MAX_ERROR).tone(|_| Tone::Bad);
     table.column("Ports", "PORTS", |(task, ..)| ports(task)).low_priority();
     table.print(args)
 }
@@ -63,11 +67,10 @@ fn state(Task { status, .. }: &Task) -> String {
     format!("{} {}", human::title(status.state), human::ago(&status.timestamp).to_lowercase())
 }
 
-fn error(task: &Task, args: &ListArgs) -> String {
+fn error(task: &Task, length: usize) -> String {
     match task.status.err.as_str() {
         "" => String::new(),
-        error if args.no_trunc => format!("\"{error}\""),
-        error => format!("\"{}\"", human::ellipsis(error, 30)),
+        error => format!("\"{}\"", human::ellipsis(error, length)),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
 
-/// The characters of a command that a list shows without `--no-trunc`.
+/// The characters of a command that Docker shows without `--no-trunc`.
 const MAX_COMMAND: usize = 20;
 
 /// Flags of `ls`.
@@ -32,11 +32,11 @@ pub(crate) struct LsArgs {
 pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
     let options = ListOptions { filters: Filters::parse(&args.list.filters)?, all: args.all, limit: args.last };
     let containers = client.containers().list(&options).await?;
-    let args = &args.list;
+    let (args, length) = (&args.list, args.list.max_chars(MAX_COMMAND));
     let mut table = Table::new(&containers);
     table.column("ID", "CONTAINER ID", |it| it.id.as_deref().map(|id| args.id(id)));
     table.column("Image", "IMAGE", |it| it.image.as_deref().map(|name| image(name, args))).shortens_to(14);
-    table.column("Command", "COMMAND", |it| command(it, args)).low_priority();
+    table.column("Command", "COMMAND", |it| command(it, length)).low_priority().grows_from(MAX_COMMAND);
     table.column("CreatedAt", "CREATED AT", |it| it.created.unwrap_or(0)).hidden();
     table.column("RunningFor", "CREATED", |it| human::ago_unix(it.created.unwrap_or(0))).low_priority();
     table.column("Status", "STATUS", |it| &it.status).essential().tone(Tone::of_state);
@@ -57,9 +57,8 @@ fn image<'a>(image: &'a str, args: &ListArgs) -> &'a str {
     }
 }
 
-fn command(container: &ContainerSummary, args: &ListArgs) -> String {
-    let command = container.command.as_deref().unwrap_or_default();
-    format!("\"{}\"", if args.no_trunc { command.to_owned() } else { human::ellipsis(command, MAX_COMMAND) })
+fn command(container: &ContainerSummary, length: usize) -> String {
+    format!("\"{}\"", human::ellipsis(container.command.as_deref().unwrap_or_default(), length))
 }
 
 fn names(container: &ContainerSummary) -> String {

@@ -13,7 +13,7 @@ use crate::ui::table::Table;
 
 /// Stands for a name, tag or digest that an image does not have.
 const NONE: &str = "<none>";
-/// The characters of an instruction that a history shows without `--no-trunc`.
+/// The characters of an instruction that Docker shows without `--no-trunc`.
 const MAX_INSTRUCTION: usize = 45;
 
 /// Flags of `ls`.
@@ -68,12 +68,12 @@ fn digest(image: &ImageSummary) -> &str {
 /// Lists the steps that made an image.
 pub(super) async fn history(client: &Client, image: &str, args: &ListArgs) -> Result<()> {
     let steps = client.images().history(image).await?;
-    let length = if args.no_trunc { usize::MAX } else { MAX_INSTRUCTION };
+    let length = args.max_chars(MAX_INSTRUCTION);
     let mut table = Table::new(&steps);
     table.column("ID", "IMAGE", |step| args.id(&step.id)).tone(faint_if_missing);
     table.column("CreatedSince", "CREATED", |step| age(step.created));
     let instructions = table.column("CreatedBy", "CREATED BY", |step| step.created_by.chars().take(length).join(""));
-    instructions.essential().shortens_to(30);
+    instructions.essential().shortens_to(30).grows_from(MAX_INSTRUCTION);
     table.column("Size", "SIZE", |step| human::decimal_size(step.size as f64)).essential();
     table.column("Comment", "COMMENT", |step| &step.comment).low_priority();
     table.print(args)

@@ -42,9 +42,11 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
         Some(_) => measure_text_width(cell),
         None => console::strip_ansi_codes(cell).chars().count(),
     };
-    let natural = widths(&lines, measure);
+    let whole = widths(&lines, measure);
+    let usual = |column: &Column| limit.and(column.usual_width).unwrap_or(usize::MAX);
+    let natural: Vec<usize> = columns.iter().zip(&whole).map(|(column, width)| usual(column).min(*width)).collect();
     let roomy: Vec<usize> = natural.iter().map(|width| MIN_WIDTH.max(*width)).collect();
-    let (gap, widths) = match limit {
+    let (gap, mut widths) = match limit {
         Some(limit) if total(&roomy, GAP) > limit => {
             let is_empty = |index: usize| lines.len() > 1 && lines[1..].iter().all(|row| row[index].is_empty());
             (NARROW_GAP, fit(columns, &natural, is_empty, limit))
@@ -52,6 +54,10 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
         _ => (GAP, roomy),
     };
     let shown: Vec<usize> = (0..columns.len()).filter(|index| widths[*index] > 0).collect();
+    for &index in &shown {
+        let room = limit.unwrap_or(0).saturating_sub(total(&widths, gap));
+        widths[index] += room.min(whole[index].saturating_sub(widths[index]));
+    }
     let padded: Vec<usize> = shown.iter().map(|index| widths[*index] + gap).collect();
     let mut out = String::new();
     for (number, line) in lines.iter().enumerate() {

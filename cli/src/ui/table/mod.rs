@@ -40,6 +40,7 @@ pub(crate) struct Column {
     is_key: bool,
     priority: Priority,
     min_width: Option<usize>,
+    usual_width: Option<usize>,
     tone: Option<fn(&str) -> Tone>,
 }
 
@@ -76,6 +77,12 @@ impl Column {
     /// Allows a narrow terminal to cut the cells to this width.
     pub(crate) fn shortens_to(&mut self, width: usize) -> &mut Self {
         self.min_width = Some(width);
+        self
+    }
+
+    /// Lets a terminal choose its columns as if the cells had at most this width. They then get the room that is left.
+    pub(crate) fn grows_from(&mut self, width: usize) -> &mut Self {
+        self.usual_width = Some(width);
         self
     }
 

@@ -50,6 +50,22 @@ fn a_narrow_terminal_drops_and_shortens_columns_by_priority() {
 }
 
 #[test]
+fn a_long_text_gets_the_room_that_the_other_columns_leave() {
+    let mut table = Table::new(&["no suitable node"]);
+    table.column("Error", "ERROR", |error| error).shortens_to(6).grows_from(8);
+    table.column("ID", "ID", |_| "z24u6mnj").low_priority();
+    for (width, expected) in [
+        (None, "no suitable node   z24u6mnj"),
+        (Some(80), "no suitable node   z24u6mnj"),
+        (Some(23), "no suitable…   z24u6mnj"),
+        (Some(18), "no suit…  z24u6mnj"),
+        (Some(17), "no suitable node"),
+    ] {
+        assert_eq!(table.render(width).lines().nth(1), Some(expected), "{width:?}");
+    }
+}
+
+#[test]
 fn an_empty_column_is_dropped_first() {
     let table = table(&rows("web", "")).render(Some(35));
     assert_eq!(table, "ID            NAME  IMAGE\nz24u6mnj4rjt  web   library/nginx\n");
