@@ -5,7 +5,7 @@ use itertools::Itertools as _;
 use skep_client::services::{ContainerSpecExt, Mode, ServiceSpecExt};
 use skep_client::{Client, Filters};
 use skep_model::docker::EndpointPortConfigPublishModeEnum as PublishMode;
-use skep_model::service::Service;
+use skep_model::service::{Port, Service};
 
 use crate::ui::human;
 use crate::ui::output::ListArgs;
@@ -15,13 +15,14 @@ use crate::ui::table::Table;
 pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
     let mut services = client.services().list(&Filters::parse(&args.filters)?).await?;
     services.sort_by(|a, b| a.spec.name().cmp(b.spec.name()));
+    let with_host_mode = args.is_for_terminal();
     let mut table = Table::new(&services);
     table.column("ID", "ID", |service| if args.quiet { &service.id } else { args.id(&service.id) }).low_priority();
     table.column("Name", "NAME", |service| service.spec.name()).essential();
     table.column("Mode", "MODE", mode).low_priority();
     table.column("Replicas", "REPLICAS", replicas).essential().tone(Tone::of_state);
     table.column("Image", "IMAGE", |service| service.spec.image_name()).shortens_to(20);
-    table.column("Ports", "PORTS", ports).shortens_to(16);
+    table.column("Ports", "PORTS", |service| ports(&service.endpoint.ports, with_host_mode)).shortens_to(16);
     table.print(&args)
 }
 
@@ -34,9 +35,19 @@ fn mode(service: &Service) -> &'static str {
     }
 }
 
-fn ports(service: &Service) -> String {
-    let ports = service.endpoint.ports.iter().filter(|port| port.config.publish_mode != Some(PublishMode::HOST));
-    ports.flat_map(human::published_port).join(", ")
+/// Docker leaves out the ports in host mode, which are open only on the nodes that have a task.
+fn ports(ports: &[Port], with_host_mode: bool) -> String {
+    let texts = ports.iter().flat_map(|port @ Port { config, .. }| match config.publish_mode {
+        Some(PublishMode::HOST) if !with_host_mode => Vec::new(),
+        // Each task has a port of its own, which `service ps` shows.
+        Some(PublishMode::HOST) if config.published_port.unwrap_or(0) == 0 => {
+            let protocol = config.protocol.as_ref().map_or("", AsRef::as_ref);
+            vec![format!("{}/{protocol} (host)", config.target_port.unwrap_or(0))]
+        }
+        Some(PublishMode::HOST) => human::published_port(port).into_iter().map(|text| text + " (host)").collect(),
+        _ => human::published_port(port),
+    });
+    texts.format(", ").to_string()
 }
 
 fn replicas(service: &Service) -> String {
@@ -55,4 +66,20 @@ fn replicas(service: &Service) -> String {
         text.push_str(&format!(" (max {max} per node)"));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flags::parse;
+
+    #[test]
+    fn ports_in_host_mode_are_shown_only_on_a_terminal() -> Result<()> {
+        let flags = ["8080:80", "published=53,target=53,protocol=udp,mode=host", "target=81,mode=host"];
+        let parsed = parse::each(&flags.map(str::to_owned), parse::publish)?.concat();
+        let all: Vec<_> = parsed.into_iter().map(|port| Port { config: port.config, host_ips: Vec::new() }).collect();
+        assert_eq!(ports(&all, false), "*:8080->80/tcp");
+        assert_eq!(ports(&all, true), "*:8080->80/tcp, *:53->53/udp (host), 81/tcp (host)");
+        Ok(())
+    }
 }
