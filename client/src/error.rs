@@ -23,6 +23,9 @@ pub enum Error {
     /// The node has reported an error within a stream, after a successful status.
     #[error("{0}")]
     Stream(String),
+    /// The node's program does not have one of Skep's own routes yet.
+    #[error("{}", too_old(.0))]
+    TooOld(&'static str),
     /// There is no connection to the node.
     #[error("{}", cannot_connect(host))]
     Connect {
@@ -91,6 +94,11 @@ impl Error {
         self.status() == Some(StatusCode::NOT_FOUND)
     }
 
+    /// For a request about an object that exists: "not found" is then about the route.
+    pub(crate) fn or_too_old(self, action: &'static str) -> Self {
+        if self.is_not_found() { Self::TooOld(action) } else { self }
+    }
+
     /// Whether the object has changed since it was read.
     pub fn is_version_conflict(&self) -> bool {
         matches!(self, Self::Response { message, .. } if message.contains("update out of sequence"))
@@ -120,6 +128,10 @@ impl<T> OrNone<T> for Result<T> {
 /// Replaces `docker` with `skep` in commands that the node's messages suggest.
 pub fn rename_commands(message: &str) -> String {
     message.replace("\"docker ", "\"skep ")
+}
+
+fn too_old(action: &str) -> Hinted {
+    Hinted::new(format!("the daemon is too old to {action}"), "upgrade it, or use the `skep` of its version")
 }
 
 fn cannot_connect(host: &str) -> Hinted {

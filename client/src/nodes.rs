@@ -5,6 +5,7 @@ use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
     TlsInfo,
 };
+use skep_model::swarm::DrainQuery;
 
 use crate::{Client, Filters, Result, escape};
 
@@ -39,6 +40,17 @@ impl Nodes<'_> {
     pub async fn update(self, current: &Node, spec: &NodeSpec) -> Result<()> {
         let request = self.0.post(format!("{}/update", path(current.id())));
         request.version(current.version.as_ref()).body(spec).done().await
+    }
+
+    /// Moves the tasks of a node to other nodes. `start_first`: stops them after their successors run.
+    pub async fn drain(self, node: &Node, start_first: bool) -> Result<()> {
+        let request = self.0.post(format!("{}/drain", path(node.id()))).params(&DrainQuery { start_first });
+        request.done().await.map_err(|error| error.or_too_old("drain a node for this client"))
+    }
+
+    /// Ends the effect of `start_first`. The availability stays as it is.
+    pub async fn reset_drain_order(self, node: &str) -> Result<()> {
+        self.0.delete(format!("{}/drain-order", path(node))).done().await
     }
 
     /// Removes a node. `force`: also if it is not down.

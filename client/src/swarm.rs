@@ -2,7 +2,7 @@
 
 use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
 use skep_model::import::{ImportRequest, Imported};
-use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, UnlockKey};
+use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, SwarmSettings, UnlockKey};
 
 use crate::{Client, Request, Response, Result};
 
@@ -72,6 +72,15 @@ impl<'a> Swarm<'a> {
     /// Replaces the settings. Fails if the swarm has changed since `current` was read.
     pub async fn update(self, current: &docker::Swarm, spec: &SwarmSpec) -> Result<()> {
         self.start_update(current).body(spec).done().await
+    }
+
+    /// Changes the settings that Docker lacks.
+    pub async fn change_settings(self, settings: &SwarmSettings) -> Result<()> {
+        let request = self.0.post("/swarm/settings").body(settings);
+        request
+            .done()
+            .await
+            .map_err(|error| error.or_too_old("take the timeout for disconnected nodes from this client"))
     }
 
     /// Replaces a credential by a new random one.

@@ -8,12 +8,28 @@ use std::time::Duration;
 use skep_common::labels::{DISCONNECTED_TIMEOUT, DRAIN, DrainOrder, Labels, Period, VERSION_OF};
 
 use crate::time;
-use crate::v1::{Annotations, ClusterSpec, NodeSpec};
+use crate::v1::{Annotations, Cluster, ClusterSpec, NodeSpec};
+
+impl Cluster {
+    /// Whether all managers store the order of a drain and the timeout for disconnected nodes as fields.
+    pub fn has_label_fields(&self) -> bool {
+        self.wire_version >= 2
+    }
+}
 
 impl NodeSpec {
     /// Whether a drain stops tasks after their successors run.
     pub fn drains_start_first(&self) -> bool {
         self.drain_start_first || DRAIN.read(&self.annotations().labels) == Some(DrainOrder::StartFirst)
+    }
+
+    /// Sets the order of a drain, in the form that all managers of `cluster` read.
+    pub fn set_drain_start_first(&mut self, is_set: bool, cluster: &Cluster) {
+        self.move_labels_to_fields();
+        self.drain_start_first = is_set && cluster.has_label_fields();
+        if is_set && !cluster.has_label_fields() {
+            DRAIN.set(&mut self.annotations.get_or_insert_default().labels, DrainOrder::StartFirst);
+        }
     }
 
     /// Replaces labels by their fields. All managers have to know wire version 2.
@@ -38,6 +54,15 @@ impl ClusterSpec {
     pub fn disconnected_timeout(&self) -> Duration {
         let of_label = || DISCONNECTED_TIMEOUT.read(&self.annotations().labels).0;
         self.disconnected_timeout_ns.map_or_else(of_label, time::duration)
+    }
+
+    /// Sets that timeout, in the form that all managers of `cluster` read.
+    pub fn set_disconnected_timeout(&mut self, timeout: Duration, cluster: &Cluster) {
+        self.move_labels_to_fields();
+        self.disconnected_timeout_ns = cluster.has_label_fields().then(|| time::duration_ns(timeout));
+        if !cluster.has_label_fields() {
+            DISCONNECTED_TIMEOUT.set(&mut self.annotations.get_or_insert_default().labels, Period(timeout));
+        }
     }
 
     /// Replaces labels by their fields. All managers have to know wire version 2.
@@ -104,5 +129,21 @@ mod tests {
         assert_eq!(cluster.shown_labels(), stored.annotations().labels);
         let seconds = [stored, cluster, ClusterSpec::default()].map(|spec| spec.disconnected_timeout().as_secs());
         assert_eq!(seconds, [300, 300, 60]);
+    }
+
+    #[test]
+    fn a_value_is_set_as_a_label_only_while_a_manager_lacks_its_field() {
+        let (mut node, mut settings) = (NodeSpec::default(), ClusterSpec::default());
+        for (wire_version, labels, seconds) in [(1, 1, 90), (2, 0, 300)] {
+            let cluster = Cluster { wire_version, ..Cluster::default() };
+            node.set_drain_start_first(true, &cluster);
+            settings.set_disconnected_timeout(Duration::from_secs(seconds), &cluster);
+            assert!(node.drains_start_first() && settings.disconnected_timeout().as_secs() == seconds);
+            assert_eq!([node.annotations().labels.len(), settings.annotations().labels.len()], [labels; 2]);
+
+            let mut ended = node.clone();
+            ended.set_drain_start_first(false, &cluster);
+            assert!(!ended.drains_start_first());
+        }
     }
 }

@@ -115,8 +115,8 @@ table! {
     BACKUP_ENV_FILE: String = "skep.backup.env-file", on [Volume],
         default String::from("/etc/skep/backup.env"), needs BACKUP_TARGET;
 
-    /// A drain of the node stops tasks after their successors run, whatever their update order is. `skep node drain --wait`
-    /// sets this until the node is empty. Managers store it as a field of the node, and the API shows it as this label.
+    /// A drain of the node stops tasks after their successors run, whatever their update order is, as with
+    /// `skep node drain --wait`. Managers store it as a field of the node, and the API shows it as this label.
     DRAIN: Option<DrainOrder> = "skep.drain", on [Node];
     /// How long a node may be disconnected before its tasks are replaced. Managers store it as a setting of the swarm, and the
     /// API shows it as this label. Flag: `--disconnected-timeout`.

@@ -5,6 +5,7 @@ use axum::extract::State;
 use bollard_stubs::models::NodeSpec;
 use http::StatusCode;
 use serde_json::Value;
+use skep_model::swarm::DrainQuery;
 use skep_proto::v1;
 
 use super::{ApiError, Swarm, convert};
@@ -36,10 +37,7 @@ fn matches_filters(node: &v1::Node, filters: &Filters) -> bool {
 }
 
 pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<Json<Value>, ApiError> {
-    let control = swarm.control().await?;
-    let reference = own(&swarm, reference).await;
-    let node = control.get_node(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    Ok(Json(convert::node::node_out(&node)))
+    Ok(Json(convert::node::node_out(&swarm.get_node(reference).await?)))
 }
 
 pub(crate) async fn update(
@@ -56,6 +54,47 @@ pub(crate) async fn update(
     };
     control.update_node(swarm.call(request)).await?;
     Ok(StatusCode::OK)
+}
+
+/// Moves the tasks of a node to other nodes.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/nodes/{id}/drain", operation_id = "NodeDrain",
+    params(DrainQuery),
+    responses((status = 200, description = "The availability of the node is `drain`.")),
+))]
+pub(crate) async fn drain(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<(), ApiError> {
+    let DrainQuery { start_first } = params.read()?;
+    change(&swarm, reference, |spec, cluster| {
+        spec.set_availability(v1::Availability::Drain);
+        spec.set_drain_start_first(start_first, cluster);
+    })
+    .await
+}
+
+/// Lets drains of a node follow the update order of each service again.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/nodes/{id}/drain-order", operation_id = "NodeResetDrainOrder",
+    responses((status = 200, description = "The availability of the node is unchanged.")),
+))]
+pub(crate) async fn reset_drain_order(State(swarm): State<Swarm>, Path(reference): Path) -> Result<(), ApiError> {
+    change(&swarm, reference, |spec, cluster| spec.set_drain_start_first(false, cluster)).await
+}
+
+/// Updates the spec of a node, if `change` changes it.
+async fn change(
+    swarm: &Swarm,
+    reference: String,
+    change: impl FnOnce(&mut v1::NodeSpec, &v1::Cluster),
+) -> Result<(), ApiError> {
+    let (cluster, node) = (swarm.get_cluster().await?, swarm.get_node(reference).await?);
+    let mut spec = node.spec().clone();
+    change(&mut spec, &cluster);
+    if spec != *node.spec() {
+        let version = node.meta.as_ref().map_or(0, v1::Meta::client_version);
+        let request = v1::UpdateNodeRequest { reference: node.id, version, spec: Some(spec) };
+        swarm.control().await?.update_node(swarm.call(request)).await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn remove(

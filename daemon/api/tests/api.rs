@@ -207,6 +207,23 @@ async fn unsupported_service_fields_are_refused_and_unknown_ones_ignored() {
 }
 
 #[tokio::test]
+async fn own_routes_drain_a_node_and_change_settings() {
+    let server = Server::start(&[Mount::Swarm]);
+    server.init().await;
+    for (method, path, order) in [
+        ("POST", "/nodes/self/drain?startFirst=true", json!("start-first")),
+        ("DELETE", "/nodes/fake/drain-order", Value::Null),
+    ] {
+        assert_eq!(server.call(method, path, None).await.status, 200, "{path}");
+        let spec = &server.get("/nodes/self").await.json()["Spec"];
+        assert_eq!([&spec["Availability"], &spec["Labels"]["skep.drain"]], [&json!("drain"), &order], "{path}");
+    }
+    let settings = json!({ "DisconnectedTimeout": 300_000_000_000_u64 });
+    assert_eq!(server.call("POST", "/swarm/settings", Some(settings)).await.status, 200);
+    assert_eq!(server.get("/swarm").await.json()["Spec"]["Labels"]["skep.node.disconnected"], json!("5m"));
+}
+
+#[tokio::test]
 async fn nodes_secrets_and_configs() {
     let server = Server::start(&[Mount::Swarm]);
     let node = server.init().await;

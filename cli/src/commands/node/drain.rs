@@ -8,10 +8,8 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::tasks::TaskExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_common::labels::{DRAIN, DrainOrder};
-use skep_model::docker::{NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
+use skep_model::docker::{NodeState, TaskState};
 
-use super::update::change;
 use crate::ui::names::NameCache;
 use crate::ui::output::{line, warning};
 
@@ -26,12 +24,7 @@ const ACTIVE: [TaskState; 4] = [TaskState::PREPARING, TaskState::READY, TaskStat
 pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result<()> {
     let unplaced_before = if wait { unplaced_tasks(client).await? } else { BTreeMap::new() };
     for node in nodes {
-        change(client, node, |spec| {
-            spec.availability = Some(Availability::DRAIN);
-            set_start_first(spec, wait);
-            Ok(())
-        })
-        .await?;
+        client.nodes().drain(&client.nodes().get(node).await?, wait).await?;
         line(node)?;
     }
     if !wait {
@@ -39,11 +32,7 @@ pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result
     }
     for node in nodes {
         wait_until_empty(client, node).await?;
-        change(client, node, |spec| {
-            set_start_first(spec, false);
-            Ok(())
-        })
-        .await?;
+        client.nodes().reset_drain_order(node).await?;
     }
     for (task, reason) in unplaced_tasks(client).await? {
         if !unplaced_before.contains_key(&task) {
@@ -51,13 +40,6 @@ pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result
         }
     }
     Ok(())
-}
-
-/// Sets or removes the label with which the managers drain a node start-first.
-fn set_start_first(spec: &mut NodeSpec, is_set: bool) {
-    let labels = spec.labels.get_or_insert_default();
-    labels.remove(DRAIN.name);
-    labels.extend(is_set.then(|| (DRAIN.to_string(), DrainOrder::StartFirst.to_string())));
 }
 
 async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {

@@ -70,11 +70,7 @@ pub(super) async fn set_role(client: &Client, nodes: &[String], role: Role) -> R
 }
 
 /// Updates the spec of a node. Returns whether anything has changed.
-pub(super) async fn change(
-    client: &Client,
-    node: &str,
-    change: impl FnOnce(&mut NodeSpec) -> Result<()>,
-) -> Result<bool> {
+async fn change(client: &Client, node: &str, change: impl FnOnce(&mut NodeSpec) -> Result<()>) -> Result<bool> {
     let current = client.nodes().get(node).await?;
     let mut spec = current.spec.clone().unwrap_or_default();
     change(&mut spec)?;

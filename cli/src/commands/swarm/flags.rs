@@ -1,8 +1,8 @@
 //! Flags that several commands of `skep swarm` share.
 
 use anyhow::Result;
-use skep_common::labels::DISCONNECTED_TIMEOUT;
 use skep_model::docker::SwarmSpec;
+use skep_model::swarm::SwarmSettings;
 
 use crate::flags::parse;
 
@@ -55,7 +55,13 @@ impl SettingFlags {
         self.autolock == Some(true)
     }
 
-    /// Changes the settings for which a flag is given.
+    /// The settings that Docker's spec lacks. `None`: no flag for them is given.
+    pub(super) fn own(&self) -> Result<Option<SwarmSettings>> {
+        let timeout_ns = self.disconnected_timeout.as_deref().map(parse::nanoseconds).transpose()?;
+        Ok(timeout_ns.map(|ns| SwarmSettings { disconnected_timeout: Some(ns.cast_unsigned()) }))
+    }
+
+    /// Changes Docker's settings for which a flag is given.
     pub(super) fn apply(&self, spec: &mut SwarmSpec) -> Result<()> {
         if let Some(lock) = self.autolock {
             spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(lock);
@@ -65,10 +71,6 @@ impl SettingFlags {
         }
         if let Some(period) = &self.dispatcher_heartbeat {
             spec.dispatcher.get_or_insert_default().heartbeat_period = Some(parse::nanoseconds(period)?);
-        }
-        if let Some(time) = &self.disconnected_timeout {
-            parse::duration(time)?;
-            spec.labels.get_or_insert_default().insert(DISCONNECTED_TIMEOUT.to_string(), time.clone());
         }
         if let Some(count) = self.max_snapshots {
             spec.raft.get_or_insert_default().keep_old_snapshots = Some(count);

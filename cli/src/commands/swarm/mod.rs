@@ -10,7 +10,7 @@ use skep_client::Client;
 use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::{Credential, MembershipExt as _, SwarmExt as _};
 use skep_model::docker::{NodeSpecRoleEnum as Role, SwarmSpec};
-use skep_model::swarm::{InitRequest, JoinRequest};
+use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings};
 
 use crate::ui::output::line;
 use crate::ui::prompt;
@@ -138,6 +138,7 @@ async fn init(client: &Client, args: Init) -> Result<()> {
     let AddressFlags { advertise_addr, availability, data_path_addr, listen_addr } = args.addresses;
     let mut spec = SwarmSpec::default();
     args.settings.apply(&mut spec)?;
+    let own = args.settings.own()?;
     let request = InitRequest {
         listen_addr,
         advertise_addr: Some(advertise_addr),
@@ -154,7 +155,10 @@ async fn init(client: &Client, args: Init) -> Result<()> {
     line(format!("Swarm initialized: current node ({id}) is now a manager.\n"))?;
     show_join_command(client, Role::WORKER).await?;
     line("To add a manager to this swarm, run 'skep swarm join-token manager' and follow the instructions.\n")?;
-    if args.settings.locks_managers() { show_unlock_key(client, false).await } else { Ok(()) }
+    if args.settings.locks_managers() {
+        show_unlock_key(client, false).await?;
+    }
+    store(client, own).await
 }
 
 async fn join(client: &Client, args: Join) -> Result<()> {
@@ -190,10 +194,26 @@ async fn update(client: &Client, settings: &SettingFlags) -> Result<()> {
     let swarm = client.swarm().get().await?;
     let mut spec = swarm.spec.clone().unwrap_or_default();
     settings.apply(&mut spec)?;
-    ensure!(swarm.spec.as_ref() != Some(&spec), "nothing to update: give at least one flag");
-    client.swarm().update(&swarm, &spec).await?;
-    line("Swarm updated.")?;
-    if settings.locks_managers() { show_unlock_key(client, false).await } else { Ok(()) }
+    let (has_changed, own) = (swarm.spec.as_ref() != Some(&spec), settings.own()?);
+    ensure!(has_changed || own.is_some(), "nothing to update: give at least one flag");
+    if has_changed {
+        client.swarm().update(&swarm, &spec).await?;
+    }
+    let stored = store(client, own).await;
+    if stored.is_ok() {
+        line("Swarm updated.")?;
+    }
+    // The managers are locked even if the second request has failed.
+    if settings.locks_managers() {
+        show_unlock_key(client, false).await?;
+    }
+    stored
+}
+
+/// Stores the settings that Docker's spec lacks.
+async fn store(client: &Client, settings: Option<SwarmSettings>) -> Result<()> {
+    let Some(settings) = settings else { return Ok(()) };
+    Ok(client.swarm().change_settings(&settings).await?)
 }
 
 /// Prints the command that joins another node.

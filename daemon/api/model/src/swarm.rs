@@ -1,4 +1,4 @@
-//! The membership of a node, and backups of the swarm.
+//! The membership of a node, drains, and the settings and backups of the swarm.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -55,6 +55,24 @@ pub struct JoinRequest {
 pub struct UnlockKey {
     /// Empty: the managers are not locked.
     pub unlock_key: String,
+}
+
+/// The query of `POST /nodes/{id}/drain`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", default)]
+#[into_params(parameter_in = Query)]
+pub struct DrainQuery {
+    /// Stops tasks after their successors run, whatever their update order is.
+    pub start_first: bool,
+}
+
+/// The settings of a swarm that Docker lacks. A missing one stays as it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmSettings {
+    /// How long a node may be disconnected before its tasks are replaced, in nanoseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disconnected_timeout: Option<u64>,
 }
 
 /// The query of `POST /swarm/restore`.

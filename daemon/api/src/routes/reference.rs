@@ -11,18 +11,21 @@ use utoipa::OpenApi;
 use super::route::{Access, Forwarding, Merged, Route};
 use super::table;
 use super::target::pattern;
-use crate::{MAX_VERSION, MIN_VERSION, containers, services, swarm, system, volumes};
+use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, swarm, system, volumes};
 
 /// The routes that Skep has in addition to those of the Docker Engine API.
 #[derive(OpenApi)]
 #[openapi(
     paths(
         containers::port_forward::connect,
+        nodes::drain,
+        nodes::reset_drain_order,
         services::progress,
         services::history,
         services::runs,
         services::rebalance,
         services::unreachable_volumes,
+        swarm::settings,
         swarm::backup::backup,
         swarm::backup::restore,
         swarm::backup::follow,

@@ -56,6 +56,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         docker(Post, "/swarm/update", swarm::update, Administration, Never),
         docker(Get, "/swarm/unlockkey", swarm::unlock_key, Administration, Never),
         docker(Post, "/swarm/unlock", swarm::unlock, Administration, Never),
+        skep(Post, "/swarm/settings", swarm::settings, Administration, Never),
         skep(Post, "/swarm/backup", backup::backup, Administration, Never),
         skep(Post, "/swarm/restore", backup::restore, Administration, Never),
         skep(Post, "/swarm/follow", backup::follow, Administration, Never),
@@ -64,6 +65,8 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         docker(Get, "/nodes/{id}", nodes::inspect, Read, Never),
         docker(Delete, "/nodes/{id}", nodes::remove, Administration, Never),
         docker(Post, "/nodes/{id}/update", nodes::update, Administration, Never),
+        skep(Post, "/nodes/{id}/drain", nodes::drain, Administration, Never),
+        skep(Delete, "/nodes/{id}/drain-order", nodes::reset_drain_order, Administration, Never),
 
         docker(Get, "/services", services::list, Read, Never),
         docker(Post, "/services/create", services::create, Change, Never),

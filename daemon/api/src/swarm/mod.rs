@@ -5,13 +5,15 @@ pub mod import;
 pub(crate) mod state;
 pub mod unlock_key;
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 use bollard_stubs::models::SwarmSpec;
 use http::StatusCode;
 use serde_json::Value;
-use skep_model::swarm::{InitRequest, JoinRequest, UnlockKey};
+use skep_model::swarm::{InitRequest, JoinRequest, SwarmSettings, UnlockKey};
 use skep_proto::v1;
 
 use super::facilities::{Addresses, Init, Join, SwarmState};
@@ -21,7 +23,7 @@ use crate::protocol::params::Params;
 use crate::protocol::warning::with_warning;
 
 pub(crate) async fn inspect(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiError> {
-    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
+    let cluster = swarm.get_cluster().await?;
     Ok(Json(convert::cluster::cluster_out(&cluster, true)))
 }
 
@@ -112,8 +114,29 @@ pub(crate) async fn update(
     Ok(StatusCode::OK)
 }
 
+/// Changes settings of the swarm that Docker lacks.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/settings", operation_id = "SwarmSettings",
+    request_body = SwarmSettings,
+    responses((status = 200, description = "The settings are stored.")),
+))]
+pub(crate) async fn settings(
+    State(swarm): State<Swarm>,
+    JsonBody(body): JsonBody<SwarmSettings>,
+) -> Result<(), ApiError> {
+    let cluster = swarm.get_cluster().await?;
+    let mut spec = cluster.spec().clone();
+    if let Some(timeout_ns) = body.disconnected_timeout {
+        spec.set_disconnected_timeout(Duration::from_nanos(timeout_ns), &cluster);
+    }
+    let version = cluster.meta.as_ref().map_or(0, v1::Meta::client_version);
+    let request = v1::UpdateClusterRequest { version, spec: Some(spec), ..Default::default() };
+    swarm.control().await?.update_cluster(swarm.call(request)).await?;
+    Ok(())
+}
+
 pub(crate) async fn unlock_key(State(swarm): State<Swarm>) -> Result<Json<UnlockKey>, ApiError> {
-    let cluster = swarm.control().await?.get_cluster(swarm.call(v1::GetClusterRequest {})).await?.into_inner();
+    let cluster = swarm.get_cluster().await?;
     Ok(Json(convert::cluster::unlock_key_out(&cluster)))
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skep_proto::{AUTHOR, DRAINING};
+use skep_proto::{AUTHOR, DRAINING, v1};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,6 +42,17 @@ impl Swarm {
             Some(control) => Ok(control),
             None => Err(no_manager(&self.node.facts().await.swarm)),
         }
+    }
+
+    pub(crate) async fn get_cluster(&self) -> Result<v1::Cluster, ApiError> {
+        Ok(self.control().await?.get_cluster(self.call(v1::GetClusterRequest {})).await?.into_inner())
+    }
+
+    /// `self` names this node.
+    pub(crate) async fn get_node(&self, reference: String) -> Result<v1::Node, ApiError> {
+        let control = self.control().await?;
+        let reference = crate::nodes::own(self, reference).await;
+        Ok(control.get_node(self.call(v1::GetRequest { reference })).await?.into_inner())
     }
 
     /// Creates a gRPC request that is marked as coming from this node.

@@ -53,8 +53,6 @@ const MAX_DURATION: Duration = Duration::from_hours(366 * 24);
 const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a certificate.
 const MIN_CERTIFICATE_EXPIRY: Duration = Duration::from_hours(1);
-/// The wire version from which managers store the order of a drain and the timeout for disconnected nodes as fields.
-const LABEL_FIELDS_VERSION: u32 = 2;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -163,7 +161,7 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
     if !name.is_empty() {
         check_name("Name", name, MAX_NAME, "-_.")?;
     }
-    if state.cluster().is_some_and(|cluster| cluster.wire_version >= LABEL_FIELDS_VERSION) {
+    if state.cluster().is_some_and(|cluster| cluster.has_label_fields()) {
         spec.move_labels_to_fields();
     }
     let manager = |n: &Node| n.spec().role() == Role::Manager;
@@ -184,7 +182,7 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
     if !matches!(name.as_str(), "" | "default") {
         return Err(invalid("Name", "a swarm's name is `default` and can't be changed"));
     }
-    if cluster.wire_version >= LABEL_FIELDS_VERSION {
+    if cluster.has_label_fields() {
         spec.move_labels_to_fields();
     }
     let (heartbeat, expiry) = (duration(spec.heartbeat_ns), duration(spec.certificate_expiry_ns));
