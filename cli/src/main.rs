@@ -72,7 +72,7 @@ fn broken_pipe(error: &anyhow::Error) -> bool {
     let io = |e: &(dyn std::error::Error + 'static)| {
         e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
     };
-    error.to_string() == "standard output" && error.chain().any(io)
+    error.is::<ui::output::StandardOutput>() && error.chain().any(io)
 }
 
 fn run(cli: Cli) -> Result<ExitCode> {

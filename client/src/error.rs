@@ -2,6 +2,7 @@
 
 use http::StatusCode;
 use skep_common::Hinted;
+use skep_common::phrases::OUT_OF_SEQUENCE;
 
 use crate::ConnectError;
 use crate::response::MAX_RESPONSE;
@@ -101,7 +102,7 @@ impl Error {
 
     /// Whether the object has changed since it was read.
     pub fn is_version_conflict(&self) -> bool {
-        matches!(self, Self::Response { message, .. } if message.contains("update out of sequence"))
+        matches!(self, Self::Response { message, .. } if OUT_OF_SEQUENCE.is_in(message))
     }
 
     /// Whether the node may answer later: it restarts, or the managers elect a leader.

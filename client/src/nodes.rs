@@ -1,6 +1,7 @@
 //! The nodes of the swarm.
 
 use serde_json::Value;
+use skep_common::phrases::NodeProblem;
 use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
     TlsInfo,
@@ -61,29 +62,6 @@ impl Nodes<'_> {
 
 fn path(node: &str) -> String {
     format!("/nodes/{}", escape(node))
-}
-
-/// A problem of a node that its state does not show.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeProblem {
-    /// Its heartbeats are late, but its daemon is there.
-    Slow,
-    /// It can't connect, because its certificate has expired.
-    CertificateExpired,
-    /// Its clock differs from those of the managers.
-    ClockDiffers,
-}
-
-impl NodeProblem {
-    /// Docker's format of a node has no field for the problem, and managers store only the message.
-    fn of_message(message: &str) -> Option<Self> {
-        const PREFIXES: [(&str, NodeProblem); 3] = [
-            ("slow", NodeProblem::Slow),
-            ("its certificate expired", NodeProblem::CertificateExpired),
-            ("its clock", NodeProblem::ClockDiffers),
-        ];
-        PREFIXES.into_iter().find(|(prefix, _)| message.starts_with(prefix)).map(|(_, problem)| problem)
-    }
 }
 
 /// Reads the optional members of a node. A missing text is empty.

@@ -12,6 +12,7 @@ pub mod labels;
 pub mod log_driver;
 mod mac;
 pub mod names;
+pub mod phrases;
 pub mod record;
 mod subnet;
 pub mod template;

@@ -61,16 +61,21 @@ pub(crate) fn terminal_width() -> Option<usize> {
     console::Term::stdout().size_checked().map(|(_, columns)| usize::from(columns))
 }
 
+/// The context of an error in writing to standard output.
+#[derive(Debug, thiserror::Error)]
+#[error("standard output")]
+pub(crate) struct StandardOutput;
+
 /// Prints a text and a newline.
 pub(crate) fn line(text: impl AsRef<str>) -> Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_ref().as_bytes()).and_then(|()| out.write_all(b"\n")).context("standard output")
+    out.write_all(text.as_ref().as_bytes()).and_then(|()| out.write_all(b"\n")).context(StandardOutput)
 }
 
 /// Prints bytes unchanged.
 pub(crate) fn raw(bytes: &[u8]) -> Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).context("standard output")
+    out.write_all(bytes).and_then(|()| out.flush()).context(StandardOutput)
 }
 
 /// Prints a message on standard error. A label such as `Error:` at the start of a line has a colour.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
+use skep_common::phrases::NodeProblem;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState, TaskStatus};
 use skep_state::State;
@@ -231,9 +232,8 @@ fn set_condition(draft: &mut Draft<'_>, node: &Node, condition: NodeCondition, t
         NodeCondition::Unknown => return false,
         NodeCondition::Ready => (NodeState::Ready, String::new(), false),
         NodeCondition::Slow => {
-            let message =
-                format!("slow: no heartbeat for more than {} s, but its daemon is there", timeouts.slow.as_secs());
-            (NodeState::Ready, message, true)
+            let details = format!("no heartbeat for more than {} s, but its daemon is there", timeouts.slow.as_secs());
+            (NodeState::Ready, NodeProblem::Slow.message(details), true)
         }
         NodeCondition::Disconnected => {
             let after = timeouts.disconnected.as_secs();

@@ -11,6 +11,7 @@ use std::time::{Instant, SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
+use skep_common::phrases::NodeProblem;
 use skep_plan::cluster::clocks::{Verdict, agree, judge};
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Node, Role};
@@ -124,7 +125,7 @@ impl Clocks {
             differs.then(|| outvoted(offset, node.spec().role()))
         };
         let difference = if is_self { self.own_difference() } else { of_other() };
-        Some(format!("its clock is {}", difference?))
+        Some(NodeProblem::ClockDiffers.message(difference?))
     }
 }
 

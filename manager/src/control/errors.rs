@@ -2,6 +2,7 @@
 //! `ALREADY_EXISTS` a name or port in use, `ABORTED` an old version, `FAILED_PRECONDITION` an object in use,
 //! `UNAVAILABLE` no leader or no quorum, `DEADLINE_EXCEEDED` unknown whether the change was committed.
 
+use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, error_chain};
 use skep_plan::validate;
 use skep_proto::v1::{Meta, ObjectKind, RefusalReason};
@@ -110,7 +111,7 @@ pub(super) fn versioned(kind: ObjectKind, reference: &str, meta: Option<&Meta>, 
         return Ok(());
     }
     let kind = kind_name(kind);
-    let text = format!("update out of sequence: {kind} {reference} has version {current}, not {given}");
+    let text = format!("{OUT_OF_SEQUENCE}: {kind} {reference} has version {current}, not {given}");
     Err(Status::aborted(Hinted::new(text, "read it again and repeat the change")))
 }
 

@@ -12,6 +12,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
+use skep_common::phrases::NodeProblem;
 use skep_plan::Inputs;
 use skep_plan::cluster::clocks::Verdict;
 use skep_proto::id::{NodeId, OwnedNodeId};
@@ -167,16 +168,14 @@ impl Lockout {
     /// The message of the node's status. It has no current time, because each change is a log entry.
     fn message(self, role: Role) -> String {
         match self {
-            Self::Expired(at) => format!(
-                "its certificate expired at {}; run `skep swarm leave --force` on it, and then the command that \
+            Self::Expired(at) => NodeProblem::CertificateExpired.message(format_args!(
+                "at {}; run `skep swarm leave --force` on it, and then the command that \
                  `skep swarm join-token {}` prints",
                 clocks::text(at),
                 if role == Role::Manager { "manager" } else { "worker" }
-            ),
-            Self::ClockAhead => {
-                "its clock is so far ahead of the leader's that certificates look expired there; set it with NTP"
-                    .to_owned()
-            }
+            )),
+            Self::ClockAhead => NodeProblem::ClockDiffers
+                .message("so far ahead of the leader's that certificates look expired there; set it with NTP"),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Result, ensure};
 use skep_client::containers::{ContainerExt as _, WaitFor};
 use skep_client::{Client, Connection};
+use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_model::docker::{ContainerInspectResponse, ExecConfig};
 
 use super::create::{self, Flags};
@@ -61,8 +62,8 @@ pub(super) async fn run(client: &Client, RunArgs { detach, flags }: RunArgs) -> 
         output::note(format!("skep: {}", error_text(&error)));
         let text = error.to_string();
         let code = match () {
-            () if text.contains("not found in $PATH") || text.contains("no such file or directory") => 127,
-            () if text.contains("permission denied") => 126,
+            () if NOT_IN_PATH.is_in(&text) || NO_SUCH_FILE.is_in(&text) => 127,
+            () if PERMISSION_DENIED.is_in(&text) => 126,
             () => EXIT_NOT_STARTED,
         };
         Ok(ExitCode::from(code))

@@ -1,9 +1,10 @@
 //! `skep node ls`.
 
 use anyhow::Result;
-use skep_client::nodes::{NodeExt as _, NodeProblem};
+use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::MembershipExt as _;
 use skep_client::{Client, Filters};
+use skep_common::phrases::NodeProblem;
 use skep_model::docker::{Node, SwarmInfo};
 
 use crate::ui::human::title;

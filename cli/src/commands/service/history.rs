@@ -4,6 +4,7 @@ use anyhow::Result;
 use serde_json::Value;
 use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
+use skep_common::phrases::DUE_TO_FAILED_TASK;
 use skep_compose::{Difference, differences};
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
 use skep_model::service::Revision;
@@ -57,7 +58,7 @@ fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, wid
 /// How the rolling update to a revision has ended.
 fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
     let message = revision.result.as_ref().map_or("", |status| spec::text(&status.message));
-    let has_failed = message.contains("failure");
+    let has_failed = DUE_TO_FAILED_TASK.is_in(message);
     match revision.result.as_ref().and_then(|status| status.state) {
         None | Some(State::EMPTY) if revision.revision == 1 => (Tone::Good, "created"),
         // The change needed no rolling update.

@@ -12,6 +12,7 @@ use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
 use skep_common::labels::TIME_ZONE;
+use skep_common::phrases::NON_ZERO_EXIT;
 use skep_model::docker::{
     ServiceSpec, ServiceSpecRollbackConfigFailureActionEnum as RollbackAction,
     ServiceSpecUpdateConfigFailureActionEnum as UpdateAction, ServiceUpdateStatusStateEnum as UpdateState, TaskState,
@@ -248,7 +249,7 @@ impl<'a> Wait<'a> {
 
     async fn converging(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
         let Progress { running, wanted: desired, ref tasks, .. } = *progress;
-        let has_started = |task: &TaskProgress| task.state == TaskState::STARTING || task.err.contains("non-zero exit");
+        let has_started = |task: &TaskProgress| task.state == TaskState::STARTING || NON_ZERO_EXIT.is_in(&task.err);
         if self.operation == Operation::Start && (running > 0 || tasks.iter().any(has_started)) {
             return Ok(ControlFlow::Break(()));
         }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::phrases::DUE_TO_FAILED_TASK;
 use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
@@ -178,7 +179,7 @@ fn handle_failure(
     match config.failure_action() {
         FailureAction::Continue => false,
         FailureAction::Rollback if !rollback && service.previous_spec.is_some() => {
-            let message = format!("update rolled back due to failure or early termination of task {task}");
+            let message = format!("update rolled back {DUE_TO_FAILED_TASK} {task}");
             let status = UpdateStatus {
                 state: UpdateState::RollbackStarted.into(),
                 started_ns: draft.now.as_ns(),
@@ -205,12 +206,7 @@ fn handle_failure(
         FailureAction::Pause | FailureAction::Rollback => {
             let (state, word) =
                 if rollback { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
-            set_status(
-                draft,
-                service,
-                state,
-                &format!("{word} paused due to failure or early termination of task {task}"),
-            );
+            set_status(draft, service, state, &format!("{word} paused {DUE_TO_FAILED_TASK} {task}"));
             true
         }
     }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_common::phrases::OUT_OF_SEQUENCE;
 use skep_common::{Hinted, Subnet};
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::{Id, NodeId, ServiceId};
@@ -275,7 +276,7 @@ fn check(
         Some(meta) if meta.version == given => Ok(now.meta(Some(meta))),
         Some(meta) => {
             let message = format!(
-                "update out of sequence: {} {id} is at version {}, not {given}; read it again and repeat the change",
+                "{OUT_OF_SEQUENCE}: {} {id} is at version {}, not {given}; read it again and repeat the change",
                 word(kind),
                 meta.version
             );

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use skep_common::phrases::NON_ZERO_EXIT;
 use skep_lifecycle::{Container, Facts, Probe, Readiness};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{ContainerStatus, TaskState, TaskStatus};
@@ -17,9 +18,9 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
         (None, TaskState::Running | TaskState::Failed, _) if facts.is_unhealthy() => {
             unhealthy_error(facts.failed_probe.as_ref())
         }
-        (None, TaskState::Failed, Some(why)) => format!("task: non-zero exit ({code}): {why}"),
-        (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; non-zero exit ({code})"),
-        (None, TaskState::Failed, None) => format!("task: non-zero exit ({code})"),
+        (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
+        (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
+        (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
         _ => String::new(),
     };
     // The time of the change, which may be long before this daemon started.

@@ -5,6 +5,7 @@ use std::ffi::{CString, c_char};
 use std::os::fd::RawFd;
 
 use rustix::pipe::{PipeFlags, pipe_with};
+use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
 use skep_tree::user::Identity;
 
 use super::security::SecurityContext;
@@ -96,13 +97,12 @@ impl Program {
         }
         // Docker clients choose their exit code by these texts.
         let (code, reason) = match worst {
-            libc::ENOENT if lacks_interpreter => (
-                127,
-                "no such file or directory: the file exists, but the image lacks its interpreter or loader".to_owned(),
-            ),
-            libc::ENOENT if shown.contains('/') => (127, "no such file or directory".to_owned()),
-            libc::ENOENT => (127, "executable file not found in $PATH".to_owned()),
-            libc::EACCES => (126, "permission denied".to_owned()),
+            libc::ENOENT if lacks_interpreter => {
+                (127, format!("{NO_SUCH_FILE}: the file exists, but the image lacks its interpreter or loader"))
+            }
+            libc::ENOENT if shown.contains('/') => (127, NO_SUCH_FILE.to_string()),
+            libc::ENOENT => (127, format!("executable file {NOT_IN_PATH}")),
+            libc::EACCES => (126, PERMISSION_DENIED.to_string()),
             other => {
                 let error = std::io::Error::from_raw_os_error(other);
                 (126, format!("{error}; check the image's architecture"))

@@ -17,7 +17,7 @@ use skep_model::swarm::RestoreQuery;
 
 use super::flags::AddressFlags;
 use crate::ui::bars::Bars;
-use crate::ui::output::{line, note, warning};
+use crate::ui::output::{StandardOutput, line, note, warning};
 use crate::ui::{human, prompt};
 
 /// Environment variable with the password.
@@ -138,7 +138,7 @@ pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
     let encrypted = age::encrypt(&state, &password)?;
     let contents = if to_stream {
         let (_, contents) = open(&encrypted, &password)?;
-        std::io::stdout().write_all(&encrypted).context("standard output")?;
+        std::io::stdout().write_all(&encrypted).context(StandardOutput)?;
         contents
     } else {
         write(&args.file, &encrypted, &password)?
