@@ -175,8 +175,8 @@ pub struct Disk {
     pub free: u64,
     /// Free and all inodes; zero on file systems without a limit.
     pub inodes: (u64, u64),
-    /// Why containers can't have their root file system there. `None`: not tried.
-    pub overlay: Option<Result<(), String>>,
+    /// Why containers can't have their root file system there. `None`: they can, or it was not tried.
+    pub overlay_error: Option<String>,
 }
 
 /// How much memory the machine has, in bytes.

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use http::header;
 use procfs::net::DeviceStatus;
 use procfs::process::Process;
+use procfs::{CurrentSI as _, KernelStats};
 use serde_json::{Map, Value, json};
 use skep_engine::{ContainerInfo, Engine, Phase};
 use skep_proto::v1::LocalContainer;
@@ -170,7 +171,7 @@ pub(crate) fn network_use(pid: i32) -> BTreeMap<String, NetworkUse> {
 fn system_cpu_ns() -> u64 {
     // USER_HZ is 100 on every architecture that Linux runs containers on.
     const NS_PER_TICK: u64 = 10_000_000;
-    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(8);
-    fields.filter_map(|f| f.parse::<u64>().ok()).sum::<u64>().saturating_mul(NS_PER_TICK)
+    let Ok(KernelStats { total: cpu, .. }) = KernelStats::current() else { return 0 };
+    let others: u64 = [cpu.iowait, cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+    (cpu.user + cpu.nice + cpu.system + cpu.idle + others).saturating_mul(NS_PER_TICK)
 }

@@ -96,7 +96,7 @@ pub(super) fn clock(clock: &Clock) -> Vec<Finding> {
 pub(super) fn disk(disk: &Disk) -> Vec<Finding> {
     let (directory, free) = (disk.directory.display(), size(disk.free));
     let mut problems = Vec::new();
-    if let Some(Err(error)) = &disk.overlay {
+    if let Some(error) = &disk.overlay_error {
         let message = format!("{directory} is on a file system ({}) that can't hold containers ({error})", disk.kind);
         let advice = "Set data-dir to a directory on ext4, or on XFS with ftype=1.";
         problems.push(finding("disk", Error, message, advice));

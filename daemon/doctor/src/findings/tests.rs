@@ -41,7 +41,7 @@ fn healthy() -> Machine {
             total: 100 << 30,
             free: 50 << 30,
             inodes: (900, 1000),
-            overlay: Some(Ok(())),
+            overlay_error: None,
         }),
         memory: Memory { total: 4 << 30, available: 2 << 30 },
     }
@@ -161,7 +161,7 @@ fn each_problem_has_one_finding() -> Result<()> {
         row(disk(|disk| disk.free = 1 << 30), "disk", Warning, "only 1.0 GiB", "skep system prune"),
         row(disk(|disk| disk.inodes = (1, 1000)), "disk", Warning, "only 1 free inodes", "skep system prune"),
         row(
-            disk(|disk| disk.overlay = Some(Err("no d_type".to_owned()))),
+            disk(|disk| disk.overlay_error = Some("no d_type".to_owned())),
             "disk",
             Error,
             "(ext4) that can't hold containers (no d_type)",

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use procfs::process::{MountInfo, Process};
 use rustix::fs::{XattrFlags, setxattr, statfs};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen};
 
@@ -15,28 +16,22 @@ pub(super) fn read(data_dir: &Path, is_root: bool) -> Option<Disk> {
     let directory = data_dir.ancestors().find(|path| path.is_dir())?;
     let found = statfs(directory).ok()?;
     let size = u64::try_from(found.f_bsize).ok()?;
-    let mounts = super::text("/proc/self/mountinfo");
+    let mounts = Process::myself().and_then(|own| own.mountinfo()).map(|mounts| mounts.0).unwrap_or_default();
     Some(Disk {
         directory: data_dir.to_owned(),
         kind: kind(&mounts, &directory.canonicalize().ok()?),
         total: found.f_blocks.saturating_mul(size),
         free: found.f_bavail.saturating_mul(size),
         inodes: (found.f_ffree, found.f_files),
-        overlay: is_root.then(|| try_overlay(directory).map_err(|error| error.to_string())),
+        overlay_error: is_root.then(|| try_overlay(directory)).and_then(Result::err).map(|error| error.to_string()),
     })
 }
 
-/// The type of the file system of a directory, from the lines of `mountinfo`.
-fn kind(mounts: &str, directory: &Path) -> String {
-    let of_line = |line: &str| {
-        let (mount, kind) = line.split_once(" - ")?;
-        let point = PathBuf::from(mount.split(' ').nth(4)?);
-        let kind = kind.split(' ').next()?.to_owned();
-        directory.starts_with(&point).then(|| (point.as_os_str().len(), kind))
-    };
+/// The type of the file system of a directory.
+fn kind(mounts: &[MountInfo], directory: &Path) -> String {
+    let above = mounts.iter().filter(|mount| directory.starts_with(&mount.mount_point));
     // Of several mounts at one place, the last one is visible.
-    let found = mounts.lines().filter_map(of_line).max_by_key(|(length, _)| *length);
-    found.map(|(_, kind)| kind).unwrap_or_default()
+    above.max_by_key(|mount| mount.mount_point.as_os_str().len()).map(|mount| mount.fs_type.clone()).unwrap_or_default()
 }
 
 /// Tests overlayfs with a mount of two directories that other processes can't see.
@@ -76,8 +71,9 @@ mod tests {
         let mounts = "22 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n\
                       30 22 0:25 / /var/lib rw shared:9 - xfs /dev/vdb rw\n\
                       31 22 0:26 / /var/library rw - tmpfs tmpfs rw\n";
+        let mounts: Vec<_> = mounts.lines().flat_map(MountInfo::from_line).collect();
         for (directory, expected) in [("/var/lib/skep", "xfs"), ("/srv", "ext4"), ("/var/library", "tmpfs")] {
-            assert_eq!(kind(mounts, Path::new(directory)), expected, "{directory}");
+            assert_eq!(kind(&mounts, Path::new(directory)), expected, "{directory}");
         }
     }
 }

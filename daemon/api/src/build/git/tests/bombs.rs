@@ -135,9 +135,8 @@ fn measure(source: &str) -> (usize, String) {
 async fn measured_process() {
     let Ok(source) = std::env::var(SOURCE) else { return };
     let peak = || {
-        let status = fs::read_to_string("/proc/self/status").unwrap();
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        kib.trim_end_matches("kB").trim().parse::<usize>().unwrap() << 10
+        let status = procfs::process::Process::myself().unwrap().status().unwrap();
+        usize::try_from(status.vmhwm.unwrap()).unwrap() << 10
     };
     let before = peak();
     let result = if source.starts_with("http") {
