@@ -5,6 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use rand::Rng as _;
 use skep_manager::ca::{Issuer, Reason, certificate};
 use skep_proto::v1::IssueCertificateRequest;
@@ -23,8 +24,12 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest pause after a renewal. If the clock is far ahead, every new certificate is due at once.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The first and the longest pause after a failure.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+/// The pauses after failures. Each is up to twice as long at random, so that nodes do not retry at the same time.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(250))
+    .with_max_delay(Duration::from_secs(30))
+    .with_jitter()
+    .without_max_times();
 
 #[derive(Debug, thiserror::Error)]
 enum RenewalFailure {
@@ -64,25 +69,24 @@ async fn run(
     authority: impl Fn() -> Option<Authority> + Send + Sync,
 ) -> String {
     let mut fraction = rand::rng().random_range(0.5..0.8);
-    let mut failures = 0_u32;
+    let (mut pauses, mut after_failure) = (BACKOFF.build(), None);
     let mut urgent = false;
     let mut min_pause = Duration::ZERO;
     loop {
         let now = holder.clock().now();
         let due = holder.current().renewal_at(fraction);
         let valid = holder.current().check(now).is_ok();
-        let pause = match due.duration_since(now) {
-            _ if failures > 0 => backoff(failures, rand::rng().random_range(0.5..1.0)),
+        let pause = after_failure.unwrap_or(match due.duration_since(now) {
             Ok(left) if !urgent && valid => left.min(CLOCK_CHECK_INTERVAL),
             _ if urgent => Duration::ZERO,
             _ => min_pause,
-        };
+        });
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = holder.renewal_requested() => urgent = true,
         }
         let now = holder.clock().now();
-        if !urgent && failures == 0 && now < due && holder.current().check(now).is_ok() {
+        if !urgent && after_failure.is_none() && now < due && holder.current().check(now).is_ok() {
             continue;
         }
         let is_invalid = holder.current().check(now).is_err();
@@ -95,7 +99,7 @@ async fn run(
                 let role = certificate::role_name(identity.subject.role);
                 let until = super::clock::text(identity.not_after);
                 tracing::info!(node.id = %identity.subject.node_id, role, until, "certificate renewed");
-                (failures, urgent) = (0, false);
+                (pauses, after_failure, urgent) = (BACKOFF.build(), None, false);
                 min_pause = pause_after_renewal(identity.not_after, holder.clock().now().max(identity.not_before));
                 fraction = rand::rng().random_range(0.5..0.8);
             }
@@ -103,7 +107,7 @@ async fn run(
                 return error.to_string();
             }
             Err(error) => {
-                failures = failures.saturating_add(1);
+                after_failure = pauses.next();
                 report(holder, &error, holder.clock().now());
             }
         }
@@ -124,12 +128,6 @@ fn report(holder: &Holder, error: &RenewalFailure, now: SystemTime) {
 /// during the pause.
 fn pause_after_renewal(not_after: SystemTime, now: SystemTime) -> Duration {
     (not_after.duration_since(now).unwrap_or_default() / 2).max(MIN_PAUSE)
-}
-
-/// The pause after consecutive failures. `spread` is a random number in 0.5..1, so that nodes do not retry at the same time.
-fn backoff(failures: u32, spread: f64) -> Duration {
-    let (first, longest) = BACKOFF;
-    first.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1).min(16))).min(longest).mul_f64(spread)
 }
 
 /// Requests a certificate for a new key from one manager after the other, and makes it the current one.
@@ -209,10 +207,10 @@ mod tests {
 
     #[test]
     fn pauses_double_up_to_the_limit() {
-        let (first, longest) = BACKOFF;
-        assert_eq!(backoff(1, 1.0), first);
-        assert_eq!(backoff(2, 1.0), first * 2);
-        assert_eq!(backoff(40, 1.0), longest);
-        assert_eq!(backoff(u32::MAX, 0.5), longest / 2);
+        let (first, longest) = (Duration::from_millis(500), Duration::from_secs(60));
+        for (failures, limit) in [(1, first), (2, first * 2), (40, longest), (100_000, longest)] {
+            let pause = BACKOFF.build().nth(failures - 1);
+            assert!(pause.is_some_and(|pause| (limit / 2..=limit).contains(&pause)), "{failures}: {pause:?}");
+        }
     }
 }

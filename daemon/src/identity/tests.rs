@@ -342,6 +342,7 @@ async fn thousands_of_idle_connections_do_not_block_a_node() {
                     // Returns when the server closes the connection; then the loop opens a new one.
                     let _ = stream.read(&mut [0]).await;
                 }
+                // The rate of the attack. Without a pause, these tasks would take the test's only thread.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
