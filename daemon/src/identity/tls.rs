@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{
 
 use skep_manager::ca::certificate;
 
-use super::{Clock, Error};
+use super::{Clock, Error, Identity};
 
 const ALPN: &[u8] = b"h2";
 
@@ -40,13 +40,12 @@ pub(super) fn configs(
     key_pem: &str,
     clock: &Clock,
 ) -> Result<Configs, Error> {
-    let tls = |e: rustls::Error| Error::Tls(e.to_string());
     let roots = Arc::new(roots(root_pem)?);
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
         // Clients without a certificate may call the certificate authority only: see `guard`.
         .allow_unauthenticated()
         .build()
-        .map_err(|e| Error::Tls(e.to_string()))?;
+        .map_err(tls)?;
     let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ExpiryOnly(verifier));
     if let Some((leaf, rest)) = chain.split_first() {
         verifier.verify_client_cert(leaf, rest, UnixTime::since_unix_epoch(Duration::ZERO)).map_err(tls)?;
@@ -60,76 +59,55 @@ pub(super) fn configs(
     server.alpn_protocols = vec![ALPN.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    let client = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(tls)?
-        .dangerous()
-        .with_custom_certificate_verifier(manager_verifier(roots)?)
-        .with_client_auth_cert(chain, key(key_pem)?)
-        .map_err(tls)?;
-    Ok(Configs { server: Arc::new(server), client: client_defaults(client), verifier })
+    let client = client(Accepted::managers(roots)?, Some((chain, key_pem)), clock)?;
+    Ok(Configs { server: Arc::new(server), client, verifier })
 }
 
-/// Client settings for a connection to a certain node. Certificates of workers are client certificates without a host name, so
-/// they are verified like those of clients, and the node id is compared.
-pub(super) fn for_node(identity: &super::Identity, node_id: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
-    let tls = |e: rustls::Error| Error::Tls(e.to_string());
-    let member = NodeVerifier::new(identity, Some(node_id));
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(tls)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(member))
-        .with_client_auth_cert(super::chain(&identity.chain_pem)?, key(&identity.key_pem)?)
-        .map_err(tls)?;
-    Ok(client_defaults(config))
+/// Client settings for a connection to a certain node.
+pub(super) fn for_node(identity: &Identity, node_id: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
+    let own = (super::chain(&identity.chain_pem)?, identity.key_pem.as_str());
+    client(Accepted::node(identity, Some(node_id)), Some(own), clock)
 }
 
 /// Client settings for reading the clock of a node, which must work with any clocks: the node's certificate may have expired, and
 /// this node shows none. `node_id`: `None` accepts any node of the cluster.
-pub(super) fn for_clock(identity: &super::Identity, node_id: Option<&str>) -> Result<Arc<ClientConfig>, Error> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(Clock::new(|| SystemTime::UNIX_EPOCH)))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(|e| Error::Tls(e.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(identity, node_id)))
-        .with_no_client_auth();
-    Ok(client_defaults(config))
+pub(super) fn for_clock(identity: &Identity, node_id: Option<&str>) -> Result<Arc<ClientConfig>, Error> {
+    client(Accepted::node(identity, node_id), None, &Clock::new(|| SystemTime::UNIX_EPOCH))
 }
 
 /// Client settings for a node without a certificate that knows the root certificate.
 pub(super) fn joining_client(root_pem: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(|e| Error::Tls(e.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(manager_verifier(Arc::new(roots(root_pem)?))?)
-        .with_no_client_auth();
-    Ok(client_defaults(config))
+    client(Accepted::managers(Arc::new(roots(root_pem)?))?, None, clock)
 }
 
 /// Client settings for the download of the root certificate, whose digest the caller checks. The server is not authenticated: never
 /// send a secret over such a connection.
 pub(super) fn unauthenticated_client(clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
-    let config = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+    client(Accepted::Any, None, clock)
+}
+
+/// `own`: the chain and the key in PEM that the client shows.
+fn client(
+    servers: Accepted,
+    own: Option<(Vec<CertificateDer<'static>>, &str)>,
+    clock: &Clock,
+) -> Result<Arc<ClientConfig>, Error> {
+    let builder = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])
-        .map_err(|e| Error::Tls(e.to_string()))?
+        .map_err(tls)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptAny))
-        .with_no_client_auth();
-    Ok(client_defaults(config))
-}
-
-/// Accepts the certificates of managers.
-fn manager_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ServerCertVerifier>, Error> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider()).build();
-    Ok(Arc::new(ExpiryOnly(verifier.map_err(|e| Error::Tls(e.to_string()))?)))
-}
-
-fn client_defaults(mut config: ClientConfig) -> Arc<ClientConfig> {
+        .with_custom_certificate_verifier(Arc::new(servers));
+    let mut config = match own {
+        Some((chain, key_pem)) => builder.with_client_auth_cert(chain, key(key_pem)?).map_err(tls)?,
+        None => builder.with_no_client_auth(),
+    };
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
-    Arc::new(config)
+    Ok(Arc::new(config))
+}
+
+fn tls(error: impl std::error::Error) -> Error {
+    Error::Tls(error.to_string())
 }
 
 fn provider() -> Arc<CryptoProvider> {
@@ -145,7 +123,7 @@ fn provider() -> Arc<CryptoProvider> {
 fn roots(root_pem: &str) -> Result<RootCertStore, Error> {
     let mut store = RootCertStore::empty();
     for certificate in super::chain(root_pem)? {
-        store.add(certificate).map_err(|e| Error::Tls(e.to_string()))?;
+        store.add(certificate).map_err(tls)?;
     }
     if store.is_empty() {
         return Err(Error::Mismatch { reason: "the root certificate is missing" });
@@ -159,7 +137,7 @@ fn key(pem: &str) -> Result<PrivateKeyDer<'static>, Error> {
 
 /// Verifies like the inner verifier, but also accepts certificates whose validity has not begun.
 #[derive(Debug)]
-struct ExpiryOnly<V: ?Sized>(Arc<V>);
+struct ExpiryOnly(Arc<dyn ClientCertVerifier>);
 
 /// Calls `verify` with `now`, and again with a later time while a certificate of the chain is not valid yet.
 fn ignoring_start<T>(
@@ -178,7 +156,7 @@ fn ignoring_start<T>(
     verify(now)
 }
 
-impl ClientCertVerifier for ExpiryOnly<dyn ClientCertVerifier> {
+impl ClientCertVerifier for ExpiryOnly {
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }
@@ -219,7 +197,32 @@ impl ClientCertVerifier for ExpiryOnly<dyn ClientCertVerifier> {
     }
 }
 
-impl ServerCertVerifier for ExpiryOnly<WebPkiServerVerifier> {
+/// The servers that a client accepts. Each must have the private key of its certificate.
+#[derive(Debug)]
+enum Accepted {
+    Managers(Arc<WebPkiServerVerifier>),
+    /// One node of the cluster, or any. Certificates of workers are client certificates without a host name, so they are verified
+    /// like those of clients, and the node id is compared.
+    Node {
+        verifier: Arc<dyn ClientCertVerifier>,
+        node_id: Option<String>,
+        cluster_id: String,
+    },
+    Any,
+}
+
+impl Accepted {
+    fn managers(roots: Arc<RootCertStore>) -> Result<Self, Error> {
+        WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map(Self::Managers).map_err(tls)
+    }
+
+    fn node(identity: &Identity, node_id: Option<&str>) -> Self {
+        let (verifier, cluster_id) = (Arc::clone(&identity.verifier), identity.subject.cluster_id.clone());
+        Self::Node { verifier, node_id: node_id.map(str::to_owned), cluster_id }
+    }
+}
+
+impl ServerCertVerifier for Accepted {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -228,102 +231,21 @@ impl ServerCertVerifier for ExpiryOnly<WebPkiServerVerifier> {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        ignoring_start(now, |at| self.0.verify_server_cert(leaf, chain, name, ocsp, at))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
-}
-
-/// Accepts only the certificate of one node of the cluster, or of any.
-#[derive(Debug)]
-struct NodeVerifier {
-    verifier: Arc<dyn ClientCertVerifier>,
-    node_id: Option<String>,
-    cluster_id: String,
-}
-
-impl NodeVerifier {
-    fn new(identity: &super::Identity, node_id: Option<&str>) -> Self {
-        let (verifier, cluster_id) = (Arc::clone(&identity.verifier), identity.subject.cluster_id.clone());
-        Self { verifier, node_id: node_id.map(str::to_owned), cluster_id }
-    }
-}
-
-impl ServerCertVerifier for NodeVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.verifier.verify_client_cert(leaf, chain, now)?;
-        let read = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?;
-        let expected = self.node_id.as_deref().unwrap_or(read.subject.node_id.as_str());
-        if read.subject.node_id.as_str() == expected && read.subject.cluster_id == self.cluster_id {
-            return Ok(ServerCertVerified::assertion());
+        match self {
+            Self::Managers(verifier) => {
+                ignoring_start(now, |at| verifier.verify_server_cert(leaf, chain, name, ocsp, at))
+            }
+            Self::Node { verifier, node_id, cluster_id } => {
+                verifier.verify_client_cert(leaf, chain, now)?;
+                let found = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?.subject;
+                let expected = node_id.as_deref().unwrap_or(found.node_id.as_str());
+                if found.node_id.as_str() == expected && found.cluster_id == *cluster_id {
+                    return Ok(ServerCertVerified::assertion());
+                }
+                Err(rustls::Error::General(format!("node {} answers instead of node {expected}", found.node_id)))
+            }
+            Self::Any => Ok(ServerCertVerified::assertion()),
         }
-        Err(rustls::Error::General(format!("node {} answers instead of node {expected}", read.subject.node_id)))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        AcceptAny.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        AcceptAny.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        AcceptAny.supported_verify_schemes()
-    }
-}
-
-/// Accepts any certificate. The server must still have the private key.
-#[derive(Debug)]
-struct AcceptAny;
-
-impl ServerCertVerifier for AcceptAny {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
