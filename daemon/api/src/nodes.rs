@@ -19,7 +19,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<J
     let filters = params.filters(&FILTERS)?;
     filters.known("role", &["manager", "worker"])?;
     filters.known("membership", &["accepted", "pending"])?;
-    let nodes = swarm.control().await?.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+    let nodes = swarm.list_nodes().await?;
     Ok(Json(nodes.iter().filter(|node| matches_filters(node, &filters)).map(convert::node::node_out).collect()))
 }
 

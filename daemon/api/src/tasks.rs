@@ -1,18 +1,15 @@
 //! `/tasks`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use axum::extract::{Extension, State};
-use axum::response::Response;
+use axum::extract::State;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
 
-use super::facilities::{Control, TaskLogs};
-use super::{ApiError, ApiVersion, Swarm, convert, networks, nodes};
-use crate::containers::logs;
+use super::facilities::Control;
+use super::{ApiError, Swarm, convert, networks};
 use crate::protocol::body::SortedJson;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
@@ -26,14 +23,15 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     filters.known("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
     let control = swarm.control().await?;
     let services = services(&swarm, control.as_ref(), &filters).await?;
-    let nodes = chosen_nodes(&swarm, control.as_ref(), &filters).await?;
-    let watched = watched(&swarm, control.as_ref(), &filters).await?;
+    let nodes = chosen_nodes(&swarm, &filters).await?;
+    // `docker service update` asks for up-to-date tasks only, to watch the progress.
+    let watched = if filters.flag("_up-to-date")? == Some(true) { Some(services_by_id(&swarm).await?) } else { None };
     // Most requests are for one service or node; then the manager sends only its tasks.
     let single = |chosen: &Option<BTreeSet<String>>| {
         chosen.as_ref().filter(|c| c.len() == 1).and_then(|c| c.first().cloned()).unwrap_or_default()
     };
     let request = v1::ListTasksRequest { service_id: single(&services), node_id: single(&nodes), attachments: false };
-    let views = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
+    let views = swarm.list_tasks(request).await?;
     let networks = networks::by_id(&swarm).await?;
     let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
     let current = |services: &BTreeMap<String, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
@@ -50,7 +48,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     // `docker stack rm --detach=false` counts ended tasks again in each poll, and never returns once that sum exceeds the length
     // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
     if filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL)) {
-        let existing = services_by_id(&swarm, control.as_ref()).await?;
+        let existing = services_by_id(&swarm).await?;
         let is_over = |task: &v1::Task| task.observed().is_terminal() && !existing.contains_key(&task.service_id);
         chosen.retain(|view| !view.task.as_ref().is_some_and(is_over));
     }
@@ -64,7 +62,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
         let global: BTreeSet<&str> = services.values().filter(global).map(|service| service.id.as_str()).collect();
         let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id.as_str()));
         if views.iter().any(|view| awaited(&view)) {
-            let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+            let nodes = swarm.list_nodes().await?;
             let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
             let ready = nodes.into_iter().filter(ready).map(|node| node.id).collect();
             let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
@@ -146,57 +144,25 @@ async fn services(swarm: &Swarm, control: &Control, filters: &Filters) -> Result
     Ok(Some(ids))
 }
 
-async fn chosen_nodes(
-    swarm: &Swarm,
-    control: &Control,
-    filters: &Filters,
-) -> Result<Option<BTreeSet<String>>, ApiError> {
+async fn chosen_nodes(swarm: &Swarm, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
     if !filters.has("node") {
         return Ok(None);
     }
     let mut ids = BTreeSet::new();
     for reference in filters.get("node") {
-        let reference = nodes::own(swarm, reference.clone()).await;
-        ids.insert(control.get_node(swarm.call(v1::GetRequest { reference })).await?.into_inner().id);
+        ids.insert(swarm.get_node(reference.clone()).await?.id);
     }
     Ok(Some(ids))
 }
 
-/// The services by id, if the client asks for up-to-date tasks only; `docker service update` does so to watch progress.
-async fn watched(
-    swarm: &Swarm,
-    control: &Control,
-    filters: &Filters,
-) -> Result<Option<BTreeMap<String, v1::Service>>, ApiError> {
-    if filters.flag("_up-to-date")? != Some(true) {
-        return Ok(None);
-    }
-    services_by_id(swarm, control).await.map(Some)
-}
-
 /// All services, except those that are being removed.
-async fn services_by_id(swarm: &Swarm, control: &Control) -> Result<BTreeMap<String, v1::Service>, ApiError> {
-    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
-    Ok(views.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect())
+async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<String, v1::Service>, ApiError> {
+    Ok(swarm.list_services().await?.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect())
 }
 
 pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
-    let control = swarm.control().await?;
-    let view = control.get_task(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let view = swarm.get_task(reference).await?;
     Ok(SortedJson(convert::task::task_out(&view, &networks::by_id(&swarm).await?)))
-}
-
-pub(crate) async fn task_logs(
-    State(swarm): State<Swarm>,
-    State(logs): State<Arc<dyn TaskLogs>>,
-    Extension(version): Extension<ApiVersion>,
-    Path(reference): Path,
-    params: Params,
-) -> Result<Response, ApiError> {
-    let control = swarm.control().await?;
-    let view = control.get_task(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    let tty = view.spec.as_ref().and_then(|t| t.container.as_ref()).is_some_and(|c| c.tty);
-    logs::of_tasks(&*logs, swarm.ending, version, vec![view], None, tty, &params).await
 }
 
 #[cfg(test)]

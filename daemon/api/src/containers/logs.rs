@@ -3,23 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::RequestPartsExt as _;
 use axum::body::Body;
-use axum::extract::{Extension, State};
+use axum::extract::{Extension, FromRef, FromRequestParts, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use http::header;
+use http::request::Parts;
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
-use skep_proto::v1::{Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
+use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
 use tokio_util::sync::CancellationToken;
 
 use crate::facilities::{BoxStream, TaskLogs};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path, RESERVED};
-use crate::{ApiError, ApiVersion};
+use crate::{ApiError, ApiVersion, Swarm};
 
 /// Since this version, multiplexed and raw logs have different media types.
 pub(crate) const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
@@ -34,20 +36,20 @@ struct LineFormat {
     raw: bool,
 }
 
+impl LineFormat {
+    fn new(params: &Params, raw: bool) -> Self {
+        Self { timestamps: params.flag("timestamps"), details: params.flag("details"), raw }
+    }
+}
+
 /// Parses the query parameters.
 fn options(params: &Params) -> Result<LogOptions, ApiError> {
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
         return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream"));
     }
-    let tail = match params.text("tail") {
-        "" | "all" => None,
-        text => match text.parse::<i64>() {
-            Ok(lines) if lines >= 0 => Some(lines),
-            // As in Docker, an invalid number means all lines.
-            _ => None,
-        },
-    };
+    // As in Docker, an invalid number means all lines.
+    let tail = params.text("tail").parse::<i64>().ok().filter(|lines| *lines >= 0);
     Ok(LogOptions {
         follow: params.flag("follow"),
         since_ns: clock::parse("since", params.text("since"))?,
@@ -58,18 +60,50 @@ fn options(params: &Params) -> Result<LogOptions, ApiError> {
     })
 }
 
-/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
-pub(crate) async fn of_tasks(
-    logs: &dyn TaskLogs,
-    ending: CancellationToken,
+/// A request for the logs of a service or a task.
+pub(crate) struct TaskLogRequest {
+    swarm: Swarm,
+    logs: Arc<dyn TaskLogs>,
     version: ApiVersion,
+    params: Params,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for TaskLogRequest
+where
+    Swarm: FromRef<S>,
+    Arc<dyn TaskLogs>: FromRef<S>,
+{
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
+        let (State(swarm), State(logs), Extension(version), params) = parts.extract_with_state(state).await?;
+        Ok(Self { swarm, logs, version, params })
+    }
+}
+
+pub(crate) async fn of_service(Path(reference): Path, request: TaskLogRequest) -> Result<Response, ApiError> {
+    let service = request.swarm.get_service(reference).await?;
+    let of_service = v1::ListTasksRequest { service_id: service.id.clone(), ..v1::ListTasksRequest::default() };
+    let tasks = request.swarm.list_tasks(of_service).await?;
+    let tty = service.spec().task().container().tty;
+    of_tasks(request, tasks, Some(service.id), tty).await
+}
+
+pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> Result<Response, ApiError> {
+    let view = request.swarm.get_task(reference).await?;
+    let tty = view.spec.as_ref().is_some_and(|spec| spec.container().tty);
+    of_tasks(request, vec![view], None, tty).await
+}
+
+/// The logs of the given tasks, on any node. With `follow` and a service id, also the logs of the service's later tasks.
+async fn of_tasks(
+    TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
     tasks: Vec<TaskView>,
     service_id: Option<String>,
     tty: bool,
-    params: &Params,
 ) -> Result<Response, ApiError> {
-    let options = options(params)?;
-    let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: tty };
+    let options = options(&params)?;
+    let format = LineFormat::new(&params, tty);
     // Tasks that are created later have the attributes of the newest one.
     let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
     let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
@@ -86,7 +120,7 @@ pub(crate) async fn of_tasks(
         pairs.extend(own.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.to_owned())));
         joined(&pairs)
     };
-    Ok(answer(ending, version, format, batches, origin))
+    Ok(answer(swarm.ending, version, format, batches, origin))
 }
 
 /// The prefix of a line with `details`.
@@ -134,7 +168,7 @@ pub(crate) async fn of_container(
 ) -> Result<Response, ApiError> {
     let container = engine.containers().inspect(&name)?.record;
     let spec = container.spec.clone().unwrap_or_default();
-    let format = LineFormat { timestamps: params.flag("timestamps"), details: params.flag("details"), raw: spec.tty };
+    let format = LineFormat::new(&params, spec.tty);
     let batches = read(&engine, &container, &options(&params)?)?;
     let details = joined(&attributes(container.log_driver.as_ref(), &spec.env, &spec.labels));
     Ok(answer(ending, version, format, batches, move |_| details.clone()))
@@ -228,7 +262,7 @@ fn summary(failures: &[String], format: LineFormat) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_proto::v1::{self, LogFailure};
+    use skep_proto::v1::LogFailure;
 
     fn line(data: &'static str, stderr: bool) -> LogLine {
         LogLine {

@@ -73,7 +73,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         docker(Get, "/services/{id}", services::inspect, Read, Never),
         docker(Delete, "/services/{id}", services::remove, Change, Never),
         docker(Post, "/services/{id}/update", services::update, Change, Never),
-        docker(Get, "/services/{id}/logs", services::service_logs, Logs, Never),
+        docker(Get, "/services/{id}/logs", logs::of_service, Logs, Never),
         skep(Get, "/services/{id}/progress", services::progress, Read, Never),
         skep(Get, "/services/{id}/history", services::history, Read, Never),
         skep(Get, "/services/{id}/runs", services::runs, Read, Never),
@@ -82,7 +82,7 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
 
         docker(Get, "/tasks", tasks::list, Read, Never),
         docker(Get, "/tasks/{id}", tasks::inspect, Read, Never),
-        docker(Get, "/tasks/{id}/logs", tasks::task_logs, Logs, Never),
+        docker(Get, "/tasks/{id}/logs", logs::of_task, Logs, Never),
 
         docker(Get, "/secrets", secrets::list, Read, Never),
         docker(Post, "/secrets/create", secrets::create, Change, Never),

@@ -15,9 +15,8 @@ use skep_model::service::{
 };
 use skep_proto::v1;
 
-use super::facilities::{ImageResolver, TaskLogs};
-use super::{ApiError, ApiVersion, Swarm, convert, networks};
-use crate::containers::logs;
+use super::facilities::ImageResolver;
+use super::{ApiError, Swarm, convert, networks};
 use crate::protocol::body::{JsonBody, OptionalJson, SortedJson};
 use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
@@ -31,8 +30,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     let filters = params.filters(&FILTERS)?;
     filters.known("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let counts = params.flag("status");
-    let views =
-        swarm.control().await?.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
+    let views = swarm.list_services().await?;
     let networks = networks::by_id(&swarm).await?;
     let chosen = views.iter().filter_map(|view| {
         let service = view.service.as_ref().filter(|s| matches_filters(s, &filters))?;
@@ -115,7 +113,7 @@ pub(crate) async fn inspect(
     Path(reference): Path,
     params: Params,
 ) -> Result<SortedJson<Service>, ApiError> {
-    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let service = swarm.get_service(reference).await?;
     let networks = networks::by_id(&swarm).await?;
     Ok(SortedJson(convert::service::service_out(&service, &networks, params.flag("insertDefaults"), None)))
 }
@@ -145,7 +143,7 @@ pub(crate) async fn history(
     State(swarm): State<Swarm>,
     Path(reference): Path,
 ) -> Result<SortedJson<Vec<Revision>>, ApiError> {
-    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let service = swarm.get_service(reference).await?;
     Ok(SortedJson(convert::service::history_out(&service)))
 }
 
@@ -155,7 +153,7 @@ pub(crate) async fn history(
     responses((status = 200, description = "The schedule and the runs.", body = JobRuns)),
 ))]
 pub(crate) async fn runs(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<JobRuns>, ApiError> {
-    let service = swarm.control().await?.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    let service = swarm.get_service(reference).await?;
     Ok(SortedJson(convert::job_runs::out(&service)))
 }
 
@@ -228,8 +226,7 @@ pub(crate) async fn update(
     };
     let (mut warning, mut port_warning) = (None, None);
     if let Some(spec) = &mut spec {
-        let request = v1::GetRequest { reference: reference.clone() };
-        let current = control.get_service(swarm.call(request)).await?.into_inner();
+        let current = swarm.get_service(reference.clone()).await?;
         port_warning = check_ports(&swarm, spec, current.spec.as_ref()).await?;
         let before = match params.text("registryAuthFrom") {
             "previous-spec" => current.previous_spec.as_ref().or(current.spec.as_ref()),
@@ -250,19 +247,4 @@ pub(crate) async fn update(
 pub(crate) async fn remove(State(swarm): State<Swarm>, Path(reference): Path) -> Result<StatusCode, ApiError> {
     swarm.control().await?.remove_service(swarm.call(v1::GetRequest { reference })).await?;
     Ok(StatusCode::OK)
-}
-
-pub(crate) async fn service_logs(
-    State(swarm): State<Swarm>,
-    State(logs): State<Arc<dyn TaskLogs>>,
-    Extension(version): Extension<ApiVersion>,
-    Path(reference): Path,
-    params: Params,
-) -> Result<Response, ApiError> {
-    let control = swarm.control().await?;
-    let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    let request = v1::ListTasksRequest { service_id: service.id.clone(), ..v1::ListTasksRequest::default() };
-    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
-    let tty = service.spec().task().container().tty;
-    logs::of_tasks(&*logs, swarm.ending, version, tasks, Some(service.id), tty, &params).await
 }

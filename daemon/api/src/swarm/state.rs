@@ -55,6 +55,26 @@ impl Swarm {
         Ok(control.get_node(self.call(v1::GetRequest { reference })).await?.into_inner())
     }
 
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<v1::Node>, ApiError> {
+        Ok(self.control().await?.list_nodes(self.call(v1::ListNodesRequest {})).await?.into_inner().nodes)
+    }
+
+    pub(crate) async fn get_service(&self, reference: String) -> Result<v1::Service, ApiError> {
+        Ok(self.control().await?.get_service(self.call(v1::GetRequest { reference })).await?.into_inner())
+    }
+
+    pub(crate) async fn list_services(&self) -> Result<Vec<v1::ServiceView>, ApiError> {
+        Ok(self.control().await?.list_services(self.call(v1::ListServicesRequest {})).await?.into_inner().services)
+    }
+
+    pub(crate) async fn get_task(&self, reference: String) -> Result<v1::TaskView, ApiError> {
+        Ok(self.control().await?.get_task(self.call(v1::GetRequest { reference })).await?.into_inner())
+    }
+
+    pub(crate) async fn list_tasks(&self, request: v1::ListTasksRequest) -> Result<Vec<v1::TaskView>, ApiError> {
+        Ok(self.control().await?.list_tasks(self.call(request)).await?.into_inner().tasks)
+    }
+
     /// Creates a gRPC request that is marked as coming from this node.
     pub(crate) fn call<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);

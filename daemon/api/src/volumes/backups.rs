@@ -5,8 +5,9 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use axum::RequestPartsExt as _;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt as _, future, stream};
@@ -29,8 +30,32 @@ use crate::protocol::params::{Params, Path};
 /// Time between two messages about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 
+/// A request about the backups of a volume on this node.
+pub(crate) struct Job {
+    engine: Engine,
+    backups: Backups,
+    volume: String,
+    request: BackupRequest,
+}
+
+impl<S: Send + Sync> FromRequest<S> for Job
+where
+    Engine: FromRef<S>,
+    Backups: FromRef<S>,
+{
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let (mut parts, body) = request.into_parts();
+        let (Path(volume), params) = (parts.extract().await?, parts.extract().await?);
+        let JsonBody(request) = JsonBody::from_request(Request::from_parts(parts, body), state).await?;
+        check_node(&params)?;
+        Ok(Self { engine: Engine::from_ref(state), backups: Backups::from_ref(state), volume, request })
+    }
+}
+
 /// The plan that a request gives. Without a target, the volume's labels say how it is backed up.
-fn plan(request: &BackupRequest, engine: &Engine, volume: &str) -> Result<BackupPlan, ApiError> {
+fn plan(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiError> {
     if request.target.is_empty() {
         let plan = BackupPlan::parse(&engine.volumes().find(volume)?.labels)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
@@ -82,22 +107,16 @@ fn explain(error: Error) -> ApiError {
     request_body = BackupRequest,
     responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<BackupRun>)),
 ))]
-pub(crate) async fn back_up(
-    State(engine): State<Engine>,
-    State(backups): State<Backups>,
-    Path(name): Path,
-    params: Params,
-    JsonBody(request): JsonBody<BackupRequest>,
-) -> Result<Response, ApiError> {
-    check_node(&params)?;
-    engine.volumes().find(&name).map_err(explain)?;
-    let plan = plan(&request, &engine, &name)?;
+pub(crate) async fn back_up(job: Job) -> Result<Response, ApiError> {
+    job.engine.volumes().find(&job.volume).map_err(explain)?;
+    let plan = plan(&job)?;
+    let Job { engine, backups, volume, request } = job;
     let save = !request.schedule.is_empty();
     if save && request.secrets.is_some() {
         return Err(ApiError::bad_request("a schedule needs its secrets in a file of the node: give EnvFile"));
     }
-    let work = backups.back_up(&name, plan, request.secrets.map(Secrets), save)?;
-    let measure = async move { engine.containers().size_of_volume(&name).await.ok() };
+    let work = backups.back_up(&volume, plan, request.secrets.map(Secrets), save)?;
+    let measure = async move { engine.containers().size_of_volume(&volume).await.ok() };
     Ok(respond(work, measure, |run| run_out(&run)))
 }
 
@@ -124,16 +143,9 @@ pub(crate) async fn remove_plan(
     request_body = BackupRequest,
     responses((status = 200, description = "The snapshots.", body = Vec<Snapshot>)),
 ))]
-pub(crate) async fn list(
-    State(engine): State<Engine>,
-    State(backups): State<Backups>,
-    Path(name): Path,
-    params: Params,
-    JsonBody(request): JsonBody<BackupRequest>,
-) -> Result<SortedJson<Vec<Snapshot>>, ApiError> {
-    check_node(&params)?;
-    let plan = plan(&request, &engine, &name)?;
-    let found = backups.snapshots(&name, &plan, request.secrets.map(Secrets)).await?;
+pub(crate) async fn list(job: Job) -> Result<SortedJson<Vec<Snapshot>>, ApiError> {
+    let plan = plan(&job)?;
+    let found = job.backups.snapshots(&job.volume, &plan, job.request.secrets.map(Secrets)).await?;
     Ok(SortedJson(found.iter().map(snapshot_out).collect()))
 }
 
@@ -143,18 +155,11 @@ pub(crate) async fn list(
     request_body = BackupRequest,
     responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<RestoredVolume>)),
 ))]
-pub(crate) async fn restore(
-    State(engine): State<Engine>,
-    State(backups): State<Backups>,
-    Path(name): Path,
-    params: Params,
-    JsonBody(request): JsonBody<BackupRequest>,
-) -> Result<Response, ApiError> {
-    check_node(&params)?;
-    let plan = plan(&request, &engine, &name)?;
-    let BackupRequest { secrets, snapshot, from, force, .. } = request;
-    let choice = Choice { id: snapshot, volume: if from.is_empty() { name.clone() } else { from } };
-    let work = backups.restore(&name, &plan, secrets.map(Secrets), choice, force)?;
+pub(crate) async fn restore(job: Job) -> Result<Response, ApiError> {
+    let plan = plan(&job)?;
+    let BackupRequest { secrets, snapshot, from, force, .. } = job.request;
+    let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
+    let work = job.backups.restore(&job.volume, &plan, secrets.map(Secrets), choice, force)?;
     Ok(respond(work, future::ready(None), |restored| RestoredVolume {
         snapshot: snapshot_out(&restored.snapshot),
         files: restored.summary.files,
