@@ -115,12 +115,14 @@ screenshot: build ## record the terminal session of the README (root)
 	scripts/screenshot.py target/skep docs/images/session.svg
 
 bench: setup-test dist compile-tests ## measure beside Docker Swarm, for docs/benchmarks.md (root)
-	unshare --mount "$(TESTED)/peer-bench"
+	unshare --mount "$(TESTED)/peer-bench" $(PART)
 	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
 
-bench-net: setup-test dist compile-tests ## the same for the throughput of networks (root)
-	unshare --mount "$(TESTED)/peer-bench" networks
-	@rmdir /run/skep-lab /var/lib/skep-lab 2>/dev/null || true
+bench-net: ## the same for the throughput of networks (root)
+	$(MAKE) bench PART=networks
+
+bench-images: ## only import, push and pull (root)
+	$(MAKE) bench PART=images
 
 install: ## install the built program with unit, settings and manuals: PREFIX, DESTDIR
 	@scripts/files.sh install

@@ -1,7 +1,7 @@
 //! Compares Skep with Docker Swarm on the same machine: three nodes in namespaces on one virtual switch.
 //!
-//! `make bench` runs it in a separate mount namespace, and writes `docs/benchmarks.md`. `make bench-net` runs the part
-//! about networks. It measures times, but has no limits for them.
+//! `make bench` runs it in a separate mount namespace, and writes `docs/benchmarks.md`. `make bench-net` and
+//! `make bench-images` run the parts about networks and images. It measures times, but has no limits for them.
 //!
 //! Each engine gets a new disk, and a tmpfs for its runtime files, so that the second one finds nothing of the first.
 //! Both are observed with one request for the tasks every 20 ms. Their rounds alternate, so that a machine that becomes
@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that prints what it measures")]
 
+mod images;
 mod throughput;
 
 use std::fmt::Write as _;
@@ -34,6 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DATA: &str = "/var/lib/skep-lab";
 const RUN: &str = "/run/skep-lab";
 
+const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/benchmarks.md");
 /// The heading of the manually written part of the document.
 const KEPT: &str = "## Against the budgets";
 
@@ -83,9 +85,16 @@ fn main() -> Result<()> {
             != fs::read_link(format!("/proc/{}/ns/mnt", std::os::unix::process::parent_id()))?,
         "start it with `make bench`: it mounts file systems, which belong into a mount namespace of their own"
     );
-    if arguments.get(1).is_some_and(|part| part == "networks") {
-        return throughput::compare();
+    match arguments.get(1).map(String::as_str) {
+        None => compare().and_then(|()| images::compare()),
+        Some("networks") => throughput::compare(),
+        Some("images") => images::compare(),
+        Some(other) => bail!("there is no part {other:?}; the parts are networks and images"),
     }
+}
+
+/// Measures containers, services and failures, and writes the first part of the document.
+fn compare() -> Result<()> {
     let (mut peer, mut ours) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         peer.push(on_stage("peer", true, 3, Contestant::measure).context("Docker Swarm")?);
@@ -99,13 +108,19 @@ fn main() -> Result<()> {
     writeln!(text, "{MANY} containers with a network on one node, {PARALLEL_REQUESTS} requests at a time, once:\n")?;
     writeln!(text, "{}\n{}\n", table(&ROWS_OF_MANY, &[many], &[many_of_peer])?, in_a_row(&leaders))?;
     println!("{text}");
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/benchmarks.md");
-    fs::create_dir_all(file.parent().context("a parent")?)?;
     // The manually written part below the table is kept.
-    let written = fs::read_to_string(&file).unwrap_or_default();
+    let written = fs::read_to_string(DOCUMENT)?;
     let kept = written.find(KEPT).map_or("", |at| &written[at..]);
-    fs::write(&file, format!("{text}\n{kept}"))?;
-    Ok(())
+    Ok(fs::write(DOCUMENT, format!("{text}\n{kept}"))?)
+}
+
+/// Prints `text`, and puts it below `heading` in the document.
+fn replace_section(heading: &str, text: &str) -> Result<()> {
+    println!("{text}");
+    let document = fs::read_to_string(DOCUMENT)?;
+    let (before, rest) = document.split_once(heading).with_context(|| format!("{DOCUMENT} lacks {heading}"))?;
+    let after = rest.find("\n## ").map_or("", |at| &rest[at..]);
+    Ok(fs::write(DOCUMENT, format!("{before}{heading}\n{text}{after}"))?)
 }
 
 fn introduction() -> Result<String> {

@@ -1,17 +1,15 @@
 //! Measures the throughput of a TCP stream between containers of two nodes. This program runs at both ends, in the
 //! containers' network namespaces.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use skep_lab::Lab;
 
-use crate::{Contestant, on_stage};
+use crate::{Contestant, on_stage, replace_section};
 
 /// The port of the receiving end.
 const PORT: u16 = 9000;
@@ -42,17 +40,11 @@ pub(crate) fn compare() -> Result<()> {
         format!("| {what} | {middle:.2} ({least:.2} to {most:.2}) |\n")
     };
     let table: String = rows.iter().map(line).collect();
-    println!("{table}");
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/benchmarks.md");
-    let text = fs::read_to_string(&file)?;
-    let (before, rest) = text.split_once(HEADING).context("docs/benchmarks.md has no part for these results")?;
-    let after = rest.find("\n## ").map_or("", |at| &rest[at..]);
     let introduction = format!(
         "Made by `make bench-net`: one TCP stream between containers of two nodes on one machine, which does the work of both \
          ends. Median of {STREAMS} streams in Gbit/s, with minimum and maximum.\n\n| network | Gbit/s |\n|---|---|\n"
     );
-    fs::write(&file, format!("{before}{HEADING}\n{introduction}{table}{after}"))?;
-    Ok(())
+    replace_section(HEADING, &format!("{introduction}{table}"))
 }
 
 /// Runs one end of a stream if the arguments say so.

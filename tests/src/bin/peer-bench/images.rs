@@ -1,0 +1,103 @@
+//! Measures import, push and pull of an image with one large layer. Docker's client sends the requests to both engines,
+//! and the registry runs on the node's loopback address.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use skep_tests::retry;
+
+use crate::{Contestant, POLL_INTERVAL, WAIT_TIMEOUT, command, on_stage, replace_section, table};
+
+/// The size of the layer's files in bytes.
+const LAYER_SIZE: u64 = 308_000_000;
+/// The number of rounds for each engine.
+const ROUNDS: usize = 3;
+const REGISTRY_PORT: u16 = 5000;
+
+/// Measures both engines in turns, and writes the results into the document.
+pub(crate) fn compare() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let layer = dir.path().join("layer.tar");
+    let files = pack_installed_files(&layer)?;
+    let (mut peer, mut ours) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        peer.push(on_stage("peer", true, 1, |contestant| contestant.transfers(&layer)).context("Docker")?);
+        ours.push(on_stage("skep", false, 1, |contestant| contestant.transfers(&layer)).context("Skep")?);
+    }
+    let table = table(&["`docker import` (s)", "`docker push` (s)", "`docker pull` (s)"], &ours, &peer)?;
+    let text = format!(
+        "Made by `make bench-images`: one layer of {} MB with {files} files of the machine's /usr, and `docker-registry` on \
+         loopback. Medians of {ROUNDS} rounds in turns, with minimum and maximum.\n\n{table}",
+        LAYER_SIZE / 1_000_000
+    );
+    replace_section("## Import, push and pull\n", &text)
+}
+
+/// Writes an archive of programs, libraries and texts, which compress like those of real images. Returns the number of
+/// files.
+fn pack_installed_files(archive: &Path) -> Result<usize> {
+    let found = Command::new("find").args(["/usr", "-type", "f", "-size", "-20M", "-printf", "%s %p\\n"]).output()?;
+    let found = String::from_utf8_lossy(&found.stdout);
+    let mut files: Vec<(&str, &str)> = found.lines().filter_map(|line| line.split_once(' ')).collect();
+    files.sort_by_key(|(_, path)| *path);
+    let (mut size, mut paths) = (0, Vec::new());
+    // Every fourth file, so that the layer has more than the programs of /usr/bin.
+    for (bytes, path) in (0..4).flat_map(|first| files.iter().skip(first).step_by(4)) {
+        if size < LAYER_SIZE {
+            size += bytes.parse::<u64>()?;
+            paths.push(*path);
+        }
+    }
+    ensure!(size >= LAYER_SIZE, "/usr has only {size} bytes of files");
+    paths.sort_unstable();
+    let list = archive.with_extension("list");
+    fs::write(&list, paths.join("\n"))?;
+    command(&["tar", "-cf", &archive.to_string_lossy(), "--verbatim-files-from", "-T", &list.to_string_lossy()])?;
+    Ok(paths.len())
+}
+
+impl Contestant {
+    /// The seconds of import, push and pull.
+    fn transfers(&self, layer: &Path) -> Result<Vec<f64>> {
+        let address = format!("{}:{REGISTRY_PORT}", Ipv4Addr::LOCALHOST);
+        let storage = tempfile::tempdir()?;
+        let config = storage.path().join("config.yml");
+        let root = storage.path().display();
+        fs::write(
+            &config,
+            format!("version: 0.1\nstorage: {{filesystem: {{rootdirectory: {root}}}}}\nhttp: {{addr: {address}}}\n"),
+        )?;
+        // It ends with the node.
+        let mut registry = self.lab.exec("n1", "docker-registry")?;
+        registry.arg("serve").arg(&config).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        retry(WAIT_TIMEOUT, POLL_INTERVAL, "the registry", || {
+            let sockets = self.lab.exec("n1", "ss")?.arg("-tln").output()?;
+            ensure!(String::from_utf8_lossy(&sockets.stdout).contains(&address), "it does not listen");
+            Ok(())
+        })?;
+
+        let image = format!("{address}/layer");
+        let (import, _) = self.timed(&["import", &layer.to_string_lossy(), &image])?;
+        let (push, _) = self.timed(&["push", &image])?;
+        self.timed(&["rmi", &image])?;
+        let (pull, output) = self.timed(&["pull", &image])?;
+        ensure!(output.contains("Pull complete"), "the layer was not transferred: {output}");
+        eprintln!("{}: import {import:.2} s, push {push:.2} s, pull {pull:.2} s", self.client.display());
+        Ok(vec![import, push, pull])
+    }
+
+    /// Runs Docker's client with n1. Returns its seconds and its output.
+    fn timed(&self, args: &[&str]) -> Result<(f64, String)> {
+        // Otherwise this command would wait for the writes of the one before it.
+        command(&["sync"])?;
+        let (limit, host) = (WAIT_TIMEOUT.as_secs().to_string(), format!("unix://{}", self.socket("n1").display()));
+        let begun = Instant::now();
+        let output = Command::new("timeout").args([&limit, "/usr/bin/docker", "-H", &host]).args(args).output()?;
+        ensure!(output.status.success(), "docker {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
+        Ok((begun.elapsed().as_secs_f64(), String::from_utf8(output.stdout)?))
+    }
+}
