@@ -7,19 +7,19 @@
 mod encryption;
 mod flushes;
 mod leases;
+mod namespaces;
+mod processes;
 mod resync;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_net_kernel::ns::{self, Namespace};
+use skep_net_kernel::ns::Namespace;
 use skep_net_plan::{
-    Config as Names, Desired, Facts, Family, FrontendKey, Link, LinkKind, NameTable, NamespaceId, Network, NodePlan,
-    ObservedState, Op, Planner, Scope, Slots, Step, diff, outer_size,
+    Config as Names, Desired, Facts, FrontendKey, Link, LinkKind, NamespaceId, Network, NodePlan, ObservedState, Op,
+    Planner, Slots, Step, diff, outer_size,
 };
-use tokio::task::spawn_blocking;
 
 use flushes::Flushes;
 use leases::UnreadSandboxes;
@@ -27,15 +27,15 @@ pub(crate) use resync::Resync;
 use resync::UnderlayLink;
 
 use crate::apply::{self, Failure, OpenNamespaces};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::gateway::Leases;
 use crate::open_namespace::OpenNamespace;
 use crate::paths::{self, NarrowPaths};
-use crate::pins::{self, Opened, Opening, Pins};
+use crate::pins::{Opening, Pins};
 use crate::status::{SandboxState, Status};
 use crate::tunnel::Tunnel;
+use crate::vlan;
 use crate::watches::Watches;
-use crate::{bridges, vlan};
 
 /// The state of the reconcile loop.
 pub(crate) struct Reconciler {
@@ -271,108 +271,6 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Opens the pinned namespaces, creates missing balancers, removes unused balancers, and forgets closed sandboxes.
-    async fn open_namespaces(&mut self) -> Result<Vec<Failure>> {
-        let mut failures = Vec::new();
-        let pins = self.sandboxes.pins.clone();
-        let (sandboxes, balancers) =
-            spawn_blocking(move || Ok::<_, Error>((pins.open_sandboxes()?, pins.open_balancers()?))).await??;
-        let known = self.desired.generation > 0;
-        let desired = self.desired.clone();
-        let overlays: BTreeSet<&String> =
-            desired.networks.iter().filter(|(_, network)| network.overlay().is_some()).map(|(id, _)| id).collect();
-        for id in balancers.iter().filter(|id| known && !overlays.contains(id)) {
-            let namespace = NamespaceId::Balancer(id.clone());
-            let netns = self.open_namespaces.remove(&namespace);
-            self.forget(&namespace);
-            let removed = pins::remove(self.sandboxes.pins.balancer(id)?, netns).await;
-            // The kernel also removed the other ends of its veth devices.
-            self.open_namespaces.values_mut().for_each(OpenNamespace::forget);
-            tracing::info!(network.id = %id, "balancer removed");
-            failures.extend(removed.err().map(|error| Failure { cause: namespace.clone(), namespace, error }));
-        }
-        let open: BTreeSet<String> = sandboxes.into_iter().collect();
-        let closed: Vec<_> = self
-            .open_namespaces
-            .keys()
-            .filter(|p| matches!(p, NamespaceId::Sandbox(id) if !open.contains(id)))
-            .cloned()
-            .collect();
-        for namespace in closed {
-            self.forget(&namespace);
-        }
-        self.addresses.leases.retain(|id| open.contains(id));
-        self.addresses.unread_sandboxes.retain(|id| open.contains(id));
-        let wanted = open.iter().map(|id| (NamespaceId::Sandbox(id.clone()), self.sandboxes.pins.sandbox(id))).chain(
-            overlays.into_iter().map(|id| (NamespaceId::Balancer(id.clone()), self.sandboxes.pins.balancer(id))),
-        );
-        for (namespace, path) in
-            wanted.filter(|(namespace, _)| known || matches!(namespace, NamespaceId::Sandbox(_))).collect::<Vec<_>>()
-        {
-            if let Err(error) = self.open(&namespace, path).await {
-                failures.push(Failure { cause: namespace.clone(), namespace, error });
-            }
-        }
-        Ok(failures)
-    }
-
-    async fn open(&mut self, namespace: &NamespaceId, path: Result<PathBuf>) -> Result<()> {
-        let path = path?;
-        if self.open_namespaces.contains_key(namespace) {
-            return Ok(());
-        }
-        let netns = match namespace {
-            // `open_sandbox` creates the namespace and passes it to the loop.
-            NamespaceId::Sandbox(id) if self.sandboxes.opening.contains(id) => return Ok(()),
-            NamespaceId::Sandbox(id) => match spawn_blocking(move || Namespace::open(&path)).await? {
-                Ok(namespace) => OpenNamespace::open(namespace)?,
-                Err(ns::Error::NotFound { .. } | ns::Error::NotANamespace { .. }) => {
-                    self.addresses.unread_sandboxes.forget(id);
-                    return Ok(());
-                }
-                Err(error) => return Err(error.into()),
-            },
-            _ => {
-                let opened = pins::open_or_create(path).await?;
-                self.insert(namespace, opened);
-                return Ok(());
-            }
-        };
-        self.open_namespaces.insert(namespace.clone(), netns);
-        Ok(())
-    }
-
-    /// Receives a sandbox from `open_sandbox`.
-    pub(crate) fn receive_sandbox(&mut self, id: &str, opened: Opened) {
-        self.insert(&NamespaceId::Sandbox(id.to_owned()), opened);
-    }
-
-    fn insert(&mut self, namespace: &NamespaceId, opened: Opened) {
-        if self.open_namespaces.contains_key(namespace) {
-            return;
-        }
-        self.open_namespaces.insert(namespace.clone(), opened.netns);
-        if opened.made {
-            if let NamespaceId::Sandbox(id) = namespace {
-                self.addresses.unread_sandboxes.forget(id);
-            }
-            self.cached.insert(namespace.clone(), Arc::new(ObservedState::default()));
-        }
-    }
-
-    fn forget(&mut self, namespace: &NamespaceId) {
-        self.open_namespaces.remove(namespace);
-        self.cached.remove(namespace);
-        self.verification.watches.forget(namespace);
-        self.verification.notified.remove(namespace);
-        match namespace {
-            NamespaceId::Balancer(network) => {
-                self.addresses.slots = without(&self.addresses.slots, |key| key.network == *network)
-            }
-            NamespaceId::Sandbox(_) | NamespaceId::Host | NamespaceId::Tunnel => {}
-        }
-    }
-
     /// Ignores notifications about this round's own steps. If another program made a change in the same namespace
     /// meanwhile, the next scheduled resync finds it.
     fn ignore_own_notifications(&mut self, steps: &[Step]) {
@@ -440,41 +338,6 @@ impl Reconciler {
         self.addresses.slots = slots;
     }
 
-    /// Makes the resolver answer in every attached sandbox.
-    async fn resolve(&mut self, names: NameTable) -> Vec<Failure> {
-        let wanted = self.desired.attachments.iter().filter_map(|(id, sandbox)| {
-            let netns = self.open_namespaces.get(&NamespaceId::Sandbox(id.clone()))?;
-            Some((id.clone(), netns.namespace.clone(), Scope::of(sandbox, &self.desired.resolvers)))
-        });
-        let wanted: Vec<_> = wanted.collect();
-        let failure = |id: String, error: Error| {
-            let namespace = NamespaceId::Sandbox(id);
-            Failure { cause: namespace.clone(), namespace, error }
-        };
-        match self.resolver.resolve(names, wanted).await {
-            Ok(failed) => failed.into_iter().map(|(id, error)| failure(id, Error::Dns(Arc::new(error)))).collect(),
-            // The failure belongs to the sandboxes, so that it does not delay the acknowledgement of balancers.
-            Err(error) => {
-                let error = Arc::new(error);
-                self.desired.attachments.keys().map(|id| failure(id.clone(), Error::Dns(error.clone()))).collect()
-            }
-        }
-    }
-
-    /// Makes the proxy listen on the published ports. After a failure, IPv4 works, and a later round tries again.
-    async fn forward(&mut self) {
-        self.status.proxies = self.proxy.forward(&self.desired.proxies).await.unwrap_or_else(|error| {
-            tracing::error!(error = %Error::Proxy(error), "step failed");
-            BTreeSet::new()
-        });
-    }
-
-    /// Ends the resolver and the proxy.
-    pub(crate) async fn stop_processes(&mut self) -> Result<()> {
-        let resolver = self.resolver.teardown().await.map_err(|error| Error::Dns(Arc::new(error)));
-        resolver.and(self.proxy.teardown().await.map_err(Error::Proxy))
-    }
-
     fn has_networks(&self, id: &str) -> bool {
         let sandbox = self.desired.attachments.get(id);
         sandbox.is_some_and(|s| s.networks.keys().all(|n| self.desired.networks.contains_key(n)))
@@ -515,74 +378,6 @@ impl Reconciler {
             self.status.applied = self.desired.generation;
             self.status.swarm.clone_from(&self.desired.swarm);
         }
-    }
-
-    /// Closes a sandbox. When this returns, its links and namespace are removed. The next round closes its resolver.
-    pub(crate) async fn close(&mut self, id: &str) -> Result<()> {
-        let path = self.sandboxes.pins.sandbox(id)?;
-        let namespace = NamespaceId::Sandbox(id.to_owned());
-        let netns = self.open_namespaces.remove(&namespace);
-        self.forget(&namespace);
-        // Earlier notifications are not caused by this removal.
-        self.collect_notifications();
-        let removed = pins::remove(path, netns).await;
-        // The kernel also removes the other ends of its veth devices. Notifications about that are ignored.
-        let attached = self.desired.attachments.get(id);
-        let networks = attached.iter().flat_map(|sandbox| sandbox.networks.keys());
-        let ports = networks.map(|network| self.planner.config().bridge_port(id, network));
-        let ends: Vec<_> = ports.chain([self.planner.config().gateway_link(id), Names::port_link(id)]).collect();
-        self.open_namespaces.values_mut().for_each(|netns| ends.iter().for_each(|end| netns.forget_link(end)));
-        let own = |namespace: &NamespaceId| match namespace {
-            NamespaceId::Host => true,
-            NamespaceId::Balancer(network) => attached.is_some_and(|sandbox| sandbox.networks.contains_key(network)),
-            NamespaceId::Sandbox(_) | NamespaceId::Tunnel => false,
-        };
-        let notified = self.verification.watches.collect();
-        self.verification.notified.extend(notified.into_iter().filter(|namespace| !own(namespace)));
-        removed
-    }
-
-    /// Removes everything that a driver created on this node.
-    pub(crate) async fn teardown(mut self) -> Result<()> {
-        let mut first = None;
-        let mut keep = |result: Result<()>| {
-            if let Err(error) = result {
-                tracing::error!(%error, "teardown step failed");
-                first.get_or_insert(error);
-            }
-        };
-        keep(self.stop_processes().await);
-        for id in self.sandboxes.pins.open_sandboxes()? {
-            keep(self.close(&id).await);
-        }
-        for id in self.sandboxes.pins.open_balancers()? {
-            self.forget(&NamespaceId::Balancer(id.clone()));
-            keep(pins::remove(self.sandboxes.pins.balancer(&id)?, None).await);
-        }
-        self.desired = Arc::default();
-        keep(self.open_tunnel().await);
-        keep(self.clear_node().await);
-        self.sandboxes.pins.discard();
-        first.map_or(Ok(()), Err)
-    }
-
-    /// Removes Skep's links and tables from the node's namespace.
-    async fn clear_node(&mut self) -> Result<()> {
-        let Some(node) = self.open_namespaces.get_mut(&NamespaceId::Host) else { return Ok(()) };
-        let config = self.planner.config();
-        for link in node.links().await?.iter().filter(|link| config.owns(&link.name) || bridges::is_ours(link)) {
-            skep_net_kernel::link::absent_is_fine(node.link.delete_link(link.index).await)?;
-        }
-        let tables = node.with_nft(|socket| socket.tables()).await?;
-        for family in [Family::Ip, Family::Ip6, Family::Bridge] {
-            let table = skep_net_plan::table_id(family);
-            if tables.iter().any(|found| found.table == table) {
-                let mut batch = skep_net_kernel::nft::Batch::new();
-                batch.remove_table(&table);
-                node.commit(batch).await?;
-            }
-        }
-        Ok(())
     }
 }
 
