@@ -51,6 +51,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
+    /// A failure that is attributed to the namespace in which it occurred.
+    pub(crate) fn of(namespace: NamespaceId, error: Error) -> Self {
+        Self { cause: namespace.clone(), namespace, error }
+    }
+
     /// Whether only the traffic to other nodes is affected. The node's own containers and balancers work.
     pub(crate) fn is_between_nodes(&self) -> bool {
         self.cause == NamespaceId::Tunnel || matches!(self.error, Error::Vxlan(_) | Error::VxlanPortInUse { .. })
@@ -158,9 +163,8 @@ fn needed_links(op: &Op) -> impl Iterator<Item = &str> {
 
 /// Applies the steps of one phase in one namespace. Returns a result for each.
 async fn apply_group(open_namespaces: &mut OpenNamespaces, namespace: &NamespaceId, steps: &[Step]) -> Vec<Result<()>> {
-    let all = |error: fn(&NamespaceId) -> Error| steps.iter().map(|_| Err(error(namespace))).collect();
     let Some(netns) = open_namespaces.get_mut(namespace) else {
-        return all(|namespace| Error::NoNamespace { namespace: namespace.to_string() });
+        return steps.iter().map(|_| Err(Error::NoNamespace(namespace.clone()))).collect();
     };
     let names: Vec<_> = steps.iter().flat_map(|s| needed_links(&s.op)).collect();
     if let Err(error) = netns.learn(&names).await {
@@ -234,8 +238,7 @@ fn setting(op: &Op) -> Option<(String, String)> {
 }
 
 async fn apply_step(open_namespaces: &OpenNamespaces, namespace: &NamespaceId, op: &Op) -> Result<()> {
-    let netns =
-        open_namespaces.get(namespace).ok_or_else(|| Error::NoNamespace { namespace: namespace.to_string() })?;
+    let netns = opened(open_namespaces, namespace)?;
     match op {
         Op::AddLink { name, link } => add_link(open_namespaces, netns, name, link).await,
         Op::DelLink { name } => Ok(absent_is_fine(netns.link.delete_link_named(name).await)?),
@@ -263,8 +266,7 @@ async fn add_link(open_namespaces: &OpenNamespaces, netns: &OpenNamespace, name:
         LinkKind::Vxlan { vni, port, local, encrypted, fragments } => {
             // Created in the namespace that sends its outer packets, and moved into this one.
             let outer = if *encrypted { NamespaceId::Tunnel } else { NamespaceId::Host };
-            let outer =
-                open_namespaces.get(&outer).ok_or_else(|| Error::NoNamespace { namespace: outer.to_string() })?;
+            let outer = opened(open_namespaces, &outer)?;
             let vxlan = Vxlan {
                 name,
                 vni: *vni,
@@ -279,9 +281,7 @@ async fn add_link(open_namespaces: &OpenNamespaces, netns: &OpenNamespace, name:
             Ok(outer.link.add_vxlan(&vxlan).await?)
         }
         LinkKind::Veth { peer } => {
-            let other = open_namespaces
-                .get(&peer.namespace)
-                .ok_or_else(|| Error::NoNamespace { namespace: peer.namespace.to_string() })?;
+            let other = opened(open_namespaces, &peer.namespace)?;
             let own = VethEnd { name, mac: own_mac, mtu, ..VethEnd::default() };
             let far = VethEnd {
                 name: &peer.name,
@@ -293,7 +293,7 @@ async fn add_link(open_namespaces: &OpenNamespaces, netns: &OpenNamespace, name:
             Ok(netns.link.add_veth(&own, &far).await?)
         }
         LinkKind::Shared { parent, sharing } => {
-            let node = host(open_namespaces)?;
+            let node = opened(open_namespaces, &NamespaceId::Host)?;
             let shared = Shared {
                 name: TEMPORARY_NAME,
                 parent: vlan::parent(node, parent).await?,
@@ -330,11 +330,8 @@ fn mode(sharing: Sharing) -> SharedMode {
     }
 }
 
-/// The node's own namespace.
-fn host(open_namespaces: &OpenNamespaces) -> Result<&OpenNamespace> {
-    open_namespaces
-        .get(&NamespaceId::Host)
-        .ok_or_else(|| Error::NoNamespace { namespace: NamespaceId::Host.to_string() })
+fn opened<'a>(open_namespaces: &'a OpenNamespaces, namespace: &NamespaceId) -> Result<&'a OpenNamespace> {
+    open_namespaces.get(namespace).ok_or_else(|| Error::NoNamespace(namespace.clone()))
 }
 
 async fn link_state(netns: &OpenNamespace, op: &Op) -> Result<()> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_common::Subnet;
 use skep_net_kernel::{conntrack, ipvs, link, nft, ns};
-use skep_net_plan::Ipv4Net;
+use skep_net_plan::{Ipv4Net, NamespaceId};
 
 /// Result of the driver.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -67,11 +67,8 @@ pub enum Error {
         name: String,
     },
     /// The namespace of a step is not open.
-    #[error("{namespace}: its namespace isn't open")]
-    NoNamespace {
-        /// The namespace.
-        namespace: String,
-    },
+    #[error("{0}: its namespace isn't open")]
+    NoNamespace(NamespaceId),
     /// Another program has the UDP port of VXLAN.
     #[error("overlay networks don't reach other nodes: another program uses UDP port {port}; stop that program")]
     VxlanPortInUse {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_net_kernel::link::{Handle, absent_is_fine};
 use skep_net_kernel::ns::{self, Namespace};
 use tokio::task::spawn_blocking;
@@ -72,17 +72,12 @@ pub(crate) struct Opening(Arc<Mutex<BTreeSet<String>>>);
 impl Opening {
     /// Marks a sandbox as being opened until the guard is dropped.
     pub(crate) fn begin(&self, id: &str) -> OpeningGuard {
-        self.ids().insert(id.to_owned());
+        self.0.lock().insert(id.to_owned());
         OpeningGuard { opening: self.clone(), id: id.to_owned() }
     }
 
     pub(crate) fn contains(&self, id: &str) -> bool {
-        self.ids().contains(id)
-    }
-
-    /// A panic can't leave the set in an invalid state.
-    fn ids(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.lock()
+        self.0.lock().contains(id)
     }
 }
 
@@ -95,7 +90,7 @@ pub(crate) struct OpeningGuard {
 
 impl Drop for OpeningGuard {
     fn drop(&mut self) {
-        self.opening.ids().remove(&self.id);
+        self.opening.0.lock().remove(&self.id);
     }
 }
 

@@ -198,11 +198,7 @@ impl Reconciler {
             return Ok(Outcome::InSync);
         }
         let tunnel = self.open_tunnel().await;
-        failures.extend(tunnel.err().map(|error| Failure {
-            cause: NamespaceId::Tunnel,
-            namespace: NamespaceId::Tunnel,
-            error,
-        }));
+        failures.extend(tunnel.err().map(|error| Failure::of(NamespaceId::Tunnel, error)));
         // Set the subnet before reading the sandboxes: only addresses in this subnet count as leases.
         self.addresses.leases.set_subnet(self.desired.gateway);
         // A new namespace is empty. Steps in it are no repair.
@@ -243,11 +239,7 @@ impl Reconciler {
         failures.extend(apply::apply(&mut self.open_namespaces, &steps, &wanted.namespaces).await);
         self.ignore_own_notifications(&steps);
         let removed = self.remove_vlans().await;
-        failures.extend(removed.err().map(|error| Failure {
-            cause: NamespaceId::Host,
-            namespace: NamespaceId::Host,
-            error,
-        }));
+        failures.extend(removed.err().map(|error| Failure::of(NamespaceId::Host, error)));
         self.flush(&wanted, &steps).await;
         self.update_cache(&wanted, &failures);
         self.keep_slots(wanted.slots, &failures);

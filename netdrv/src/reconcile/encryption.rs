@@ -30,6 +30,6 @@ impl Reconciler {
     pub(super) async fn configure_tunnel(&mut self, mtu: u32) -> Option<Failure> {
         let tunnel = self.tunnel.as_mut().filter(|_| self.open_namespaces.contains_key(&NamespaceId::Tunnel))?;
         let error = tunnel.set(settings(&self.desired, tunnel.key, mtu)).await.err()?;
-        Some(Failure { cause: NamespaceId::Tunnel, namespace: NamespaceId::Tunnel, error })
+        Some(Failure::of(NamespaceId::Tunnel, error))
     }
 }

@@ -65,7 +65,7 @@ impl Reconciler {
         let pending = self.addresses.unread_sandboxes.pending(wants);
         if !pending.is_empty() {
             let error = Error::UnreadSandboxes { sandboxes: pending.join(", ") };
-            failures.push(Failure { namespace: NamespaceId::Host, cause: NamespaceId::Host, error });
+            failures.push(Failure::of(NamespaceId::Host, error));
         }
         let open = self.open_namespaces.keys().filter_map(|namespace| match namespace {
             NamespaceId::Sandbox(id) => Some(id.clone()),
@@ -83,7 +83,7 @@ impl Reconciler {
                 false => Ok(held.filter(|_| wants(&id))),
             };
             let lease = lease.unwrap_or_else(|error| {
-                failures.push(Failure { cause: namespace.clone(), namespace, error });
+                failures.push(Failure::of(namespace, error));
                 None
             });
             given.insert(id, lease);

@@ -34,7 +34,7 @@ impl Reconciler {
             // The kernel also removed the other ends of its veth devices.
             self.open_namespaces.values_mut().for_each(OpenNamespace::forget);
             tracing::info!(network.id = %id, "balancer removed");
-            failures.extend(removed.err().map(|error| Failure { cause: namespace.clone(), namespace, error }));
+            failures.extend(removed.err().map(|error| Failure::of(namespace, error)));
         }
         let open: BTreeSet<String> = sandboxes.into_iter().collect();
         let closed: Vec<_> = self
@@ -55,7 +55,7 @@ impl Reconciler {
             wanted.filter(|(namespace, _)| known || matches!(namespace, NamespaceId::Sandbox(_))).collect::<Vec<_>>()
         {
             if let Err(error) = self.open(&namespace, path).await {
-                failures.push(Failure { cause: namespace.clone(), namespace, error });
+                failures.push(Failure::of(namespace, error));
             }
         }
         Ok(failures)
@@ -110,11 +110,8 @@ impl Reconciler {
         self.cached.remove(namespace);
         self.verification.watches.forget(namespace);
         self.verification.notified.remove(namespace);
-        match namespace {
-            NamespaceId::Balancer(network) => {
-                self.addresses.slots = without(&self.addresses.slots, |key| key.network == *network)
-            }
-            NamespaceId::Sandbox(_) | NamespaceId::Host | NamespaceId::Tunnel => {}
+        if let NamespaceId::Balancer(network) = namespace {
+            self.addresses.slots = without(&self.addresses.slots, |key| key.network == *network);
         }
     }
 

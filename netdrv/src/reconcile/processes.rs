@@ -17,10 +17,7 @@ impl Reconciler {
             Some((id.clone(), netns.namespace.clone(), Scope::of(sandbox, &self.desired.resolvers)))
         });
         let wanted: Vec<_> = wanted.collect();
-        let failure = |id: String, error: Error| {
-            let namespace = NamespaceId::Sandbox(id);
-            Failure { cause: namespace.clone(), namespace, error }
-        };
+        let failure = |id: String, error| Failure::of(NamespaceId::Sandbox(id), error);
         match self.resolver.resolve(names, wanted).await {
             Ok(failed) => failed.into_iter().map(|(id, error)| failure(id, Error::Dns(Arc::new(error)))).collect(),
             // The failure belongs to the sandboxes, so that it does not delay the acknowledgement of balancers.

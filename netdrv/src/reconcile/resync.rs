@@ -114,7 +114,7 @@ impl Reconciler {
                     }
                     observed.insert(namespace.clone(), Arc::new(found));
                 }
-                Err(error) => failures.push(Failure { cause: namespace.clone(), namespace: namespace.clone(), error }),
+                Err(error) => failures.push(Failure::of(namespace.clone(), error)),
             }
         }
         observed
