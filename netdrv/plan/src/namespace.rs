@@ -40,27 +40,47 @@ impl fmt::Display for NamespaceId {
     }
 }
 
-/// The wanted state of one namespace.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NamespaceState {
-    /// Links by name.
-    pub links: BTreeMap<String, Link>,
+/// The state of one namespace. Only links (`L`) and tables (`T`) have other types when they are observed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamespaceState<L = Link, T = Table> {
+    /// Links by name, without `lo`.
+    pub links: BTreeMap<String, L>,
     /// Addresses with their links.
     pub addresses: OrdSet<(String, IpNet)>,
-    /// Routes.
+    /// Routes, without those that the kernel adds.
     pub routes: BTreeMap<RouteKey, Route>,
-    /// Policy rules.
+    /// Policy rules with a mark.
     pub rules: BTreeSet<PolicyRule>,
     /// Permanent neighbours.
     pub neighbours: Neighbours,
-    /// Static forwarding entries.
+    /// Static forwarding entries, without those that the kernel adds.
     pub fdb: Fdb,
-    /// Sysctls: path under /proc/sys -> value.
+    /// The sysctls that Skep sets: path under /proc/sys -> value.
     pub sysctls: BTreeMap<String, String>,
     /// Skep's nftables tables.
-    pub tables: BTreeMap<TableId, Table>,
+    pub tables: BTreeMap<TableId, T>,
     /// Virtual services of IPVS.
     pub virtual_services: VirtualServices,
+}
+
+/// The observed state of a namespace, or the expected state after steps were applied.
+pub type ObservedState = NamespaceState<ObservedLink, ObservedTable>;
+
+// A derived implementation would require a default link.
+impl<L, T> Default for NamespaceState<L, T> {
+    fn default() -> Self {
+        Self {
+            links: BTreeMap::new(),
+            addresses: OrdSet::new(),
+            routes: BTreeMap::new(),
+            rules: BTreeSet::new(),
+            neighbours: Neighbours::new(),
+            fdb: Fdb::new(),
+            sysctls: BTreeMap::new(),
+            tables: BTreeMap::new(),
+            virtual_services: VirtualServices::new(),
+        }
+    }
 }
 
 /// IPVS virtual services, by address family and packet mark.
@@ -209,29 +229,6 @@ pub struct FdbKey {
     pub mac: Mac,
     /// Whether it is an entry of the VXLAN device (`self permanent dst`) or of the bridge (`master static`).
     pub vtep: bool,
-}
-
-/// The observed state of a namespace, or the expected state after steps were applied.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ObservedState {
-    /// Links by name, `lo` left out.
-    pub links: BTreeMap<String, ObservedLink>,
-    /// Addresses with their links.
-    pub addresses: OrdSet<(String, IpNet)>,
-    /// Routes, without those that the kernel added.
-    pub routes: BTreeMap<RouteKey, Route>,
-    /// Policy rules with a mark.
-    pub rules: BTreeSet<PolicyRule>,
-    /// Permanent neighbours.
-    pub neighbours: Neighbours,
-    /// Forwarding entries, without those that the kernel added.
-    pub fdb: Fdb,
-    /// Sysctls that were set.
-    pub sysctls: BTreeMap<String, String>,
-    /// Skep's nftables tables.
-    pub tables: BTreeMap<TableId, ObservedTable>,
-    /// Virtual services of IPVS.
-    pub virtual_services: VirtualServices,
 }
 
 /// An observed link.
