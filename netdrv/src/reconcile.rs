@@ -235,6 +235,10 @@ impl Reconciler {
             .retain(|namespace, _| observed.contains_key(namespace) && (complete || *namespace != NamespaceId::Host));
         self.compare_firewalls(&mut observed, &wanted.namespaces);
         let steps = diff(&observed, &self.cached, &wanted.namespaces, self.planner.config());
+        debug_assert!(
+            steps.iter().all(|step| observed.contains_key(&step.namespace)),
+            "a namespace that was not read would be changed"
+        );
         self.count_drift(resync, &trusted, &steps);
         failures.extend(apply::apply(&mut self.open_namespaces, &steps, &wanted.namespaces).await);
         self.ignore_own_notifications(&steps);
@@ -252,6 +256,7 @@ impl Reconciler {
 
     /// Removes VLAN links whose networks were removed.
     async fn remove_vlans(&mut self) -> Result<()> {
+        debug_assert!(self.desired.generation > 0, "an unknown desired state would count as an empty one");
         let directs = self.desired.networks.values().filter_map(|network| network.direct());
         let parents: BTreeSet<String> = directs.map(|network| network.parent.clone()).collect();
         if self.kernel.parents.as_ref() != Some(&parents)

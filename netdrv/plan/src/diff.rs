@@ -269,7 +269,28 @@ struct NamespaceDiff<'a> {
 
 impl NamespaceDiff<'_> {
     fn push(&mut self, phase: Phase, op: Op) {
+        debug_assert!(!self.is_foreign(&op), "{}: {op:?} would change an object of another program", self.namespace);
         self.steps.push(Step { namespace: self.namespace.clone(), phase, op });
+    }
+
+    /// Whether an operation removes something that Skep did not create. Only for assertions: it does not use the rules of
+    /// [`Ownership`], so that it finds mistakes in them.
+    fn is_foreign(&self, op: &Op) -> bool {
+        let Ownership { observed, cached, config, .. } = self.ownership;
+        match (self.namespace, op) {
+            (NamespaceId::Tunnel, _) => true,
+            (NamespaceId::Host, Op::DelLink { name }) => {
+                !config.owns(name)
+                    && observed.links.get(name).is_none_or(|link| link.kind != ObservedLinkKind::NamedBridge)
+            }
+            (NamespaceId::Host | NamespaceId::Sandbox(_), Op::DelRule { rule }) => !cached.rules.contains(rule),
+            (NamespaceId::Sandbox(_), Op::DelLink { name }) => !self.new_links.contains(name),
+            (NamespaceId::Sandbox(_), Op::DelRoute { key, .. }) => !cached.routes.contains_key(key),
+            (NamespaceId::Sandbox(_), Op::DelAddress { dev, address }) => {
+                !cached.addresses.contains(&(dev.clone(), *address))
+            }
+            _ => false,
+        }
     }
 
     fn links(

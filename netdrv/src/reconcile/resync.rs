@@ -87,6 +87,10 @@ impl Reconciler {
         resync: Resync,
         failures: &mut Vec<Failure>,
     ) -> BTreeMap<NamespaceId, Arc<ObservedState>> {
+        debug_assert!(
+            self.cached.keys().all(|namespace| self.open_namespaces.contains_key(namespace)),
+            "the state of a closed namespace would count for the next one with its name"
+        );
         let mut observed = BTreeMap::new();
         let mut due = if resync == Resync::Scheduled { self.due() } else { BTreeSet::new() };
         if resync != Resync::None {

@@ -6,11 +6,14 @@ use std::collections::BTreeMap;
 use imbl::ordmap::DiffItem;
 use skep_nftables::{Elements, NftOp, Set, Table, TableId};
 
-use super::ObservedTable;
+use super::{ObservedTable, table_id};
 
 /// The transaction that changes the observed tables into the wanted ones. Empty if they are equal.
 #[must_use]
 pub fn diff_tables(observed: &BTreeMap<TableId, ObservedTable>, wanted: &BTreeMap<TableId, Table>) -> Vec<NftOp> {
+    for id in observed.keys().chain(wanted.keys()) {
+        debug_assert_eq!(*id, table_id(id.family), "a table of another program would be changed");
+    }
     let mut ops = Vec::new();
     for table in observed.keys().filter(|k| !wanted.contains_key(*k)) {
         ops.push(NftOp::DelTable { table: table.clone() });
