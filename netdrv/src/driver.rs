@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use parking_lot::Mutex;
 use skep_net_kernel::ipvs;
 use skep_net_kernel::ns::Namespace;
@@ -22,8 +23,9 @@ use crate::reconcile::{Outcome, Reconciler, Resync};
 use crate::status::Status;
 use crate::tunnel::Tunnel;
 
-/// The first wait after a failure. Each further wait is twice as long, up to [`RETRY_MAX`].
-const RETRY_MIN: Duration = Duration::from_millis(100);
+/// The waits after failed rounds. Each is twice as long as the one before, up to [`RETRY_MAX`].
+const RETRY_BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(100)).with_max_delay(RETRY_MAX).without_max_times();
 const RETRY_MAX: Duration = Duration::from_secs(2);
 /// For this many entries, the time until the next scheduled resync increases by one period, up to this limit: reading
 /// an entry takes some microseconds, and delays changes. Resyncs after notifications are not delayed.
@@ -189,7 +191,7 @@ struct Timer {
     /// How often the interval has doubled.
     doublings: u32,
     next_scheduled: Instant,
-    retry_delay: Duration,
+    retries: ExponentialBackoff,
     /// When to resync because of notifications; `None`: there were none.
     after_notifications: Option<Instant>,
     /// The earliest time for the next resync after notifications.
@@ -203,7 +205,7 @@ impl Timer {
             interval,
             doublings: 0,
             next_scheduled: now,
-            retry_delay: RETRY_MIN,
+            retries: RETRY_BACKOFF.build(),
             after_notifications: None,
             earliest: now,
         }
@@ -219,7 +221,7 @@ impl Timer {
         }
         match outcome {
             Outcome::InSync => {
-                self.retry_delay = RETRY_MIN;
+                self.retries = RETRY_BACKOFF.build();
                 if resync == Resync::Scheduled {
                     let periods = u32::try_from(read / RESYNC_ENTRIES).unwrap_or(u32::MAX).saturating_add(1);
                     let periods = periods.saturating_mul(1 << self.doublings);
@@ -231,9 +233,8 @@ impl Timer {
             Outcome::Retry => {
                 // If another program changes the network permanently, rounds may fail often: the limit for
                 // notifications also applies then.
-                self.next_scheduled =
-                    now + if was_notified { self.retry_delay.max(NOTIFICATION_INTERVAL_MIN) } else { self.retry_delay };
-                self.retry_delay = (self.retry_delay * 2).min(RETRY_MAX);
+                let delay = self.retries.next().unwrap_or(RETRY_MAX);
+                self.next_scheduled = now + if was_notified { delay.max(NOTIFICATION_INTERVAL_MIN) } else { delay };
             }
         }
         if resync != Resync::None {
