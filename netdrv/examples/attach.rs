@@ -57,13 +57,8 @@ fn sandbox(number: u8) -> Sandbox {
 
 /// User and system CPU time of this process.
 fn spent() -> Result<[Duration; 2]> {
-    let text = std::fs::read_to_string("/proc/self/stat")?;
-    let fields: Vec<&str> = text.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    // In hundredths of a second.
-    let one = |at: usize| -> Result<Duration> {
-        Ok(Duration::from_millis(10 * fields.get(at).context("a short line")?.parse::<u64>()?))
-    };
-    Ok([one(11)?, one(12)?])
+    let stat = procfs::process::Process::myself()?.stat()?;
+    Ok([stat.utime, stat.stime].map(|ticks| Duration::from_millis(ticks * 1000 / procfs::ticks_per_second())))
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]

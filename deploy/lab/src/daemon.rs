@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use procfs::process::Process;
 use rustix::process::Signal;
 use skep_common::file::replace;
 
@@ -143,5 +144,6 @@ impl Lab {
 
 /// The first child of a process.
 fn first_child(pid: i32) -> Option<i32> {
-    fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?.split_whitespace().next()?.parse().ok()
+    let children = Process::new(pid).ok()?.task_main_thread().ok()?.children().ok()?;
+    children.first().map(|child| child.cast_signed())
 }

@@ -118,16 +118,14 @@ impl Init {
 
 /// Finds all processes with matching arguments.
 pub fn find(fits: impl Fn(&[&str]) -> bool) -> Vec<Init> {
-    let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let pids = processes.flatten().filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok());
-    let found = pids.filter_map(|pid| {
-        let started = started(pid)?;
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let line = String::from_utf8(line).ok()?;
-        let args: Vec<&str> = line.trim_end_matches('\0').split('\0').collect();
-        fits(&args).then_some(Init { pid, started })
-    });
-    found.collect()
+    let found = command_lines().filter(|(_, args)| fits(&args.iter().map(String::as_str).collect::<Vec<_>>()));
+    found.filter_map(|(pid, _)| Some(Init { pid, started: started(pid)? })).collect()
+}
+
+/// The id and the arguments of each process of the host.
+pub(crate) fn command_lines() -> impl Iterator<Item = (i32, Vec<String>)> {
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    processes.filter_map(|process| Some((process.pid, process.cmdline().ok()?)))
 }
 
 /// Waits until the process behind a pidfd has ended.

@@ -85,11 +85,9 @@ pub(crate) fn remains(layout: &Layout) -> Vec<String> {
     let (run, state) = (layout.run_dir().display().to_string(), layout.state_dir().display().to_string());
     let named =
         |text: &str| [&run, &state].iter().any(|dir| text.contains(&format!("{dir}/")) || text.ends_with(dir.as_str()));
-    for process in subdirectories(Path::new("/proc")) {
-        let command = fs::read(process.join("cmdline")).unwrap_or_default();
-        let command = String::from_utf8_lossy(&command).replace('\0', " ");
-        let pid = process.file_name().map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
-        if pid.parse::<u32>().is_ok_and(|p| p != std::process::id()) && named(&command) {
+    for (pid, args) in machine::command_lines() {
+        let command = args.join(" ");
+        if pid.cast_unsigned() != std::process::id() && named(&command) {
             left.push(format!("process {pid}: {command}"));
         }
     }

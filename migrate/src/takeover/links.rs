@@ -1,8 +1,9 @@
 //! Removes the network interfaces, namespaces and mounts of a stopped engine.
 
-use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use procfs::process::Process;
 use rustix::mount::{UnmountFlags, unmount};
 use skep_net_kernel::link::{Handle, Kind, absent_is_fine};
 use skep_net_kernel::ns;
@@ -45,9 +46,9 @@ pub async fn remove_links(engine: &Engine, networks: &[Network], runtime_dir: &P
 
 /// The mounts of containers, the deepest first.
 fn mounts(root: &Path) -> Result<Vec<PathBuf>> {
-    let list = Path::new("/proc/self/mountinfo");
-    let mounts = fs::read_to_string(list).map_err(Error::io("read", list))?;
-    let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    let mounts = Process::myself().and_then(|process| process.mountinfo()).map_err(io::Error::other);
+    let mounts = mounts.map_err(Error::io("read", Path::new("/proc/self/mountinfo")))?;
+    let mounts = mounts.into_iter().map(|mount| mount.mount_point);
     // `rootfs` is used with containerd's image store.
     let of_containers = [root.join("overlay2"), root.join("rootfs"), root.join("containers")];
     let mut mounts: Vec<PathBuf> =

@@ -1,11 +1,11 @@
 //! Finds and ends containers that a stopped engine left running. Docker gives up on those that ignore the stop signal, and with
 //! `live-restore` it leaves all of them.
 
-use std::fs;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use procfs::process::{Process, all_processes};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::Engine;
@@ -29,30 +29,25 @@ pub struct RunningContainer {
 #[must_use]
 pub fn running(engine: &Engine) -> Vec<RunningContainer> {
     let containers = engine.root().join("containers");
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let supervisors = processes.filter_map(|entry| {
-        let supervisor = entry.file_name().to_str()?.parse().ok()?;
-        let command = fs::read(entry.path().join("cmdline")).ok()?;
-        let id = supervised(&command)?;
-        containers.join(&id).is_dir().then_some(RunningContainer { id, supervisor })
+    let supervisors = all_processes().into_iter().flatten().flatten().filter_map(|process| {
+        let id = supervised(&process.cmdline().ok()?)?;
+        containers.join(&id).is_dir().then_some(RunningContainer { id, supervisor: process.pid })
     });
     supervisors.filter(|container| !children(container.supervisor).is_empty()).collect()
 }
 
 /// The id of the container that a process supervises, from its command line.
-fn supervised(command: &[u8]) -> Option<String> {
-    let mut arguments = command.split(|byte| *byte == 0).filter_map(|argument| std::str::from_utf8(argument).ok());
-    let program = Path::new(arguments.next()?).file_name()?.to_str()?.to_owned();
-    if !program.starts_with("containerd-shim") {
+fn supervised(arguments: &[String]) -> Option<String> {
+    if !Path::new(arguments.first()?).file_name()?.to_str()?.starts_with("containerd-shim") {
         return None;
     }
-    let id = arguments.skip_while(|argument| *argument != "-id").nth(1)?;
+    let id = arguments.iter().skip_while(|argument| *argument != "-id").nth(1)?;
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| id.to_owned())
 }
 
 fn children(process: i32) -> Vec<i32> {
-    let listed = fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap_or_default();
-    listed.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+    let listed = Process::new(process).and_then(|process| process.task_main_thread()?.children());
+    listed.unwrap_or_default().into_iter().map(u32::cast_signed).collect()
 }
 
 fn send(process: i32, signal: Signal) {
@@ -111,7 +106,8 @@ mod tests {
             ("/usr/bin/other\0-id\0abc123", None),
             ("", None),
         ] {
-            assert_eq!(supervised(command.as_bytes()).as_deref(), id, "{command}");
+            let arguments: Vec<String> = command.split('\0').map(str::to_owned).collect();
+            assert_eq!(supervised(&arguments).as_deref(), id, "{command}");
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Checks that a test left nothing behind: no link, no nftables table, no mount, and no network namespace.
 
-use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -29,9 +28,8 @@ pub async fn leftovers(prefix: &str) -> Result<Vec<String>> {
     found.extend(tables.iter().filter(|t| t.table.name.starts_with(prefix)).map(|t| format!("table {}", t.table)));
     let pins = ns::list(Path::new("/run/netns"))?;
     found.extend(pins.iter().filter(|p| p.starts_with(prefix)).map(|p| format!("namespace /run/netns/{p}")));
-    for line in fs::read_to_string("/proc/self/mountinfo")?.lines() {
-        // Fields: id, parent, device, root, mount point, ...
-        let point = line.split(' ').nth(4).unwrap_or_default();
+    for mount in procfs::process::Process::myself()?.mountinfo()? {
+        let point = mount.mount_point.to_string_lossy();
         if point.split('/').any(|part| part.starts_with(prefix)) {
             found.push(format!("mount {point}"));
         }

@@ -18,6 +18,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use procfs::process::Process;
 use serde_json::json;
 use skep_guest::Kernel;
 
@@ -169,14 +170,11 @@ impl Machine {
 
     /// State and CPU time (in ticks) of the emulator's threads. They show whether a guest CPU or the emulator itself is busy.
     fn threads(&self) -> String {
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.emulator.id())).into_iter().flatten().flatten();
-        let stats = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
-        let line = |stat: String| {
-            let (name, rest) = stat.rsplit_once(')')?;
-            let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-            Some(format!("{name}): {} {} {}\n", fields.first()?, fields.get(11)?, fields.get(12)?))
-        };
-        stats.filter_map(line).collect()
+        let tasks = Process::new(self.emulator.id().cast_signed()).and_then(|emulator| emulator.tasks());
+        let stats = tasks.into_iter().flatten().filter_map(|task| task.ok()?.stat().ok());
+        stats
+            .map(|stat| format!("{} ({}): {} {} {}\n", stat.pid, stat.comm, stat.state, stat.utime, stat.stime))
+            .collect()
     }
 
     fn end(&mut self) {
