@@ -4,6 +4,7 @@
 //! pages that follow for its content. There are two meta pages; the valid one with the higher transaction number
 //! counts. The others are nodes of B+ trees. All numbers are little-endian.
 
+use std::hash::Hasher as _;
 use std::path::{Path, PathBuf};
 
 use crate::{Error, Result, file};
@@ -71,7 +72,9 @@ fn offset(bytes: &[u8], at: usize, size: usize) -> Option<usize> {
 
 /// Computes the FNV-1a checksum of a meta page.
 fn checksum(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(bytes);
+    hasher.finish()
 }
 
 /// Reads the meta page at the offset `at`.

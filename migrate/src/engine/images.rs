@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
-use skep_image::Digest;
+use skep_image::{Digest, chain_ids};
 
 use super::Engine;
 use crate::{Error, Result, file};
@@ -78,14 +77,8 @@ impl Engine {
         let damaged = |error: serde_json::Error| Error::damaged(path, error.to_string());
         let diff_ids = serde_json::from_slice::<Config>(&config).map_err(damaged)?.rootfs.diff_ids;
         let mut layers = Vec::new();
-        let mut chain = String::new();
-        for diff_id in diff_ids {
-            // The id of a layer depends on those below it.
-            chain = match chain.as_str() {
-                "" => diff_id.to_string(),
-                below => format!("sha256:{:x}", Sha256::digest(format!("{below} {diff_id}"))),
-            };
-            let layer = directory.join("layerdb/sha256").join(chain.trim_start_matches("sha256:"));
+        for (chain_id, diff_id) in chain_ids(&diff_ids).into_iter().zip(diff_ids) {
+            let layer = directory.join("layerdb/sha256").join(chain_id.hex());
             let cache_id = layer.join("cache-id");
             let name = String::from_utf8_lossy(&file::read(&cache_id, MAX_LINE)?).trim().to_owned();
             if name.is_empty() || name.contains(['/', '.']) {

@@ -72,11 +72,7 @@ impl Journal {
     /// The file can't be removed.
     pub fn remove(data_dir: &Path) -> Result<()> {
         let path = data_dir.join(FILE);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Error::io("remove", &path)(error)),
-            Err(_) => Ok(()),
-            Ok(()) => std::fs::File::open(data_dir).and_then(|dir| dir.sync_all()).map_err(Error::io("remove", &path)),
-        }
+        skep_common::file::remove_durably(&path).map_err(Error::io("remove", &path))
     }
 }
 

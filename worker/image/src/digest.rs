@@ -52,7 +52,8 @@ impl Digest {
 
 /// Chain ids for a list of diff ids, base first. A chain id identifies a layer together with all layers below it (OCI
 /// image specification, "Layer ChainID").
-pub(crate) fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
+#[must_use]
+pub fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
     let mut chain: Vec<Digest> = Vec::with_capacity(diff_ids.len());
     for diff_id in diff_ids {
         let id = match chain.last() {
