@@ -31,7 +31,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let outcome = parse(&args).map_err(io::Error::other).and_then(run);
+    let outcome = parse(&args).and_then(run);
     match outcome {
         Ok(code) => code,
         Err(error) => {
@@ -62,7 +62,7 @@ fn run(command: Command) -> io::Result<ExitCode> {
     }
 }
 
-fn parse(args: &[String]) -> Result<Command, String> {
+fn parse(args: &[String]) -> io::Result<Command> {
     let mut words = Vec::new();
     let (mut address, mut port, mut delay) = (None, 80, Duration::ZERO);
     let (mut interval, mut timeout) = (Duration::from_secs(1), Duration::from_secs(5));
@@ -76,22 +76,22 @@ fn parse(args: &[String]) -> Result<Command, String> {
             words.push(arg.as_str());
             continue;
         }
-        let value = inline.or_else(|| rest.next().cloned()).ok_or(USAGE)?;
-        let bad = || format!("invalid value {value:?} for {name}\n{USAGE}");
+        let value = inline.or_else(|| rest.next().cloned()).ok_or_else(|| io::Error::other(USAGE))?;
+        let bad = || io::Error::other(format!("invalid value {value:?} for {name}\n{USAGE}"));
         match name {
             "--port" => port = value.parse().map_err(|_| bad())?,
             "--address" => address = Some(value.parse().map_err(|_| bad())?),
             "--delay" => delay = duration::parse(&value).ok_or_else(bad)?,
             "--interval" => interval = duration::parse(&value).ok_or_else(bad)?,
             "--timeout" => timeout = duration::parse(&value).filter(|t| !t.is_zero()).ok_or_else(bad)?,
-            _ => return Err(format!("unknown option {name}\n{USAGE}")),
+            _ => return Err(io::Error::other(format!("unknown option {name}\n{USAGE}"))),
         }
     }
     match words.as_slice() {
         [] => Ok(Command::Serve { address, port, delay }),
         ["client", url] => Ok(Command::Client { url: (*url).to_owned(), interval, timeout }),
         ["get", url] => Ok(Command::Get { url: (*url).to_owned(), timeout }),
-        _ => Err(USAGE.to_owned()),
+        _ => Err(io::Error::other(USAGE)),
     }
 }
 

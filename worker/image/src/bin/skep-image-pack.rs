@@ -8,6 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use anyhow::{Context, Result, bail};
 use skep_image::Reference;
 use skep_image::archive::{SingleBinary, single_binary};
 
@@ -22,36 +23,26 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let _ = writeln!(io::stderr(), "skep-image-pack: {error}");
+            let _ = writeln!(io::stderr(), "skep-image-pack: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn pack(args: &[String]) -> Result<String, String> {
-    let [executable, reference, output, ports @ ..] = args else {
-        return Err(USAGE.to_owned());
-    };
-    let program = Path::new(executable).file_name().and_then(|name| name.to_str()).ok_or(USAGE)?;
-    let content = fs::read(executable).map_err(|error| format!("cannot read {executable}: {error}"))?;
+fn pack(args: &[String]) -> Result<String> {
+    let [executable, reference, output, ports @ ..] = args else { bail!(USAGE) };
+    let program = Path::new(executable).file_name().and_then(|name| name.to_str()).context(USAGE)?;
+    let content = fs::read(executable).with_context(|| format!("cannot read {executable}"))?;
     let spec = SingleBinary {
-        reference: Reference::parse(reference).map_err(|error| error.to_string())?,
+        reference: Reference::parse(reference)?,
         program: program.to_owned(),
         exposed_ports: if ports.is_empty() { vec!["80/tcp".to_owned()] } else { ports.to_vec() },
         env: Vec::new(),
     };
     // Write to a temporary file, so that `make` never sees an incomplete archive.
     let temporary = format!("{output}.new");
-    let file = File::create(&temporary).map_err(|error| format!("cannot create {temporary}: {error}"))?;
-    let written = single_binary(&spec, &content, BufWriter::new(file)).map_err(|error| error.to_string());
-    match written {
-        Ok(id) => {
-            fs::rename(&temporary, output).map_err(|error| format!("cannot create {output}: {error}"))?;
-            Ok(id)
-        }
-        Err(error) => {
-            let _ = fs::remove_file(&temporary);
-            Err(error)
-        }
-    }
+    let file = File::create(&temporary).with_context(|| format!("cannot create {temporary}"))?;
+    let id = single_binary(&spec, &content, BufWriter::new(file)).inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    fs::rename(&temporary, output).with_context(|| format!("cannot create {output}"))?;
+    Ok(id)
 }

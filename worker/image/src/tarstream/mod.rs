@@ -220,7 +220,7 @@ impl<R: Read> TarReader<R> {
             xattrs: Vec::new(),
         };
         for (key, value) in extended.pax {
-            apply_pax(&mut entry, &key, value).map_err(|what| self.damaged(what))?;
+            apply_pax(&mut entry, &key, value).map_err(|why| self.damaged(why.to_string()))?;
         }
         let flag = header.as_bytes()[TYPE_OFFSET];
         entry.kind = match flag {
@@ -279,8 +279,17 @@ fn strip_nul(mut name: Vec<u8>) -> Vec<u8> {
     name
 }
 
-fn apply_pax(entry: &mut Entry, key: &[u8], value: Vec<u8>) -> Result<(), String> {
-    let bad = || format!("bad value of pax record {:?}", String::from_utf8_lossy(key));
+/// Why a pax record is refused.
+#[derive(Debug, thiserror::Error)]
+enum BadRecord {
+    #[error("bad value of pax record {0:?}")]
+    Value(String),
+    #[error("sparse files are not supported")]
+    Sparse,
+}
+
+fn apply_pax(entry: &mut Entry, key: &[u8], value: Vec<u8>) -> Result<(), BadRecord> {
+    let bad = || BadRecord::Value(String::from_utf8_lossy(key).into_owned());
     match key {
         b"path" if !value.is_empty() => entry.path = value,
         b"linkpath" if !value.is_empty() => entry.link = value,
@@ -288,9 +297,7 @@ fn apply_pax(entry: &mut Entry, key: &[u8], value: Vec<u8>) -> Result<(), String
         b"uid" => entry.uid = pax::number(&value).ok_or_else(bad)?,
         b"gid" => entry.gid = pax::number(&value).ok_or_else(bad)?,
         b"mtime" => entry.mtime = pax::time(&value).ok_or_else(bad)?,
-        _ if key.starts_with(b"GNU.sparse.") => {
-            return Err("sparse files are not supported".to_owned());
-        }
+        _ if key.starts_with(b"GNU.sparse.") => return Err(BadRecord::Sparse),
         _ => {
             if let Some(name) = key.strip_prefix(XATTR_PREFIX) {
                 entry.xattrs.push((name.to_vec(), value));
