@@ -19,6 +19,7 @@ use axum::extract::State;
 use serde_json::{Map, Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
+use skep_image::reference::Parts;
 use skep_proto::v1;
 
 use super::convert::inspect;
@@ -137,7 +138,7 @@ fn matches_ancestor(container: &Container, filters: &Filters) -> bool {
     filters.any("ancestor", |wanted| {
         container.image == wanted
             || container.record.image_id == wanted
-            || container.image.split(':').next() == Some(wanted)
+            || Parts::of(&container.image).repository == wanted
             || container.record.image_id.trim_start_matches("sha256:").starts_with(wanted)
     })
 }
@@ -429,6 +430,22 @@ mod tests {
         container.status.exit_code = 137;
         container.status.finished_ns = at(97);
         assert_eq!(status_text(&container, at(100)), "Exited (137) 3 seconds ago");
+    }
+
+    #[test]
+    fn an_ancestor_without_a_tag_is_the_repository() -> Result<(), ApiError> {
+        for (image, wanted, expected) in [
+            ("web:1", "web", true),
+            ("web:1", "web:2", false),
+            ("web@sha256:12", "web", true),
+            ("localhost:5000/web:1", "localhost:5000/web", true),
+            ("localhost:5000/web:1", "localhost", false),
+        ] {
+            let filters = Filters::parse(Some(&json!({ "ancestor": [wanted] }).to_string()), &FILTERS)?;
+            let container = Container { image: image.to_owned(), ..Container::default() };
+            assert_eq!(matches_ancestor(&container, &filters), expected, "{image} {wanted}");
+        }
+        Ok(())
     }
 
     #[test]
