@@ -19,12 +19,12 @@ use crate::codec::{Compression, Hashing, decompress};
 use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{LimitExceeded, Limits};
-use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
+use crate::manifest::{Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
 use crate::pack::{self, PackEntry};
 use crate::reference::Reference;
 use crate::store::blob;
 use crate::store::staging::{Staging, sync_parent};
-use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Record, Store, write_json};
+use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store, write_json};
 use crate::unpack::{self, Budgets, Owners};
 
 /// Prefix of files in a workspace that list layers which the store must keep.
@@ -206,13 +206,9 @@ impl Workspace {
         let mut diff_ids = below.diff_ids();
         diff_ids.push(diff_id.clone());
         let chain_id = chain_ids(&diff_ids).pop().unwrap_or_else(|| diff_id.clone());
-        let layer = LayerRecord {
-            chain_id: chain_id.clone(),
-            diff_id: diff_id.clone(),
-            blob: Descriptor::new(&layer_media_type(Compression::None), diff_id.clone(), tar.size),
-        };
+        let blob = tar.descriptor(&layer_media_type(Compression::None));
         let mut snapshot = below.clone();
-        snapshot.layers.push(layer);
+        snapshot.layers.push(LayerRecord { chain_id: chain_id.clone(), diff_id: diff_id.clone(), blob });
         let staged = self.path();
         fs::create_dir(&staged).map_err(io_at("create", &staged))?;
         fs::rename(upper, staged.join("diff")).map_err(io_at("move", upper))?;
@@ -256,7 +252,7 @@ impl Workspace {
     pub fn create_image(&self, config: &[u8], snapshot: &Snapshot, names: &[Reference]) -> Result<Loaded> {
         let config = blob::stage(config, self.path())?;
         let layers = snapshot.layers.iter().map(|layer| layer.blob.clone()).collect();
-        let manifest = Manifest::new(Descriptor::new(OCI_CONFIG, config.digest.clone(), config.size), layers);
+        let manifest = Manifest::new(config.descriptor(OCI_CONFIG), layers);
         let manifest = serde_json::to_vec(&manifest).map_err(|error| Error::Invalid(error.to_string()))?;
         let manifest = blob::stage(manifest.as_slice(), self.path())?;
         let id = config.digest.clone();
@@ -266,21 +262,9 @@ impl Workspace {
             for blob in [&config, &manifest] {
                 self.store.blobs.adopt(blob)?;
             }
-            let sizes = snapshot.layers.iter().map(|layer| self.store.layer_file(&layer.chain_id));
-            let sizes = sizes.collect::<Result<Vec<_>>>()?;
+            let (manifest, config) = (manifest.descriptor(OCI_MANIFEST), config.descriptor(OCI_CONFIG));
+            let record = self.store.new_record(manifest, config, &snapshot.layers)?;
             sync_parent(&self.store.blobs.dir().join("any"))?;
-            let record = Record {
-                id: id.clone(),
-                manifest: Descriptor::new(OCI_MANIFEST, manifest.digest.clone(), manifest.size),
-                config: Descriptor::new(OCI_CONFIG, id.clone(), config.size),
-                layers: snapshot.layers.clone(),
-                size: sizes.into_iter().flatten().map(|file| file.size).sum(),
-                indexes: Vec::new(),
-                compressed: None,
-                in_registry: false,
-                parent: None,
-                container: String::new(),
-            };
             write_json(&self.store.record_path(&id), &record)?;
         }
         let mut references = self.store.references()?;

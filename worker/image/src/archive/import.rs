@@ -9,8 +9,8 @@ use crate::codec::{Metered, decompress};
 use crate::config::{ConfigFile, History, ImageConfig, RootFs};
 use crate::error::{Error, Result};
 use crate::limits::{Budget, Limits};
-use crate::load::{Candidate, LayerBlob, Origin, stage_document};
-use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, Platform, layer_media_type};
+use crate::load::{Candidate, stage_document};
+use crate::manifest::Platform;
 use crate::reference::Reference;
 use crate::store::blob;
 use crate::store::{Loaded, Store};
@@ -56,23 +56,8 @@ impl Store {
             ..ConfigFile::default()
         };
         let config = stage_document(&mut staging, &file)?;
-        let kind = layer_media_type(layer.compression);
-        let manifest = Manifest::new(
-            Descriptor::new(OCI_CONFIG, config.digest.clone(), config.size),
-            vec![Descriptor::new(&kind, layer.digest.clone(), layer.size)],
-        );
-        let manifest = stage_document(&mut staging, &manifest)?;
-        let candidate = Candidate {
-            digests: vec![manifest.digest.clone()],
-            config,
-            config_type: OCI_CONFIG.to_owned(),
-            manifest,
-            manifest_type: OCI_MANIFEST.to_owned(),
-            layers: vec![LayerBlob::here(layer, &kind)],
-            origin: Origin::default(),
-            references: reference.into_iter().collect(),
-        };
-        let loaded = self.install(vec![candidate], &mut staging, limits, true)?;
+        let candidate = Candidate::of_blobs(config, vec![layer], reference.into_iter().collect(), &mut staging)?;
+        let loaded = self.install(vec![candidate], &mut staging, limits, true, None)?;
         loaded.into_iter().next().ok_or_else(|| Error::Invalid("the import created no image".to_owned()))
     }
 }

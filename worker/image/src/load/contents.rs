@@ -7,15 +7,15 @@ use crate::digest::Digest;
 use crate::error::{Error, Result};
 use crate::limits::Limits;
 use crate::manifest::{
-    self, DOCKER_FILE, Descriptor, DockerManifest, INDEX_FILE, Index, LAYOUT_FILE, Manifest, OCI_CONFIG, OCI_MANIFEST,
-    Platform, blob_path, layer_media_type,
+    self, DOCKER_FILE, Descriptor, DockerManifest, INDEX_FILE, Index, LAYOUT_FILE, Manifest, OCI_MANIFEST, Platform,
+    blob_path,
 };
 use crate::reference::Reference;
 use crate::store::blob::Staged;
 use crate::store::staging::Staging;
 
 use super::bundle::Bundle;
-use super::{Candidate, LayerBlob, Origin, parse, shorten, stage_document};
+use super::{Candidate, LayerBlob, Origin, parse, shorten};
 
 /// Maximum nesting of indexes.
 const MAX_NESTING: usize = 4;
@@ -96,7 +96,7 @@ impl ArchiveImages<'_> {
         let config = self.content(&manifest.config)?;
         let mut layers = Vec::new();
         for layer in &manifest.layers {
-            layers.push(LayerBlob::here(self.content(layer)?, &layer.media_type));
+            layers.push(LayerBlob::here(&layer.media_type, self.content(layer)?));
         }
         let manifest_type = match (&descriptor.media_type, manifest.media_type) {
             (stated, _) if !stated.is_empty() => stated.clone(),
@@ -134,27 +134,8 @@ impl ArchiveImages<'_> {
         {
             return Err(mismatch("a config", &named, &config.digest));
         }
-        let mut layers = Vec::new();
-        for name in &stated.layers {
-            let blob = self.bundle.require(name)?.clone();
-            let media_type = layer_media_type(blob.compression);
-            layers.push(LayerBlob::here(blob, &media_type));
-        }
-        let descriptors = layers.iter().map(|layer| layer.descriptor.clone()).collect();
-        let document = Manifest::new(Descriptor::new(OCI_CONFIG, config.digest.clone(), config.size), descriptors);
-        let manifest = stage_document(staging, &document)?;
-        let digests = vec![manifest.digest.clone()];
-        let (config_type, manifest_type) = (OCI_CONFIG.to_owned(), OCI_MANIFEST.to_owned());
-        self.add(Candidate {
-            config,
-            config_type,
-            manifest,
-            manifest_type,
-            layers,
-            references,
-            digests,
-            origin: Origin::default(),
-        });
+        let layers = stated.layers.iter().map(|name| self.bundle.require(name).cloned()).collect::<Result<_>>()?;
+        self.add(Candidate::of_blobs(config, layers, references, staging)?);
         Ok(())
     }
 

@@ -18,11 +18,11 @@ use crate::config::ConfigFile;
 use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{Budget, LimitExceeded, Limits};
-use crate::manifest::Descriptor;
+use crate::manifest::{Descriptor, Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
 use crate::reference::Reference;
 use crate::store::blob::{self, Staged};
 use crate::store::staging::{Staging, sync_parent};
-use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Record, Store, damaged, write_json};
+use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store, damaged, write_json};
 use crate::unpack::{Budgets, unpack};
 
 mod bundle;
@@ -49,6 +49,24 @@ pub(crate) struct Candidate {
     pub(crate) origin: Origin,
 }
 
+impl Candidate {
+    /// An image that came without a manifest, and gets a new one.
+    pub(crate) fn of_blobs(
+        config: Staged,
+        layers: Vec<Staged>,
+        references: Vec<Reference>,
+        staging: &mut Staging,
+    ) -> Result<Self> {
+        let layer = |blob: Staged| LayerBlob::here(&layer_media_type(blob.compression), blob);
+        let layers: Vec<LayerBlob> = layers.into_iter().map(layer).collect();
+        let descriptors = layers.iter().map(|layer| layer.descriptor.clone()).collect();
+        let manifest = stage_document(staging, &Manifest::new(config.descriptor(OCI_CONFIG), descriptors))?;
+        let (digests, origin) = (vec![manifest.digest.clone()], Origin::default());
+        let (config_type, manifest_type) = (OCI_CONFIG.to_owned(), OCI_MANIFEST.to_owned());
+        Ok(Self { config, config_type, manifest, manifest_type, layers, references, digests, origin })
+    }
+}
+
 /// Where an image comes from. Empty for an image in an archive.
 #[derive(Default)]
 pub(crate) struct Origin {
@@ -62,7 +80,7 @@ pub(crate) struct Origin {
 
 impl Origin {
     fn descriptors(&self) -> impl Iterator<Item = Descriptor> {
-        self.indexes.iter().map(|(index, kind)| Descriptor::new(kind, index.digest.clone(), index.size))
+        self.indexes.iter().map(|(index, kind)| index.descriptor(kind))
     }
 }
 
@@ -73,9 +91,8 @@ pub(crate) struct LayerBlob {
 }
 
 impl LayerBlob {
-    pub(crate) fn here(staged: Staged, media_type: &str) -> Self {
-        let descriptor = Descriptor::new(media_type, staged.digest.clone(), staged.size);
-        Self { descriptor, staged: staged.into() }
+    fn here(media_type: &str, staged: Staged) -> Self {
+        Self { descriptor: staged.descriptor(media_type), staged: staged.into() }
     }
 }
 
@@ -96,7 +113,7 @@ impl Store {
         let mut staging = self.stage()?;
         let bundle = Bundle::from_tar(archive, &mut staging, limits)?;
         let candidates = contents::candidates(&bundle, &mut staging, limits)?;
-        self.install(candidates, &mut staging, limits, false)
+        self.install(candidates, &mut staging, limits, false, None)
     }
 
     /// Loads all images of an OCI layout in a directory.
@@ -104,23 +121,12 @@ impl Store {
         let mut staging = self.stage()?;
         let bundle = Bundle::from_dir(oci_layout, &mut staging, limits)?;
         let candidates = contents::candidates(&bundle, &mut staging, limits)?;
-        self.install(candidates, &mut staging, limits, false)
+        self.install(candidates, &mut staging, limits, false, None)
     }
 
     /// Verifies and unpacks layers, then makes the images visible. `require_end`: fail if a layer has no end-of-archive
-    /// mark. Needed for layers without a given digest.
+    /// mark. Needed for layers without a given digest. `source`: provides the layers that are not staged.
     pub(crate) fn install(
-        &self,
-        candidates: Vec<Candidate>,
-        staging: &mut Staging,
-        limits: &Limits,
-        require_end: bool,
-    ) -> Result<Vec<Loaded>> {
-        self.install_from(candidates, staging, limits, require_end, None)
-    }
-
-    /// Like [`Store::install`], with layers from `source`.
-    pub(crate) fn install_from(
         &self,
         candidates: Vec<Candidate>,
         staging: &mut Staging,
@@ -361,24 +367,11 @@ impl Installer<'_, '_> {
             self.store.blobs.adopt(blob)?;
         }
         sync_parent(&self.store.blobs.dir().join("any"))?;
-        let mut size = 0;
-        for layer in &image.layers {
-            let file = self.store.layer_file(&layer.chain_id)?;
-            size += file.map_or(0, |file| file.size);
-        }
-        let (config, manifest) = (&candidate.config, &candidate.manifest);
-        let record = Record {
-            id: config.digest.clone(),
-            manifest: Descriptor::new(&candidate.manifest_type, manifest.digest.clone(), manifest.size),
-            config: Descriptor::new(&candidate.config_type, config.digest.clone(), config.size),
-            layers: image.layers.clone(),
-            size,
-            indexes: candidate.origin.descriptors().collect(),
-            compressed: None,
-            in_registry: candidate.origin.in_registry,
-            parent: None,
-            container: String::new(),
-        };
+        let manifest = candidate.manifest.descriptor(&candidate.manifest_type);
+        let config = candidate.config.descriptor(&candidate.config_type);
+        let mut record = self.store.new_record(manifest, config, &image.layers)?;
+        record.indexes = candidate.origin.descriptors().collect();
+        record.in_registry = candidate.origin.in_registry;
         write_json(&self.store.record_path(&record.id), &record)
     }
 }

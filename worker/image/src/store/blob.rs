@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::codec::{Compression, Hashing, sniff};
 use crate::digest::Digest;
 use crate::error::{Error, Result, io_at};
+use crate::manifest::Descriptor;
 
 /// Content below this size in bytes is not compressed.
 const PACK_FROM: usize = 64 << 10;
@@ -77,6 +78,10 @@ impl Staged {
     pub(crate) fn existing(digest: Digest, size: u64, path: PathBuf, packed: bool) -> Result<Self> {
         let (compression, _) = sniff(open_file(&path, packed)?).map_err(io_at("read", &path))?;
         Ok(Self { digest, size, compression, path, packed })
+    }
+
+    pub(crate) fn descriptor(&self, media_type: &str) -> Descriptor {
+        Descriptor::new(media_type, self.digest.clone(), self.size)
     }
 
     /// The original content.

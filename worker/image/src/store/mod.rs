@@ -300,6 +300,28 @@ impl Store {
         read_json(&self.record_path(id))?.ok_or_else(|| Error::NotFound(id.to_string()))
     }
 
+    /// The record of a new image whose layers are in the store. It is not written.
+    pub(crate) fn new_record(
+        &self,
+        manifest: Descriptor,
+        config: Descriptor,
+        layers: &[LayerRecord],
+    ) -> Result<Record> {
+        let sizes = layers.iter().map(|layer| Ok(self.layer_file(&layer.chain_id)?.map_or(0, |file| file.size)));
+        Ok(Record {
+            id: config.digest.clone(),
+            manifest,
+            config,
+            layers: layers.to_vec(),
+            size: sizes.sum::<Result<u64>>()?,
+            indexes: Vec::new(),
+            compressed: None,
+            in_registry: false,
+            parent: None,
+            container: String::new(),
+        })
+    }
+
     /// The record of an unpacked layer; `None`: the layer is missing, or its record is damaged and the next load
     /// replaces it.
     pub(crate) fn layer_file(&self, chain_id: &Digest) -> Result<Option<LayerFile>> {

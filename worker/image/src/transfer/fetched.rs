@@ -100,7 +100,7 @@ impl Store {
             digests: Vec::new(),
             origin,
         };
-        let mut loaded = self.install_from(vec![candidate], &mut staging, limits, false, Some(source))?;
+        let mut loaded = self.install(vec![candidate], &mut staging, limits, false, Some(source))?;
         for layer in image.layers(limits)? {
             self.forget_download(&layer.digest);
         }

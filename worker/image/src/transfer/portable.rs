@@ -130,7 +130,7 @@ impl Store {
                 continue;
             }
             let blob = self.gzip(&layer.blob.digest, &mut staging)?;
-            layers.push(Descriptor::new(&layer_media_type(blob.compression), blob.digest.clone(), blob.size));
+            layers.push(blob.descriptor(&layer_media_type(blob.compression)));
             packed.push(blob);
         }
         if packed.is_empty() {
@@ -138,7 +138,7 @@ impl Store {
         }
         let config = Descriptor { platform: None, annotations: None, ..record.config.clone() };
         let manifest = stage_document(&mut staging, &Manifest::new(config, layers.clone()))?;
-        let descriptor = Descriptor::new(OCI_MANIFEST, manifest.digest.clone(), manifest.size);
+        let descriptor = manifest.descriptor(OCI_MANIFEST);
         packed.push(manifest);
         self.sync()?;
         let _lock = self.lock()?;
