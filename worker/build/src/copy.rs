@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
-use skep_image::{Limits, Workspace};
+use skep_image::{Limits, Owners};
 
 use skep_tree::{Owner, user};
 
@@ -121,7 +121,6 @@ impl Task {
     /// original.
     pub(crate) fn execute(
         &self,
-        workspace: &Workspace,
         from: &Root,
         found: &[SourceFile],
         into: &Root,
@@ -154,7 +153,7 @@ impl Task {
             } else {
                 from
             };
-            if self.unpack(workspace, root, source, into, &rules)? {
+            if self.unpack(root, source, into, &rules)? {
                 continue;
             }
             match &source.parents {
@@ -171,14 +170,7 @@ impl Task {
     }
 
     /// Unpacks an archive of the context for `ADD`. Returns whether the source was an archive.
-    fn unpack(
-        &self,
-        workspace: &Workspace,
-        root: &Root,
-        source: &SourceFile,
-        into: &Root,
-        rules: &CopyRules,
-    ) -> Result<bool, StepError> {
+    fn unpack(&self, root: &Root, source: &SourceFile, into: &Root, rules: &CopyRules) -> Result<bool, StepError> {
         if !self.is_add || !self.copy.unpack.unwrap_or(!source.downloaded) {
             return Ok(false);
         }
@@ -191,7 +183,7 @@ impl Task {
         let target = Path::new(&self.destination);
         let directory = into.make_directory(target, rules.owner.unwrap_or_default())?;
         // Unpacked files keep their owners, also with `--chown`, like in BuildKit.
-        workspace.extract(file, directory, None, &Limits::default())?;
+        skep_image::extract_files(file, directory, Owners::default(), false, &Limits::default())?;
         Ok(true)
     }
 }

@@ -147,7 +147,7 @@ impl Context {
             blocking(move || {
                 let upper = workspace.directory()?;
                 let into = Root::new(merge(&workspace, &*facilities, &below, &upper)?);
-                task.execute(&workspace, &source.open()?, &found, &into, owner)?;
+                task.execute(&source.open()?, &found, &into, owner)?;
                 drop(into);
                 workspace.add_layer(&below, &upper).map_err(StepError::from)
             })

@@ -15,8 +15,7 @@ use crate::manifest::{Descriptor, layer_media_type};
 use crate::reference::Reference;
 use crate::snapshot::{Snapshot, Workspace};
 use crate::store::blob;
-use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store};
-use crate::unpack::{self, Budgets};
+use crate::store::{LayerFile, LayerRecord, Loaded, Store};
 
 /// Writes the tar of a layer.
 type WriteTar<'a> = dyn Fn(&mut dyn Write) -> io::Result<()> + 'a;
@@ -99,13 +98,7 @@ impl Adoption {
         fs::create_dir(&staged).map_err(io_at("create", &staged))?;
         let size = self.files(layer, &staged.join("diff"))?;
         let file = LayerFile { chain_id: chain_id.clone(), diff_id: layer.diff_id.clone(), size };
-        self.workspace.write(&staged.join(LAYER_FILE), &file)?;
-        store.sync()?;
-        let _lock = store.lock()?;
-        let path = store.layer_path(chain_id);
-        if !path.exists() {
-            fs::rename(&staged, &path).map_err(io_at("create", &path))?;
-        }
+        let _lock = self.workspace.publish(&staged, &file)?;
         Ok(blob)
     }
 
@@ -145,14 +138,10 @@ impl Adoption {
         }
         // On another file system, the files are copied.
         skep_tree::remove(target).map_err(io_at("remove", target))?;
-        let unpacked = self.workspace.directory()?;
-        let limits = Limits::default();
-        let mut budgets = Budgets::new(&limits);
         let tar = self.workspace.store().blobs.open(&layer.diff_id)?;
-        unpack::unpack(tar, false, open(&unpacked)?.into(), Vec::new(), &limits, &mut budgets)
-            .map_err(|error| Error::layer(layer.diff_id.as_str(), error))?;
+        let (unpacked, bytes) = self.workspace.unpack(tar, layer.diff_id.as_str())?;
         fs::rename(&unpacked, target).map_err(io_at("create", target))?;
-        Ok(budgets.bytes.used())
+        Ok(bytes)
     }
 }
 

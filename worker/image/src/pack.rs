@@ -68,8 +68,11 @@ pub struct PackEntry {
     pub shown: PathBuf,
 }
 
-/// Writes entries of open directories, with everything below them, under other paths.
-pub(crate) fn pack_entries(entries: &[PackEntry], first: (u32, u32), out: impl Write) -> io::Result<()> {
+/// Writes entries of open directories as a tar, each with everything below it. `first`: the user and group that are written as 0.
+///
+/// # Errors
+/// A file can't be read, or the output can't be written.
+pub fn pack_entries(entries: &[PackEntry], first: (u32, u32), out: impl Write) -> io::Result<()> {
     let mut packer = Packer::new(first, out);
     packer.literal = true;
     for PackEntry { directory, name, shown } in entries {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_common::record;
 
@@ -20,10 +20,10 @@ use crate::digest::{Digest, chain_ids};
 use crate::error::{Error, Result, io_at};
 use crate::limits::{LimitExceeded, Limits};
 use crate::manifest::{Manifest, OCI_CONFIG, OCI_MANIFEST, layer_media_type};
-use crate::pack::{self, PackEntry};
+use crate::pack;
 use crate::reference::Reference;
 use crate::store::blob;
-use crate::store::staging::{Staging, sync_parent};
+use crate::store::staging::{Lock, Staging, sync_parent};
 use crate::store::{LAYER_FILE, LayerFile, LayerRecord, Loaded, Store, write_json};
 use crate::unpack::{self, Budgets, Owners};
 
@@ -116,10 +116,6 @@ impl Store {
 }
 
 impl Workspace {
-    fn staging(&self) -> MutexGuard<'_, Staging> {
-        self.staging.lock()
-    }
-
     /// A guard that cancels the work when it is dropped.
     pub fn cancel_on_drop(self: &Arc<Self>) -> CancelOnDrop {
         CancelOnDrop(Some(Arc::clone(self)))
@@ -132,7 +128,7 @@ impl Workspace {
 
     /// A new path in the workspace, on the same file system as the layers.
     pub fn path(&self) -> PathBuf {
-        self.staging().fresh()
+        self.staging.lock().fresh()
     }
 
     /// Creates a directory in the workspace with the owner and mode of a layer's root: root, 0755.
@@ -175,24 +171,6 @@ impl Workspace {
         snapshot.layers.iter().map(|layer| self.store.layer_path(&layer.chain_id).join("diff")).collect()
     }
 
-    /// Extracts an archive into an open directory. `owner`: user and group of all files; `None` = the owners in the
-    /// archive.
-    pub fn extract(
-        &self,
-        archive: impl Read,
-        target: OwnedFd,
-        owner: Option<(u32, u32)>,
-        limits: &Limits,
-    ) -> Result<()> {
-        extract_files(
-            archive,
-            target,
-            owner.map_or(Owners::default(), |(uid, gid)| Owners::One(uid, gid)),
-            false,
-            limits,
-        )
-    }
-
     /// Adds a layer to a file system. `upper`: the upper directory of an overlay mount on top of `below`; it is moved
     /// into the store. If it is empty, no layer is added.
     pub fn add_layer(&self, below: &Snapshot, upper: &Path) -> Result<Snapshot> {
@@ -212,39 +190,47 @@ impl Workspace {
         let staged = self.path();
         fs::create_dir(&staged).map_err(io_at("create", &staged))?;
         fs::rename(upper, staged.join("diff")).map_err(io_at("move", upper))?;
-        let file = LayerFile { chain_id: chain_id.clone(), diff_id, size: packed.bytes };
-        self.write(&staged.join(LAYER_FILE), &file)?;
-        self.store.sync()?;
-        let _lock = self.store.lock()?;
-        let path = self.store.layer_path(&chain_id);
-        if !path.exists() {
-            fs::rename(&staged, &path).map_err(io_at("create", &path))?;
-        }
+        let _lock = self.publish(&staged, &LayerFile { chain_id, diff_id, size: packed.bytes })?;
         self.store.blobs.adopt(&tar)?;
         self.lease(&snapshot)?;
         Ok(snapshot)
     }
 
+    /// Moves a directory with `diff` into the store, unless the store has that layer. Returns the store's lock, because
+    /// nothing keeps the layer yet.
+    pub(crate) fn publish(&self, staged: &Path, file: &LayerFile) -> Result<Lock> {
+        self.write(&staged.join(LAYER_FILE), file)?;
+        self.store.sync()?;
+        let lock = self.store.lock()?;
+        let path = self.store.layer_path(&file.chain_id);
+        if !path.exists() {
+            fs::rename(staged, &path).map_err(io_at("create", &path))?;
+        }
+        Ok(lock)
+    }
+
+    /// Unpacks a layer that does not depend on others into a new directory. Returns it with the bytes of its files.
+    pub(crate) fn unpack(&self, tar: impl Read, name: &str) -> Result<(PathBuf, u64)> {
+        let directory = self.directory()?;
+        let target = fs::File::open(&directory).map_err(io_at("open", &directory))?;
+        let limits = Limits::default();
+        let mut budgets = Budgets::new(&limits);
+        unpack::unpack(tar, false, target.into(), Vec::new(), &limits, &mut budgets)
+            .map_err(|error| Error::layer(name, error))?;
+        Ok((directory, budgets.bytes.used()))
+    }
+
     /// Like [`Workspace::add_layer`], with a copy of `upper`, which a container may still use.
     pub fn copy_layer(&self, below: &Snapshot, upper: &Path) -> Result<Snapshot> {
         let (tar, _) = self.pack(upper)?;
-        let copy = self.directory()?;
-        let target = fs::File::open(&copy).map_err(io_at("open", &copy))?;
-        let limits = Limits::default();
-        unpack::unpack(tar.open()?, false, target.into(), Vec::new(), &limits, &mut Budgets::new(&limits))
-            .map_err(|error| Error::layer("of the container", error))?;
+        let (copy, _) = self.unpack(tar.open()?, "of the container")?;
         self.add_layer(below, &copy)
     }
 
     /// Copies the top layer of `from` to another file system. The layer must not depend on the layers below it.
     pub fn rebase(&self, from: &Snapshot, below: &Snapshot) -> Result<Snapshot> {
         let Some(top) = from.layers.last() else { return Ok(below.clone()) };
-        let upper = self.directory()?;
-        let target = fs::File::open(&upper).map_err(io_at("open", &upper))?;
-        let tar = self.store.blobs.open(&top.blob.digest)?;
-        let limits = Limits::default();
-        unpack::unpack(tar, false, target.into(), Vec::new(), &limits, &mut Budgets::new(&limits))
-            .map_err(|error| Error::layer(top.diff_id.as_str(), error))?;
+        let (upper, _) = self.unpack(self.store.blobs.open(&top.blob.digest)?, top.diff_id.as_str())?;
         self.add_layer(below, &upper)
     }
 
@@ -287,14 +273,6 @@ impl Workspace {
 /// A file can't be read, or the output can't be written.
 pub fn pack_files(root: &OwnedFd, first: (u32, u32), out: impl Write) -> std::io::Result<()> {
     pack::pack(Path::new(&format!("/proc/self/fd/{}", root.as_raw_fd())), first, out).map(drop)
-}
-
-/// Writes entries of open directories as a tar, each with everything below it. `first`: the user and group that are written as 0.
-///
-/// # Errors
-/// A file can't be read, or the output can't be written.
-pub fn pack_entries(entries: &[PackEntry], first: (u32, u32), out: impl Write) -> std::io::Result<()> {
-    pack::pack_entries(entries, first, out)
 }
 
 /// Extracts an archive into an open directory. Existing files are replaced. `keep_kind`: do not replace a directory by

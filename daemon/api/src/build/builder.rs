@@ -37,7 +37,7 @@ fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> 
 fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, ApiError> {
     let directory = workspace.directory()?;
     let target = std::fs::File::open(&directory).map_err(|error| ApiError::internal(error.to_string()))?;
-    workspace.extract(archive, target.into(), Some((0, 0)), &Limits::default())?;
+    skep_image::extract_files(archive, target.into(), skep_image::Owners::One(0, 0), false, &Limits::default())?;
     Ok(directory)
 }
 

@@ -8,7 +8,7 @@ use crate::digest::Digest;
 use crate::error::{Result, io_at};
 use crate::snapshot::Workspace;
 use crate::store::Store;
-use crate::store::staging::private_dir;
+use crate::store::staging::ensure_private_dir;
 
 /// Maximum number of directories with one id, for steps that do not share them.
 const MAX_PRIVATE: usize = 64;
@@ -48,12 +48,7 @@ impl Workspace {
         for number in 0..if private { MAX_PRIVATE } else { 1 } {
             let directory = root.join(format!("{}-{number}", id.hex()));
             // Steps see only the subdirectory `files`, so this directory can be private.
-            match private_dir(&directory) {
-                Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                    return Err(io_at("create", &directory)(error));
-                }
-                _ => {}
-            }
+            ensure_private_dir(&directory)?;
             let path = directory.join("lock");
             let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
             let lock = lock.map_err(io_at("open", &path))?;

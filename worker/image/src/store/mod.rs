@@ -153,12 +153,7 @@ impl Store {
         let blobs = root.join("blobs");
         let dirs = ["tmp", "blobs", "blobs/sha256", "layers", "images", "downloads"].map(|name| root.join(name));
         for dir in &dirs {
-            match staging::private_dir(dir) {
-                Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                    return Err(io_at("create", dir)(error));
-                }
-                _ => {}
-            }
+            staging::ensure_private_dir(dir)?;
         }
         let store = Self { blobs: Blobs::new(blobs.join("sha256")), root };
         let _lock = store.lock()?;

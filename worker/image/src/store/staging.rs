@@ -104,8 +104,16 @@ pub(crate) fn sweep(tmp: &Path) -> Result<()> {
 }
 
 /// Creates a directory that only its owner can read, because layers can contain setuid programs.
-pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
+fn private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
+}
+
+/// Like [`private_dir`], but the directory may exist.
+pub(crate) fn ensure_private_dir(path: &Path) -> Result<()> {
+    match private_dir(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(io_at("create", path)(error)),
+        _ => Ok(()),
+    }
 }
 
 /// Syncs the parent directory of `path`, so that renames survive a crash.
