@@ -12,8 +12,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Dir, FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, major, minor, openat, readlinkat};
+use rustix::fs::{FileType, Mode, OFlags, Stat, fgetxattr, flistxattr, major, minor, openat, readlinkat};
 use rustix::io::Errno;
+use skep_tree::root;
 use tar::{Builder, EntryType, Header};
 
 use crate::unpack::tree::{self, OPAQUE_XATTR};
@@ -146,18 +147,9 @@ impl<W: Write> Packer<W> {
             let why = format!("{} is more than {MAX_DEPTH} directories deep; move it up", path.display());
             return Err(io::Error::other(why));
         }
-        let mut names = Vec::new();
-        for entry in Dir::read_from(directory)? {
-            let entry = entry?;
-            let name = entry.file_name().to_bytes();
-            if name != b"." && name != b".." {
-                names.push(name.to_vec());
-            }
-        }
-        names.sort_unstable();
-        for name in names {
-            let path = path.join(std::ffi::OsStr::from_bytes(&name));
-            self.entry(directory.as_fd(), &name, &path, depth).map_err(|error| at(&path, &error))?;
+        for name in root::names(directory)? {
+            let path = path.join(&name);
+            self.entry(directory.as_fd(), name.as_bytes(), &path, depth).map_err(|error| at(&path, &error))?;
         }
         Ok(())
     }
@@ -166,11 +158,11 @@ impl<W: Write> Packer<W> {
         let Some(stat) = tree::lookup(parent, name)? else { return Ok(()) };
         let stat = self.counted(stat);
         self.packed.entries += 1;
-        if tree::is_whiteout(&stat) {
+        if root::is_whiteout(&stat) {
             let hidden = [b".wh.", name].concat();
             return self.mark(path.with_file_name(std::ffi::OsString::from_vec(hidden)));
         }
-        match tree::file_type(&stat) {
+        match root::kind(&stat) {
             FileType::Directory => {
                 let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let inner = openat(parent, name, flags, Mode::empty())?;
@@ -224,14 +216,7 @@ impl<W: Write> Packer<W> {
 
     /// Writes a whiteout: an empty file with a special name.
     fn mark(&mut self, path: PathBuf) -> io::Result<()> {
-        let mut header = Header::new_gnu();
-        header.set_entry_type(EntryType::Regular);
-        header.set_size(0);
-        header.set_mode(0);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        self.tar.append_data(&mut header, path, io::empty())
+        self.tar.append_data(&mut crate::archive::header(EntryType::Regular, 0, 0), path, io::empty())
     }
 
     /// Writes the extended attributes, as a pax header before the entry.

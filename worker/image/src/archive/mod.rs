@@ -87,7 +87,8 @@ fn program_layer(program: &str, executable: &[u8]) -> io::Result<Vec<u8>> {
     layer.into_inner()
 }
 
-fn header(kind: EntryType, size: u64, mode: u32) -> Header {
+/// A header with the owner root and the time 0.
+pub(crate) fn header(kind: EntryType, size: u64, mode: u32) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_size(size);

@@ -7,10 +7,11 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::fs::{AtFlags, linkat};
 use rustix::io::Errno;
+use skep_tree::root;
 
 use super::attributes::{attributes, set_times};
 use super::path::EntryPath;
-use super::{Error, Unpacker, bad_path, io_error, new_file, parents, raw_io, refused, show, tree};
+use super::{Error, Unpacker, bad_path, io_error, new_file, parents, refused, show, tree};
 use crate::tarstream::Entry;
 
 impl Unpacker<'_> {
@@ -28,7 +29,7 @@ impl Unpacker<'_> {
         let found = match self.tree.directory(&target.parent) {
             Ok(dir) => {
                 let stat = tree::lookup(dir.as_fd(), &target.name).map_err(io_error("look up", &entry.link))?;
-                stat.filter(|stat| !tree::is_whiteout(stat)).map(|stat| (dir, stat))
+                stat.filter(|stat| !root::is_whiteout(stat)).map(|stat| (dir, stat))
             }
             Err(Errno::NOENT) => None,
             Err(error) => return Err(io_error("open the directory of", &entry.link)(error)),
@@ -61,12 +62,12 @@ impl Unpacker<'_> {
         let mut file = new_file(parent, &path.name, whole)?;
         let mut source = File::from(source);
         loop {
-            let read = source.read(&mut self.buffer).map_err(raw_io("read", whole))?;
+            let read = source.read(&mut self.buffer).map_err(io_error("read", whole))?;
             if read == 0 {
                 break;
             }
             self.budgets.bytes.spend(read as u64)?;
-            file.write_all(&self.buffer[..read]).map_err(raw_io("write", whole))?;
+            file.write_all(&self.buffer[..read]).map_err(io_error("write", whole))?;
         }
         let like = Entry {
             mode: stat.st_mode & 0o7777,

@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{FileType, Mode, OFlags, fchmod, makedev, mkdirat, mknodat, openat, symlinkat};
 use rustix::io::Errno;
+use skep_tree::root;
 
 use crate::codec::limit_of;
 use crate::limits::{Budget, LimitExceeded, Limits};
@@ -346,7 +347,7 @@ impl<'a> Unpacker<'a> {
         payload: &mut impl Read,
     ) -> Result<(), Error> {
         let mut file = new_file(parent, name, whole)?;
-        skep_tree::check_room(&file, entry.size).map_err(raw_io("write", whole))?;
+        skep_tree::check_room(&file, entry.size).map_err(io_error("write", whole))?;
         let mut left = entry.size;
         while left > 0 {
             let read = payload.read(&mut self.buffer).map_err(|e| tar_error(tarstream::Error::Read(e)))?;
@@ -355,7 +356,7 @@ impl<'a> Unpacker<'a> {
                 break;
             }
             self.budgets.bytes.spend(read as u64)?;
-            file.write_all(&self.buffer[..read]).map_err(raw_io("write", whole))?;
+            file.write_all(&self.buffer[..read]).map_err(io_error("write", whole))?;
             left = left.saturating_sub(read as u64);
         }
         attributes(file.as_fd(), entry)?;
@@ -373,16 +374,16 @@ impl<'a> Unpacker<'a> {
         let Some(stat) = tree::lookup(dir, name).map_err(io_error("look up", whole))? else {
             return Ok(Existing::Free { hidden: false });
         };
-        if directory && tree::file_type(&stat) == FileType::Directory {
+        if directory && root::kind(&stat) == FileType::Directory {
             return Ok(Existing::Keep);
         }
-        if self.keep_kind && (directory || tree::file_type(&stat) == FileType::Directory) {
+        if self.keep_kind && (directory || root::kind(&stat) == FileType::Directory) {
             let why = if directory { "a file is there, not a directory" } else { "a directory is there" };
             return Err(refused(whole, why));
         }
-        skep_tree::remove_at(dir, name).map_err(raw_io("replace", whole))?;
+        skep_tree::remove_at(dir, name).map_err(io_error("replace", whole))?;
         self.removed = true;
-        Ok(Existing::Free { hidden: tree::is_whiteout(&stat) })
+        Ok(Existing::Free { hidden: root::is_whiteout(&stat) })
     }
 
     fn finish(self) -> Result<(), Error> {
@@ -404,7 +405,7 @@ impl<'a> Unpacker<'a> {
             let root = self.tree.root();
             match tree::lookup(root, &name).map_err(io_error("look up", &name))? {
                 None => tree::make_whiteout(root, &name).map_err(io_error("hide", &name))?,
-                Some(stat) if tree::file_type(&stat) == FileType::Directory => {
+                Some(stat) if root::kind(&stat) == FileType::Directory => {
                     let dir = open_directory(root, &name, &name)?;
                     tree::make_opaque(dir.as_fd()).map_err(io_error("mark as opaque", &name))?;
                 }
@@ -426,7 +427,7 @@ fn whiteout(dir: BorrowedFd<'_>, hidden: &[u8], path: &EntryPath) -> Result<(), 
     match tree::lookup(dir, hidden).map_err(io_error("look up", hidden))? {
         None => tree::make_whiteout(dir, hidden).map_err(io_error("create the whiteout", &path.joined())),
         // A whiteout only applies to the layers below. The directory of this layer is kept and hides theirs.
-        Some(stat) if tree::file_type(&stat) == FileType::Directory => {
+        Some(stat) if root::kind(&stat) == FileType::Directory => {
             let inner = open_directory(dir, hidden, hidden)?;
             tree::make_opaque(inner.as_fd()).map_err(io_error("mark as opaque", hidden))
         }
@@ -465,12 +466,7 @@ fn bad_path(path: &[u8], error: PathError) -> Error {
     }
 }
 
-fn io_error(action: &'static str, path: &[u8]) -> impl FnOnce(Errno) -> Error {
+fn io_error<E: Into<io::Error>>(action: &'static str, path: &[u8]) -> impl FnOnce(E) -> Error {
     let path = show(path);
-    move |errno| Error::Io { action, path, source: errno.into() }
-}
-
-fn raw_io(action: &'static str, path: &[u8]) -> impl FnOnce(io::Error) -> Error {
-    let path = show(path);
-    move |source| Error::Io { action, path, source }
+    move |error| Error::Io { action, path, source: error.into() }
 }

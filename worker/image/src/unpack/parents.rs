@@ -1,11 +1,13 @@
 //! Read access to the layers below the current one. A layer can refer to their files and directories.
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::ffi::OsString;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use rustix::fs::{FileType, Stat, fgetxattr, fstat};
 use rustix::io::Errno;
+use skep_tree::root;
 
-use super::tree::{self, LayerTree};
+use super::tree::LayerTree;
 
 const CAPABILITY: &str = "security.capability";
 
@@ -25,7 +27,7 @@ impl Parents {
             match layer.node(path) {
                 Ok(node) => {
                     let stat = fstat(node).ok()?;
-                    return (!tree::is_whiteout(&stat)).then_some((layer, stat));
+                    return (!root::is_whiteout(&stat)).then_some((layer, stat));
                 }
                 Err(Errno::NOENT | Errno::NOTDIR) => {}
                 Err(_) => return None,
@@ -36,13 +38,13 @@ impl Parents {
 
     pub(super) fn directory(&self, path: &[u8]) -> Option<Stat> {
         let (_, stat) = self.find(path)?;
-        (tree::file_type(&stat) == FileType::Directory).then_some(stat)
+        (root::kind(&stat) == FileType::Directory).then_some(stat)
     }
 
     /// Opens a regular file for reading.
     pub(super) fn file(&self, path: &[u8]) -> Option<(OwnedFd, Stat)> {
         let (layer, stat) = self.find(path)?;
-        if tree::file_type(&stat) != FileType::RegularFile {
+        if root::kind(&stat) != FileType::RegularFile {
             return None;
         }
         Some((layer.file(path).ok()?, stat))
@@ -54,8 +56,9 @@ impl Parents {
             .layers
             .iter()
             .filter_map(|layer| layer.directory(b"").ok())
-            .filter_map(|dir| tree::names(dir.as_fd()).ok())
+            .filter_map(|dir| root::names(dir).ok())
             .flatten()
+            .map(OsString::into_encoded_bytes)
             .collect();
         names.sort_unstable();
         names.dedup();

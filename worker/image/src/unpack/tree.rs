@@ -6,9 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, XattrFlags, fsetxattr, makedev, mknodat, statat,
-};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Stat, XattrFlags, fsetxattr, makedev, mknodat};
 use rustix::io::Errno;
 
 /// The extended attribute with which overlayfs marks an opaque directory, which hides the layers below.
@@ -53,38 +51,15 @@ impl LayerTree {
 }
 
 /// Looks up a directory entry without following symbolic links. `None`: it does not exist.
-pub(crate) fn lookup(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Option<Stat>, Errno> {
-    match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => Ok(Some(stat)),
-        Err(Errno::NOENT) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-pub(crate) fn file_type(stat: &Stat) -> FileType {
-    FileType::from_raw_mode(stat.st_mode)
+pub(crate) fn lookup(dir: BorrowedFd<'_>, name: &[u8]) -> std::io::Result<Option<Stat>> {
+    skep_tree::root::lookup(dir, OsStr::from_bytes(name))
 }
 
 /// Overlayfs marks an absent file by a character device with the number 0/0.
-pub(crate) use skep_tree::root::is_whiteout;
-
 pub(crate) fn make_whiteout(dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Errno> {
     mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0))
 }
 
 pub(crate) fn make_opaque(dir: BorrowedFd<'_>) -> Result<(), Errno> {
     fsetxattr(dir, OPAQUE_XATTR, b"y", XattrFlags::empty())
-}
-
-/// The names in a directory, without `.` and `..`.
-pub(crate) fn names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>, Errno> {
-    let mut names = Vec::new();
-    for entry in Dir::read_from(dir)? {
-        let entry = entry?;
-        let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            names.push(name.to_vec());
-        }
-    }
-    Ok(names)
 }
