@@ -13,7 +13,7 @@ impl Flags {
     pub(super) fn split(text: &str, escape: char) -> (Self, &str) {
         let (mut flags, mut rest) = (Vec::new(), text.trim_start());
         while rest.starts_with("--") {
-            let (word, after) = first_word(rest, escape);
+            let (word, after) = words::first_word(rest, escape);
             rest = after.trim_start();
             // `--` ends the flags.
             let Some(flag) = word.strip_prefix("--").filter(|flag| !flag.is_empty()) else { break };
@@ -26,12 +26,8 @@ impl Flags {
 
     /// All values of a flag that can be repeated.
     pub(super) fn list(&mut self, name: &str) -> Result<Vec<String>, SyntaxError> {
-        let (found, left) = std::mem::take(&mut self.0).into_iter().partition(|(other, _)| other == name);
-        self.0 = left;
-        let found: Vec<(String, Option<String>)> = found;
-        let value =
-            |(_, value): (String, Option<String>)| value.ok_or_else(|| SyntaxError::FlagWithoutValue(name.to_owned()));
-        found.into_iter().map(value).collect()
+        let found = self.0.extract_if(.., |(other, _)| *other == *name);
+        found.map(|(_, value)| value.ok_or_else(|| SyntaxError::FlagWithoutValue(name.to_owned()))).collect()
     }
 
     /// The value of a flag that can't be repeated.
@@ -65,24 +61,6 @@ impl Flags {
             Some((name, _)) => Err(SyntaxError::UnknownFlag(name.to_owned())),
         }
     }
-}
-
-/// Splits text at the first whitespace that is not quoted or escaped.
-fn first_word(text: &str, escape: char) -> (&str, &str) {
-    let (mut quote, mut escaped) = (None, false);
-    for (at, c) in text.char_indices() {
-        if std::mem::take(&mut escaped) {
-            continue;
-        }
-        match quote {
-            None if c.is_whitespace() => return text.split_at(at),
-            None if c == '\'' || c == '"' => quote = Some(c),
-            Some(open) if c == open => quote = None,
-            _ => {}
-        }
-        escaped = c == escape && quote != Some('\'');
-    }
-    (text, "")
 }
 
 fn unquote(value: &str, escape: char) -> String {

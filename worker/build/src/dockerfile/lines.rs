@@ -5,15 +5,6 @@ use super::syntax::SyntaxError;
 
 use super::words;
 
-/// Parser directives in the first comments.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Directives {
-    /// Escape character.
-    pub(super) escape: char,
-    /// `# syntax=…`; not used.
-    pub(super) syntax: Option<String>,
-}
-
 /// An instruction with continued lines joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Line {
@@ -42,29 +33,30 @@ pub(super) type Result<T> = std::result::Result<T, (usize, SyntaxError)>;
 /// Instructions that support here-documents.
 const WITH_HEREDOCS: [&str; 3] = ["add", "copy", "run"];
 
-pub(super) fn read(text: &str) -> Result<(Directives, Vec<Line>)> {
+/// Returns the escape character and the instructions.
+pub(super) fn read(text: &str) -> Result<(char, Vec<Line>)> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let directives = directives(text)?;
+    let escape = directives(text)?;
     let mut lines = text.split_inclusive('\n').zip(1..);
     let mut found = Vec::new();
     while let Some((first, number)) = lines.next() {
         if is_comment(first) || first.trim().is_empty() {
             continue;
         }
-        let (mut joined, mut ended) = part(first.trim_start(), directives.escape);
+        let (mut joined, mut ended) = part(first.trim_start(), escape);
         while !ended {
             let Some((next, _)) = lines.next() else { break };
             if is_comment(next) || next.trim().is_empty() {
                 continue;
             }
-            let (text, last) = part(next, directives.escape);
+            let (text, last) = part(next, escape);
             joined.push_str(&text);
             ended = last;
         }
         if joined.trim().is_empty() {
             continue;
         }
-        let mut heredocs = heredocs_of(&joined, directives.escape);
+        let mut heredocs = heredocs_of(&joined, escape);
         for heredoc in &mut heredocs {
             let ended = lines.by_ref().any(|(line, _)| {
                 let end = line.trim_end_matches(['\n', '\r']);
@@ -81,12 +73,12 @@ pub(super) fn read(text: &str) -> Result<(Directives, Vec<Line>)> {
         }
         found.push(Line { number, text: joined, heredocs });
     }
-    Ok((directives, found))
+    Ok((escape, found))
 }
 
-/// Parses `# name=value` at the start of the file.
-fn directives(text: &str) -> Result<Directives> {
-    let mut directives = Directives { escape: '\\', syntax: None };
+/// Parses `# name=value` at the start of the file. Returns the escape character; the other directives have no effect.
+fn directives(text: &str) -> Result<char> {
+    let mut escape = '\\';
     let mut seen: Vec<String> = Vec::new();
     for (line, number) in text.lines().zip(1..) {
         let Some((name, value)) = line.trim().strip_prefix('#').and_then(|rest| rest.split_once('=')) else { break };
@@ -100,14 +92,13 @@ fn directives(text: &str) -> Result<Directives> {
             return Err((number, SyntaxError::DuplicateDirective(name.to_owned())));
         }
         match (name.as_str(), value) {
-            ("escape", "\\" | "`") => directives.escape = if value == "`" { '`' } else { '\\' },
+            ("escape", "\\" | "`") => escape = if value == "`" { '`' } else { '\\' },
             ("escape", _) => return Err((number, SyntaxError::Escape(value.to_owned()))),
-            ("syntax", _) => directives.syntax = Some(value.to_owned()),
             _ => {}
         }
         seen.push(name);
     }
-    Ok(directives)
+    Ok(escape)
 }
 
 fn is_comment(line: &str) -> bool {
@@ -154,6 +145,11 @@ pub(super) fn heredoc(word: &str) -> Option<Heredoc> {
     let name = words::expand(rest, '\\', &named).ok()?;
     let one = !name.is_empty() && !name.contains(char::is_whitespace);
     one.then(|| Heredoc { expand: name == rest, name, content: String::new(), strip_tabs })
+}
+
+/// A text followed by its here-documents, as they are written.
+pub(super) fn with_heredocs(text: &str, heredocs: &[Heredoc]) -> String {
+    heredocs.iter().fold(text.to_owned(), |whole, heredoc| whole + "\n" + &heredoc.content + &heredoc.name)
 }
 
 impl Heredoc {

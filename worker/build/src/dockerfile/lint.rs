@@ -30,13 +30,13 @@ const RESERVED: [&str; 2] = ["context", "scratch"];
 /// # Errors
 /// The first invalid line.
 pub fn lint(text: &str) -> Result<Vec<Warning>, Error> {
-    let (directives, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
-    let mut linter = Linter { escape: directives.escape, ..Linter::default() };
+    let (escape, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
+    let mut linter = Linter { escape, ..Linter::default() };
     let keywords = lines.iter().map(|line| keyword(line).0);
     let lower = keywords.filter(|keyword| keyword.chars().all(char::is_lowercase)).count();
     linter.is_lower_case = lower * 2 > lines.len();
     for line in &lines {
-        let parsed = parse::line(line, directives.escape).map_err(|why| Error { line: line.number, why })?;
+        let parsed = parse::line(line, escape).map_err(|why| Error { line: line.number, why })?;
         linter.casing(line);
         match parsed {
             Parsed::From(stage) => linter.from(line, &stage),

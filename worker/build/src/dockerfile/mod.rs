@@ -76,8 +76,8 @@ impl Dockerfile {
     /// # Errors
     /// The first invalid line.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let (directives, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
-        let mut file = Self { escape: directives.escape, args: Vec::new(), stages: Vec::new() };
+        let (escape, lines) = lines::read(text).map_err(|(line, why)| Error { line, why })?;
+        let mut file = Self { escape, args: Vec::new(), stages: Vec::new() };
         for line in lines {
             let at = |why| Error { line: line.number, why };
             match parse::line(&line, file.escape).map_err(at)? {
@@ -114,13 +114,7 @@ impl Dockerfile {
 
 /// The original text of an instruction with its here-documents.
 fn source(line: &lines::Line) -> String {
-    let mut text = line.text.trim_end().to_owned();
-    for heredoc in &line.heredocs {
-        text.push('\n');
-        text.push_str(&heredoc.content);
-        text.push_str(&heredoc.name);
-    }
-    text
+    lines::with_heredocs(line.text.trim_end(), &line.heredocs)
 }
 
 #[cfg(test)]

@@ -211,15 +211,7 @@ fn run(text: &str, heredocs: &[Heredoc], flags: &mut Flags) -> Result<Run> {
             }
         }
         // Otherwise the shell reads the here-documents.
-        _ => {
-            let mut whole = text.to_owned();
-            for heredoc in heredocs {
-                whole.push('\n');
-                whole.push_str(&heredoc.content);
-                whole.push_str(&heredoc.name);
-            }
-            run.command = CommandLine::Shell(whole);
-        }
+        _ => run.command = CommandLine::Shell(lines::with_heredocs(text, heredocs)),
     }
     Ok(run)
 }
@@ -232,8 +224,7 @@ fn onbuild(rest: &str, line: &Line) -> Result<String> {
         "FROM" | "MAINTAINER" => return Err(SyntaxError::arguments(&trigger, ArgumentRule::NoTrigger)),
         _ => {}
     }
-    let heredocs = line.heredocs.iter().map(|heredoc| format!("\n{}{}", heredoc.content, heredoc.name));
-    Ok(std::iter::once(rest.to_owned()).chain(heredocs).collect())
+    Ok(lines::with_heredocs(rest, &line.heredocs))
 }
 
 /// Parses the arguments of `HEALTHCHECK`.

@@ -83,30 +83,31 @@ pub fn expand_words(text: &str, escape: char, lookup: Lookup<'_>) -> Result<Vec<
 
 /// Splits a text at whitespace that is not quoted or escaped. Keeps quotes and escapes.
 pub fn split(text: &str, escape: char) -> Vec<String> {
-    let (mut words, mut word) = (Vec::new(), String::new());
-    let mut quote = None;
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
+    let (mut words, mut rest) = (Vec::new(), text.trim_start());
+    while !rest.is_empty() {
+        let (word, after) = first_word(rest, escape);
+        words.push(word.to_owned());
+        rest = after.trim_start();
+    }
+    words
+}
+
+/// Splits text at the first whitespace that is not quoted or escaped.
+pub(super) fn first_word(text: &str, escape: char) -> (&str, &str) {
+    let (mut quote, mut escaped) = (None, false);
+    for (at, c) in text.char_indices() {
+        if std::mem::take(&mut escaped) {
+            continue;
+        }
         match quote {
-            None if c.is_whitespace() => {
-                if !word.is_empty() {
-                    words.push(std::mem::take(&mut word));
-                }
-                continue;
-            }
+            None if c.is_whitespace() => return text.split_at(at),
             None if c == '\'' || c == '"' => quote = Some(c),
             Some(open) if c == open => quote = None,
             _ => {}
         }
-        word.push(c);
-        if c == escape && quote != Some('\'') {
-            word.extend(chars.next());
-        }
+        escaped = c == escape && quote != Some('\'');
     }
-    if !word.is_empty() {
-        words.push(word);
-    }
-    words
+    (text, "")
 }
 
 /// The result, both as a text and as words.
