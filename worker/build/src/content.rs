@@ -43,9 +43,7 @@ impl CacheKey {
     }
 
     pub(crate) fn finish(self) -> Digest {
-        let hex = hex::encode(self.0.finalize());
-        // The text is always a valid digest, so the alternative is never used.
-        Digest::parse(&format!("sha256:{hex}")).unwrap_or_else(|_| Digest::of(hex.as_bytes()))
+        Digest::finish(self.0)
     }
 
     /// Adds a file, or a directory with its content. `owner`: the owner of the copies, if it differs from the original.
@@ -87,10 +85,8 @@ impl Walk<'_> {
             } else {
                 format!("{path}/{}", name.to_string_lossy())
             };
-            let left_out = self.excluded.contains(&path);
             let Some(stat) = root::lookup(directory, &name)? else { continue };
-            let is_directory = root::kind(&stat) == FileType::Directory;
-            if left_out && !(is_directory && self.excluded.has_exceptions()) {
+            if self.excluded.leaves_out(&path, root::kind(&stat) == FileType::Directory) {
                 continue;
             }
             self.key.add(name.as_bytes());

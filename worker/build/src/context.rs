@@ -55,13 +55,12 @@ fn exclude(directory: std::os::fd::BorrowedFd<'_>, path: &str, excluded: &Exclud
         };
         let Some(stat) = root::lookup(directory, &name)? else { continue };
         let is_directory = root::kind(&stat) == FileType::Directory;
-        let out = excluded.contains(&inner);
-        if out && !(is_directory && excluded.has_exceptions()) {
+        if excluded.leaves_out(&inner, is_directory) {
             skep_tree::remove_at(directory, name.as_bytes())?;
         } else if is_directory {
             let entries = root::open_entry(directory, &name, OFlags::RDONLY | OFlags::DIRECTORY)?;
             exclude(entries.as_fd(), &inner, excluded, depth + 1)?;
-            if out && root::names(&entries)?.is_empty() {
+            if excluded.contains(&inner) && root::names(&entries)?.is_empty() {
                 skep_tree::remove_at(directory, name.as_bytes())?;
             }
         }

@@ -28,26 +28,40 @@ pub(crate) struct SourceFile {
     pub(crate) downloaded: bool,
 }
 
+impl SourceFile {
+    /// The root of this machine, for a downloaded file only.
+    fn host(&self) -> std::io::Result<Option<Root>> {
+        self.downloaded.then(|| Root::open_path(Path::new("/"))).transpose()
+    }
+}
+
 /// A validated copy.
 #[derive(Debug)]
 pub(crate) struct Task {
-    pub(crate) copy: Copy,
+    copy: Copy,
+    /// The sources that were URLs, as paths of this machine.
+    downloads: Vec<PathBuf>,
     /// Absolute path; ends with a slash if it is a directory.
-    pub(crate) destination: String,
-    pub(crate) is_add: bool,
+    destination: String,
+    is_add: bool,
 }
 
 impl Task {
     /// Validates the instruction.
-    pub(crate) fn new(copy: Copy, destination: String, is_add: bool) -> Result<Self, StepError> {
+    pub(crate) fn new(
+        copy: Copy,
+        downloads: Vec<PathBuf>,
+        destination: String,
+        is_add: bool,
+    ) -> Result<Self, StepError> {
         let name = if is_add { "ADD" } else { "COPY" };
-        if copy.sources.len() + copy.inline.len() > 1 && !destination.ends_with('/') {
+        if copy.sources.len() + copy.inline.len() + downloads.len() > 1 && !destination.ends_with('/') {
             return Err(StepError::SeveralSources(name));
         }
-        Ok(Self { copy, destination, is_add })
+        Ok(Self { copy, downloads, destination, is_add })
     }
 
-    /// Finds the sources in a context, a stage or an image.
+    /// Finds the sources in a context, a stage or an image. The downloads follow them.
     pub(crate) fn find(&self, from: &Root) -> Result<Vec<SourceFile>, StepError> {
         let mut all = Vec::new();
         for source in &self.copy.sources {
@@ -72,12 +86,12 @@ impl Task {
                 all.push(SourceFile { path: PathBuf::from(path), parents, downloaded: false });
             }
         }
+        all.extend(self.downloads.iter().map(|path| SourceFile {
+            path: path.clone(),
+            parents: None,
+            downloaded: true,
+        }));
         Ok(all)
-    }
-
-    /// A downloaded file as a source.
-    pub(crate) fn downloaded(path: PathBuf) -> SourceFile {
-        SourceFile { path, parents: None, downloaded: true }
     }
 
     /// Adds the sources and the options to the cache key.
@@ -101,13 +115,8 @@ impl Task {
             let name = source.path.file_name().unwrap_or_default();
             key.add(name.as_encoded_bytes());
             key.add(source.parents.as_deref().unwrap_or_default().as_bytes());
-            let host;
-            let root = if source.downloaded {
-                host = Root::open_path(Path::new("/"))?;
-                &host
-            } else {
-                from
-            };
+            let host = source.host()?;
+            let root = host.as_ref().unwrap_or(from);
             key.add_files(root, &source.path, &excluded, owner)?;
         }
         Ok(())
@@ -146,13 +155,8 @@ impl Task {
             )?;
         }
         for source in found {
-            let host;
-            let root = if source.downloaded {
-                host = Root::open_path(Path::new("/"))?;
-                &host
-            } else {
-                from
-            };
+            let host = source.host()?;
+            let root = host.as_ref().unwrap_or(from);
             if self.unpack(root, source, into, &rules)? {
                 continue;
             }

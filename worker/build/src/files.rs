@@ -38,7 +38,7 @@ impl Rules for CopyRules {
     }
 
     fn leaves_out(&self, path: &str, is_directory: bool) -> bool {
-        self.excluded.contains(path) && !(is_directory && self.excluded.has_exceptions())
+        self.excluded.leaves_out(path, is_directory)
     }
 }
 

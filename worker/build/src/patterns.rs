@@ -202,6 +202,11 @@ impl Excluded {
         self.0.iter().any(|(_, exclude)| !exclude)
     }
 
+    /// Whether a walk can skip an entry. It must enter an excluded directory if there are exceptions.
+    pub(crate) fn leaves_out(&self, path: &str, is_directory: bool) -> bool {
+        self.contains(path) && !(is_directory && self.has_exceptions())
+    }
+
     /// Whether there are no patterns.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

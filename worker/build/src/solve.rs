@@ -166,7 +166,7 @@ pub async fn build(
     let mut needed = JoinSet::new();
     for (index, stage) in context.plan.stages.iter().enumerate() {
         let result = stage_result(Arc::clone(&context), index).boxed().shared();
-        context.stages().push(result.clone());
+        context.stages.lock().push(result.clone());
         if stage.needed {
             needed.spawn(async move { (index, result.await) });
         }
@@ -199,7 +199,7 @@ struct DropStages(Arc<Context>);
 
 impl Drop for DropStages {
     fn drop(&mut self) {
-        let stages = std::mem::take(&mut *self.0.stages());
+        let stages = std::mem::take(&mut *self.0.stages.lock());
         drop(stages);
         // After an aborted build, store the results, so that the next build continues from there.
         let (results, workspace) = (self.0.take_results(), Arc::clone(&self.0.workspace));
@@ -223,10 +223,6 @@ async fn stage_result(context: Arc<Context>, index: usize) -> Result<Arc<StageSt
 }
 
 impl Context {
-    fn stages(&self) -> parking_lot::MutexGuard<'_, Vec<Stage>> {
-        self.stages.lock()
-    }
-
     /// The build context as a source of files.
     pub(crate) fn main(&self) -> NamedContext {
         NamedContext::Directory(self.directory.clone())
@@ -274,7 +270,7 @@ impl Context {
 
     /// Waits until a stage is built.
     async fn finished_stage(&self, index: usize) -> Result<Arc<StageState>, Error> {
-        let stage = self.stages().get(index).cloned();
+        let stage = self.stages.lock().get(index).cloned();
         stage.ok_or_else(|| Error::Invalid(format!("stage {index} does not exist any more")))?.await
     }
 

@@ -15,14 +15,6 @@ use crate::step_error::StepError;
 use crate::{Error, Execution, Repository, copy, files, run, variables};
 use skep_tree::root::{Root, clean};
 
-/// Several sources need a directory as destination.
-fn check_destination(name: &'static str, sources: usize, destination: &str) -> Result<(), Error> {
-    if sources <= 1 || destination.ends_with('/') {
-        return Ok(());
-    }
-    Err(StepError::SeveralSources(name).into())
-}
-
 impl Context {
     pub(crate) async fn run(
         self: &Arc<Self>,
@@ -109,13 +101,12 @@ impl Context {
     pub(crate) async fn copy(
         self: &Arc<Self>,
         stage: usize,
-        copy: Copy,
+        mut copy: Copy,
         is_add: bool,
         state: &mut StageState,
     ) -> Result<bool, Error> {
         let name = if is_add { "ADD" } else { "COPY" };
         let destination = destination(&state.image, &copy.destination);
-        let mut copy = copy;
         let shown = shown_copy(name, &copy);
         let downloads = if is_add { self.download_sources(&mut copy).await? } else { Vec::new() };
         let origin = match &copy.from {
@@ -125,18 +116,16 @@ impl Context {
         let source = self.files(stage, &origin).await?;
         // Files of a context get the owner root. Files of a stage or an image keep their owners.
         let owner = matches!(source, Files::Directory(_)).then(skep_tree::Owner::default);
-        check_destination(name, copy.sources.len() + copy.inline.len() + downloads.len(), &destination)?;
         let link = copy.link && copy.chown.as_deref().is_none_or(|owner| !owner.contains(|c: char| c.is_alphabetic()));
         let below = if link { Snapshot::default() } else { state.files.clone() };
-        let task = Arc::new(copy::Task::new(copy, destination, is_add)?);
+        let task = Arc::new(copy::Task::new(copy, downloads, destination, is_add)?);
         let mut key = CacheKey::new(VERSION);
         key.add(b"copy");
         key.add(chain(&below).as_bytes());
         let (of_task, of_source) = (Arc::clone(&task), source.clone());
         let found = blocking(move || {
             let root = of_source.open()?;
-            let mut found = of_task.find(&root)?;
-            found.extend(downloads.into_iter().map(copy::Task::downloaded));
+            let found = of_task.find(&root)?;
             of_task.digest(&mut key, &root, &found, owner)?;
             Ok((found, key.finish()))
         });

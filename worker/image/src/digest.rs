@@ -33,7 +33,9 @@ impl Digest {
         Self::finish(Sha256::new_with_prefix(bytes))
     }
 
-    pub(crate) fn finish(hasher: Sha256) -> Self {
+    /// The digest of the bytes that a hasher has got.
+    #[must_use]
+    pub fn finish(hasher: Sha256) -> Self {
         Self(format!("{PREFIX}{}", hex::encode(hasher.finalize())))
     }
 
