@@ -251,14 +251,6 @@ impl Namespace {
         made.map_err(os(format!("listen on TCP {address}")))
     }
 
-    /// A non-blocking TCP socket in this namespace that is not connected yet.
-    pub fn tcp_socket(&self, v6: bool) -> Result<TcpStream> {
-        let family = if v6 { AddressFamily::INET6 } else { AddressFamily::INET };
-        let made =
-            self.run(|| socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC, None));
-        Ok(made?.map_err(os_errno("open a TCP socket"))?.into())
-    }
-
     /// Connects to `address` by TCP from this namespace. The socket is blocking.
     pub fn tcp_connect(&self, address: SocketAddr, timeout: Duration) -> Result<TcpStream> {
         self.run(|| TcpStream::connect_timeout(&address, timeout))?.map_err(os(format!("connect to TCP {address}")))

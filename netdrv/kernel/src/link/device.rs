@@ -138,17 +138,26 @@ pub struct Port {
 }
 
 impl Handle {
+    /// Creates a link of this kind. Fails if its name is in use.
+    async fn create(
+        &self,
+        mut message: LinkMessage,
+        kind: InfoKind,
+        data: Option<InfoData>,
+        what: impl FnOnce() -> String,
+    ) -> Result<()> {
+        let infos = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data));
+        message.attributes.push(LinkAttribute::LinkInfo(infos.collect()));
+        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+    }
+
     /// Creates a bridge.
     pub async fn add_bridge(&self, bridge: &Bridge<'_>) -> Result<()> {
         let what = || format!("add bridge {}", bridge.name);
         let mut message = named(bridge.name, what)?;
         common(&mut message, bridge.mac, bridge.mtu, None, bridge.up, None);
         let data = vec![InfoBridge::MulticastSnooping(bridge.multicast_snooping)];
-        message.attributes.push(LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Bridge),
-            LinkInfo::Data(InfoData::Bridge(data)),
-        ]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+        self.create(message, InfoKind::Bridge, Some(InfoData::Bridge(data)), what).await
     }
 
     /// Creates a VXLAN device.
@@ -170,11 +179,7 @@ impl Handle {
             // With `Inherit`, senders of packets that must not be fragmented learn the path MTU.
             InfoVxlan::Df(if vxlan.fragments { VxlanDf::Unset } else { VxlanDf::Inherit }),
         ];
-        message.attributes.push(LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Vxlan),
-            LinkInfo::Data(InfoData::Vxlan(data)),
-        ]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+        self.create(message, InfoKind::Vxlan, Some(InfoData::Vxlan(data)), what).await
     }
 
     /// Creates a macvlan or ipvlan link.
@@ -187,8 +192,7 @@ impl Handle {
         let mut message = named(link.name, what)?;
         common(&mut message, link.mac, link.mtu, None, false, link.namespace);
         message.attributes.push(LinkAttribute::Link(link.parent));
-        message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind.clone()), LinkInfo::Data(data)]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+        self.create(message, kind.clone(), Some(data), what).await
     }
 
     /// Creates a link for a VLAN of another link, in the handle's namespace.
@@ -196,11 +200,7 @@ impl Handle {
         let what = || format!("add VLAN link {name}");
         let mut message = named(name, what)?;
         message.attributes.push(LinkAttribute::Link(parent));
-        message.attributes.push(LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Vlan),
-            LinkInfo::Data(InfoData::Vlan(vec![InfoVlan::Id(id)])),
-        ]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+        self.create(message, InfoKind::Vlan, Some(InfoData::Vlan(vec![InfoVlan::Id(id)])), what).await
     }
 
     /// Creates a WireGuard link in another namespace. Its encrypted packets use the handle's namespace.
@@ -208,8 +208,7 @@ impl Handle {
         let what = || format!("add WireGuard link {name}");
         let mut message = named(name, what)?;
         common(&mut message, None, None, None, false, Some(namespace));
-        message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await
+        self.create(message, InfoKind::Wireguard, None, what).await
     }
 
     /// Creates a veth pair, each end in its namespace with its final name, address and MTU. If it fails, neither end
@@ -224,11 +223,7 @@ impl Handle {
         for end in [&mut message, &mut other] {
             end.attributes.extend([LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)]);
         }
-        message.attributes.push(LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other))),
-        ]));
-        self.act(RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, what).await?;
+        self.create(message, InfoKind::Veth, Some(InfoData::Veth(InfoVeth::Peer(other))), what).await?;
         if !peer.up && peer.master.is_none() {
             return Ok(());
         }

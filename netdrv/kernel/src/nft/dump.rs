@@ -107,101 +107,65 @@ impl Socket {
     /// caller's last batch, another program changed the ruleset.
     pub fn generation(&mut self) -> Result<Generation> {
         let mut found = None;
-        self.ask(
-            "read the generation",
-            message::GET_GENERATION,
-            Family::Other(0),
-            false,
-            |_| {},
-            |_, attributes| {
-                found = attributes.get_be32(1).map(|id| Generation { id });
-            },
-        )?;
-        found.ok_or_else(|| Error::NoAnswer { what: "read the generation".to_owned() })
+        let what = "read the generation";
+        let each = |_, attributes: Attributes<'_>| found = attributes.get_be32(1).map(|id| Generation { id });
+        self.ask(what, message::GET_GENERATION, Family::Other(0), false, |_| {}, each)?;
+        found.ok_or_else(|| Error::NoAnswer { what: what.to_owned() })
     }
 
     /// All tables of the namespace.
     pub fn tables(&mut self) -> Result<Vec<TableInfo>> {
-        self.list(
-            "list tables",
-            message::GET_TABLE,
-            Family::Other(0),
-            |_| {},
-            |family, attributes| {
-                let table = TableId::new(read_family(family), attributes.get_text(1)?);
-                Some(TableInfo { table, objects: attributes.get_be32(3).unwrap_or(0) })
-            },
-        )
+        let read = |family, attributes: Attributes<'_>| {
+            let table = TableId::new(read_family(family), attributes.get_text(1)?);
+            Some(TableInfo { table, objects: attributes.get_be32(3).unwrap_or(0) })
+        };
+        self.list("list tables", message::GET_TABLE, Family::Other(0), |_| {}, read)
     }
 
     /// The chains of a table; none if the table does not exist.
     pub fn chains(&mut self, table: &TableId) -> Result<Vec<ChainInfo>> {
-        self.list(
-            "list chains",
-            message::GET_CHAIN,
-            table.family,
-            |w| w.text(1, &table.name),
-            |family, attributes| {
-                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
-                let hook = attributes.inside(4);
-                let base = hook.get_be32(1).map(|number| {
-                    let priority = hook.get_be32(2).unwrap_or(0).cast_signed();
-                    (number, priority, hook.get_text(3))
-                });
-                let chain = ChainInfo {
-                    name: attributes.get_text(3)?,
-                    uses: attributes.get_be32(6).unwrap_or(0),
-                    hook: base,
-                    kind: attributes.get_text(7),
-                    accepts: attributes.get_be32(5) == Some(1),
-                };
-                mine.then_some(chain)
-            },
-        )
+        self.list_in(table, "list chains", message::GET_CHAIN, |attributes| {
+            let hook = attributes.inside(4);
+            let base = hook.get_be32(1).map(|number| {
+                let priority = hook.get_be32(2).unwrap_or(0).cast_signed();
+                (number, priority, hook.get_text(3))
+            });
+            Some(ChainInfo {
+                name: attributes.get_text(3)?,
+                uses: attributes.get_be32(6).unwrap_or(0),
+                hook: base,
+                kind: attributes.get_text(7),
+                accepts: attributes.get_be32(5) == Some(1),
+            })
+        })
     }
 
     /// The sets and maps of a table; none if the table does not exist.
     pub fn sets(&mut self, table: &TableId) -> Result<Vec<SetInfo>> {
-        self.list(
-            "list sets",
-            message::GET_SET,
-            table.family,
-            |w| w.text(1, &table.name),
-            |family, attributes| {
-                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
-                let map = attributes.get_be32(3).unwrap_or(0) & 8 != 0;
-                let number = |attribute| attributes.get_be32(attribute).unwrap_or(0);
-                let set = SetInfo {
-                    name: attributes.get_text(2)?,
-                    map,
-                    key_len: number(5),
-                    key_type: number(4),
-                    data: map.then(|| (number(7), number(6))),
-                };
-                mine.then_some(set)
-            },
-        )
+        self.list_in(table, "list sets", message::GET_SET, |attributes| {
+            let map = attributes.get_be32(3).unwrap_or(0) & 8 != 0;
+            let number = |attribute| attributes.get_be32(attribute).unwrap_or(0);
+            Some(SetInfo {
+                name: attributes.get_text(2)?,
+                map,
+                key_len: number(5),
+                key_type: number(4),
+                data: map.then(|| (number(7), number(6))),
+            })
+        })
     }
 
     /// The rules of a table in order, chain by chain.
     pub fn rules(&mut self, table: &TableId) -> Result<Vec<RuleInfo>> {
-        self.list(
-            "list rules",
-            message::GET_RULE,
-            table.family,
-            |w| w.text(1, &table.name),
-            |family, attributes| {
-                let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
-                let expressions = attributes.inside(4).filter_map(|(_, e)| Attributes(e).get_text(1)).collect();
-                let rule = RuleInfo {
-                    chain: attributes.get_text(2)?,
-                    handle: attributes.get_be64(3)?,
-                    comment: attributes.get(7).and_then(comment_of),
-                    expressions,
-                };
-                mine.then_some(rule)
-            },
-        )
+        self.list_in(table, "list rules", message::GET_RULE, |attributes| {
+            let expressions = attributes.inside(4).filter_map(|(_, e)| Attributes(e).get_text(1)).collect();
+            Some(RuleInfo {
+                chain: attributes.get_text(2)?,
+                handle: attributes.get_be64(3)?,
+                comment: attributes.get(7).and_then(comment_of),
+                expressions,
+            })
+        })
     }
 
     /// The elements of a set or map, in no particular order. Slow for large sets, so use it for verification only.
@@ -221,11 +185,8 @@ impl Socket {
     /// what the bytes mean.
     pub fn mentions(&mut self, table: &TableId, wanted: &[&[u8]]) -> Result<bool> {
         let contains = |bytes: &[u8]| wanted.iter().any(|text| bytes.windows(text.len()).any(|part| part == *text));
-        let body = |w: &mut Writer| w.text(1, &table.name);
-        let in_rules = self.list("list rules", message::GET_RULE, table.family, body, |family, attributes| {
-            let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
-            mine.then(|| attributes.get(4).is_some_and(contains))
-        })?;
+        let in_rule = |attributes: Attributes<'_>| Some(attributes.get(4).is_some_and(contains));
+        let in_rules = self.list_in(table, "list rules", message::GET_RULE, in_rule)?;
         if in_rules.contains(&true) {
             return Ok(true);
         }
@@ -235,6 +196,21 @@ impl Socket {
             }
         }
         Ok(false)
+    }
+
+    /// Lists the objects of one table. The kernel can also return those of others.
+    fn list_in<T>(
+        &mut self,
+        table: &TableId,
+        what: &str,
+        kind: u16,
+        read: impl Fn(Attributes<'_>) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let body = |w: &mut Writer| w.text(1, &table.name);
+        self.list(what, kind, table.family, body, |family, attributes| {
+            let mine = family == family_number(table.family) && attributes.get_text(1)? == table.name;
+            if mine { read(attributes) } else { None }
+        })
     }
 
     fn list<T>(
