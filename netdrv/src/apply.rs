@@ -58,7 +58,7 @@ impl Failure {
 
     /// Whether only the traffic to other nodes is affected. The node's own containers and balancers work.
     pub(crate) fn is_between_nodes(&self) -> bool {
-        self.cause == NamespaceId::Tunnel || matches!(self.error, Error::Vxlan(_) | Error::VxlanPortInUse { .. })
+        self.cause == NamespaceId::Tunnel || matches!(self.error, Error::Vxlan(_) | Error::VxlanPortInUse(_))
     }
 }
 
@@ -122,7 +122,7 @@ fn vxlan_error(error: Error, port: u16) -> Error {
         Error::Link(link::Error::Refused { errno, .. })
             if io::Error::from(errno).kind() == io::ErrorKind::AddrInUse =>
         {
-            Error::VxlanPortInUse { port }
+            Error::VxlanPortInUse(port)
         }
         other => Error::Vxlan(Box::new(other)),
     }
@@ -249,7 +249,7 @@ async fn apply_step(open_namespaces: &OpenNamespaces, namespace: &NamespaceId, o
         Op::Balance { changes } => netns.balance(changes.clone()).await,
         _ => match layer3(netns, op).await {
             // The link was removed together with its addresses, routes and entries.
-            Err(Error::NoLink { .. }) if is_removal(op) => Ok(()),
+            Err(Error::NoLink(_)) if is_removal(op) => Ok(()),
             other => other,
         },
     }

@@ -14,17 +14,11 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A setting is invalid.
-    #[error("network configuration: {what}")]
-    Config {
-        /// The problem.
-        what: String,
-    },
+    #[error("network configuration: {0}")]
+    Config(String),
     /// An id is no valid file name.
-    #[error("{id:?} can't name a namespace; ids have 1 to 128 letters, digits, '-', '_' and '.'")]
-    BadId {
-        /// The id.
-        id: String,
-    },
+    #[error("{0:?} can't name a namespace; ids have 1 to 128 letters, digits, '-', '_' and '.'")]
+    BadId(String),
     /// A directory can't be created.
     #[error("{}: {source}", path.display())]
     Directory {
@@ -55,26 +49,17 @@ pub enum Error {
     #[error("proxy for IPv6 clients of published ports: {0}")]
     Proxy(skep_resolver::Error),
     /// A step needs a link that doesn't exist.
-    #[error("link {name} is missing; it is made again in the next round")]
-    NoLink {
-        /// Its name.
-        name: String,
-    },
+    #[error("link {0} is missing; it is made again in the next round")]
+    NoLink(String),
     /// The parent link of a network doesn't exist.
-    #[error("this node has no network interface {name}, which the container's network has as its parent")]
-    NoParent {
-        /// Its name.
-        name: String,
-    },
+    #[error("this node has no network interface {0}, which the container's network has as its parent")]
+    NoParent(String),
     /// The namespace of a step is not open.
     #[error("{0}: its namespace isn't open")]
     NoNamespace(NamespaceId),
     /// Another program has the UDP port of VXLAN.
-    #[error("overlay networks don't reach other nodes: another program uses UDP port {port}; stop that program")]
-    VxlanPortInUse {
-        /// The port.
-        port: u16,
-    },
+    #[error("overlay networks don't reach other nodes: another program uses UDP port {0}; stop that program")]
+    VxlanPortInUse(u16),
     /// Another step for a VXLAN device failed.
     #[error("an overlay network doesn't reach other nodes: {0}")]
     Vxlan(Box<Error>),
@@ -82,17 +67,11 @@ pub enum Error {
     #[error(transparent)]
     Tunnel(#[from] skep_tunnel::Error),
     /// No gateway address is free.
-    #[error("all {} addresses of gateway subnet {subnet} are in use; choose a larger one", subnet.host_count())]
-    GatewayFull {
-        /// The subnet.
-        subnet: Ipv4Net,
-    },
+    #[error("all {count} addresses of gateway subnet {0} are in use; choose a larger one", count = .0.host_count())]
+    GatewayFull(Ipv4Net),
     /// Sandboxes of an earlier daemon could not be read yet.
-    #[error("gateway addresses wait until sandboxes of an earlier daemon can be read ({sandboxes}); trying again")]
-    UnreadSandboxes {
-        /// The ids of the sandboxes.
-        sandboxes: String,
-    },
+    #[error("gateway addresses wait until sandboxes of an earlier daemon can be read ({0}); trying again")]
+    UnreadSandboxes(String),
     /// A helper thread panicked or was cancelled.
     #[error("a helper thread of the network driver ended unexpectedly")]
     Lost(#[from] tokio::task::JoinError),

@@ -59,7 +59,7 @@ impl Leases {
         let candidate = |i: u32| (self.last.wrapping_add(i) % hosts.max(1)) + 1;
         let found =
             (0..tries).map(candidate).find_map(|n| Some((n, self.subnet.nth(n)?)).filter(|(_, a)| !taken.contains(a)));
-        let (n, address) = found.ok_or(Error::GatewayFull { subnet: self.subnet })?;
+        let (n, address) = found.ok_or(Error::GatewayFull(self.subnet))?;
         self.last = n;
         self.held.insert(sandbox.to_owned(), address);
         Ok(address)
@@ -89,7 +89,7 @@ mod tests {
         leases.retain(|s| s != "a");
         assert_eq!(leases.lease("d").unwrap(), ip(5), "the freed one rests");
         assert_eq!((leases.lease("e").unwrap(), leases.lease("f").unwrap()), (ip(6), ip(2)));
-        assert!(matches!(leases.lease("g"), Err(Error::GatewayFull { .. })));
+        assert!(matches!(leases.lease("g"), Err(Error::GatewayFull(_))));
     }
 
     #[test]

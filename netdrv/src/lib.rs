@@ -98,19 +98,19 @@ impl Config {
                 && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
         if !word(&self.prefix, 4) {
-            return Err(Error::Config {
-                what: format!("link prefix {:?} has not 1 to 4 letters or digits", self.prefix),
-            });
+            return Err(Error::Config(format!("link prefix {:?} has not 1 to 4 letters or digits", self.prefix)));
         }
         if !word(&self.gateway_bridge, 15) {
-            return Err(Error::Config {
-                what: format!("bridge name {:?} has not 1 to 15 letters or digits", self.gateway_bridge),
-            });
+            return Err(Error::Config(format!(
+                "bridge name {:?} has not 1 to 15 letters or digits",
+                self.gateway_bridge
+            )));
         }
         if self.ingress_subnet.prefix_len() > 30 {
-            return Err(Error::Config {
-                what: format!("ingress link range {} holds no two hosts; use a /30", self.ingress_subnet),
-            });
+            return Err(Error::Config(format!(
+                "ingress link range {} holds no two hosts; use a /30",
+                self.ingress_subnet
+            )));
         }
         Ok(plan::Config {
             prefix: self.prefix.clone(),

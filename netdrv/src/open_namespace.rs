@@ -103,7 +103,7 @@ impl OpenNamespace {
         for name in unknown {
             match self.link.index(name).await {
                 Ok(index) => drop(self.indexes.insert(name.to_owned(), index)),
-                Err(link::Error::NotFound { .. }) => {}
+                Err(link::Error::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -121,7 +121,7 @@ impl OpenNamespace {
     }
 
     pub(crate) fn index(&self, name: &str) -> Result<u32> {
-        self.indexes.get(name).copied().ok_or_else(|| Error::NoLink { name: name.to_owned() })
+        self.indexes.get(name).copied().ok_or_else(|| Error::NoLink(name.to_owned()))
     }
 
     /// Uses the nftables socket on a helper thread.

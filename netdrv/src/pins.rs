@@ -100,7 +100,7 @@ fn checked(id: &str) -> Result<&str> {
     if plain && !id.starts_with('.') && (1..=128).contains(&id.len()) {
         Ok(id)
     } else {
-        Err(Error::BadId { id: id.to_owned() })
+        Err(Error::BadId(id.to_owned()))
     }
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Opened {
 pub(crate) async fn open_or_create(path: PathBuf) -> Result<Opened> {
     let (netns, made) = spawn_blocking(move || match Namespace::open(&path) {
         Ok(found) => Ok((OpenNamespace::open(found)?, false)),
-        Err(ns::Error::NotFound { .. } | ns::Error::NotANamespace { .. }) => {
+        Err(ns::Error::NotFound(_) | ns::Error::NotANamespace(_)) => {
             let (namespace, sockets) = Namespace::create_with(&path, OpenNamespace::sockets)?;
             Ok((OpenNamespace::new(namespace, sockets?), true))
         }

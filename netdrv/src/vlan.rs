@@ -23,7 +23,7 @@ pub(crate) async fn parent(node: &OpenNamespace, name: &str) -> Result<u32> {
     if let Ok(index) = node.link.index(name).await {
         return Ok(index);
     }
-    let missing = || Error::NoParent { name: name.to_owned() };
+    let missing = || Error::NoParent(name.to_owned());
     let (below, id) = parts(name).ok_or_else(missing)?;
     let below = node.link.index(below).await.map_err(|_| missing())?;
     node.link.add_vlan(name, below, id).await?;

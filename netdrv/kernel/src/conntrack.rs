@@ -64,11 +64,8 @@ pub enum Error {
         errno: Errno,
     },
     /// The kernel did not answer.
-    #[error("connection tracking: {what}: no answer from the kernel")]
-    NoAnswer {
-        /// The request.
-        what: &'static str,
-    },
+    #[error("connection tracking: {0}: no answer from the kernel")]
+    NoAnswer(&'static str),
     /// The namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] ns::Error),
@@ -82,7 +79,7 @@ impl Error {
         match error {
             netlink::Error::Namespace(e) => Self::Namespace(e),
             netlink::Error::Socket(Errno::NOBUFS) | netlink::Error::TimedOut | netlink::Error::Interrupted => {
-                Self::NoAnswer { what }
+                Self::NoAnswer(what)
             }
             netlink::Error::Socket(errno) | netlink::Error::Refused(errno, _) => Self::Refused { what, errno },
         }
@@ -284,7 +281,7 @@ impl Socket {
         });
         match (refused, complete.map_err(|e| Error::from_netlink(what, e))?) {
             (Some(errno), _) => Err(Error::Refused { what, errno }),
-            (None, false) => Err(Error::NoAnswer { what }),
+            (None, false) => Err(Error::NoAnswer(what)),
             (None, true) => Ok(count),
         }
     }

@@ -62,11 +62,8 @@ pub enum Error {
         errno: Errno,
     },
     /// The kernel did not answer.
-    #[error("IPVS: {what}: no answer from the kernel")]
-    NoAnswer {
-        /// The request.
-        what: &'static str,
-    },
+    #[error("IPVS: {0}: no answer from the kernel")]
+    NoAnswer(&'static str),
     /// The namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] ns::Error),
@@ -78,7 +75,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 fn failed(what: &'static str) -> impl Fn(netlink::Error) -> Error {
     move |error| match error {
         netlink::Error::Namespace(error) => Error::Namespace(error),
-        netlink::Error::TimedOut | netlink::Error::Interrupted => Error::NoAnswer { what },
+        netlink::Error::TimedOut | netlink::Error::Interrupted => Error::NoAnswer(what),
         netlink::Error::Socket(errno) | netlink::Error::Refused(errno, _) => Error::Refused { what, errno },
     }
 }

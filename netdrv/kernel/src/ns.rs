@@ -26,29 +26,17 @@ const NSFS_MAGIC: u64 = 0x6e73_6673;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A namespace is already pinned at this path.
-    #[error("{path}: a network namespace is already pinned here; delete it first or open it")]
-    AlreadyExists {
-        /// The path.
-        path: PathBuf,
-    },
+    #[error("{0}: a network namespace is already pinned here; delete it first or open it")]
+    AlreadyExists(PathBuf),
     /// The path does not exist.
-    #[error("{path}: no network namespace is pinned here")]
-    NotFound {
-        /// The path.
-        path: PathBuf,
-    },
+    #[error("{0}: no network namespace is pinned here")]
+    NotFound(PathBuf),
     /// The path exists, but is not a network namespace. For example, the file of a pinned namespace after a reboot.
-    #[error("{path}: not a network namespace; remove the file if it is a stale pin")]
-    NotANamespace {
-        /// The path.
-        path: PathBuf,
-    },
+    #[error("{0}: not a network namespace; remove the file if it is a stale pin")]
+    NotANamespace(PathBuf),
     /// The kernel parameter does not belong to a network namespace.
-    #[error("kernel parameter {key:?}: expected a path below net/, such as net/ipv4/ip_forward")]
-    BadSysctl {
-        /// The name.
-        key: String,
-    },
+    #[error("kernel parameter {0:?}: expected a path below net/, such as net/ipv4/ip_forward")]
+    BadSysctl(String),
     /// A kernel parameter could not be read or written.
     #[error("kernel parameter {key}: {source}")]
     Sysctl {
@@ -131,9 +119,9 @@ impl Namespace {
             // After a reboot, the empty file of a pinned namespace remains without its mount. It can be used again.
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => match Self::open(path) {
                 Ok(_) => {
-                    return Err(Error::AlreadyExists { path: path.to_owned() });
+                    return Err(Error::AlreadyExists(path.to_owned()));
                 }
-                Err(Error::NotANamespace { .. }) if is_empty_file(path) => {}
+                Err(Error::NotANamespace(_)) if is_empty_file(path) => {}
                 Err(e) => return Err(e),
             },
             Err(e) => return Err(os(format!("create {}", path.display()))(e)),
@@ -157,13 +145,13 @@ impl Namespace {
         let file = match File::open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return Err(Error::NotFound { path: path.to_owned() });
+                return Err(Error::NotFound(path.to_owned()));
             }
             Err(e) => return Err(os(format!("open {}", path.display()))(e)),
         };
         let info = rustix::fs::fstatfs(&file).map_err(os_errno(format!("inspect {}", path.display())))?;
         if u64::try_from(info.f_type).ok() != Some(NSFS_MAGIC) {
-            return Err(Error::NotANamespace { path: path.to_owned() });
+            return Err(Error::NotANamespace(path.to_owned()));
         }
         Ok(Self { fd: Arc::new(file.into()) })
     }
@@ -171,7 +159,7 @@ impl Namespace {
     /// Opens the namespace at `path`, or creates it.
     pub fn open_or_create(path: &Path) -> Result<Self> {
         match Self::open(path) {
-            Err(Error::NotFound { .. } | Error::NotANamespace { .. }) => Self::create(path),
+            Err(Error::NotFound(_) | Error::NotANamespace(_)) => Self::create(path),
             other => other,
         }
     }
@@ -338,7 +326,7 @@ fn sysctl_path(key: &str) -> Result<PathBuf> {
     let relative = Path::new(key);
     let plain = relative.components().all(|c| matches!(c, Component::Normal(_)));
     if !plain || !relative.starts_with("net") {
-        return Err(Error::BadSysctl { key: key.to_owned() });
+        return Err(Error::BadSysctl(key.to_owned()));
     }
     Ok(Path::new("/proc/sys").join(relative))
 }
@@ -374,7 +362,7 @@ mod tests {
         for bad in
             ["kernel/core_pattern", "/net/ipv4/ip_forward", "net/../kernel/core_pattern", "../net", "", "network/x"]
         {
-            assert!(matches!(sysctl_path(bad), Err(Error::BadSysctl { .. })), "{bad}");
+            assert!(matches!(sysctl_path(bad), Err(Error::BadSysctl(_))), "{bad}");
         }
     }
 }

@@ -64,7 +64,7 @@ impl Reconciler {
         let wants = |id: &str| desired.attachments.get(id).is_some_and(|s| s.gateway);
         let pending = self.addresses.unread_sandboxes.pending(wants);
         if !pending.is_empty() {
-            let error = Error::UnreadSandboxes { sandboxes: pending.join(", ") };
+            let error = Error::UnreadSandboxes(pending.join(", "));
             failures.push(Failure::of(NamespaceId::Host, error));
         }
         let open = self.open_namespaces.keys().filter_map(|namespace| match namespace {
@@ -79,7 +79,7 @@ impl Reconciler {
             let new = wants(&id) && held.is_none() && observed.contains_key(&namespace);
             let lease: Result<_> = match new {
                 true if pending.is_empty() => self.addresses.leases.lease(&id).map(Some),
-                true => Err(Error::UnreadSandboxes { sandboxes: pending.join(", ") }),
+                true => Err(Error::UnreadSandboxes(pending.join(", "))),
                 false => Ok(held.filter(|_| wants(&id))),
             };
             let lease = lease.unwrap_or_else(|error| {

@@ -71,7 +71,7 @@ impl Reconciler {
             NamespaceId::Sandbox(id) if self.sandboxes.opening.contains(id) => return Ok(()),
             NamespaceId::Sandbox(id) => match spawn_blocking(move || Namespace::open(&path)).await? {
                 Ok(namespace) => OpenNamespace::open(namespace)?,
-                Err(ns::Error::NotFound { .. } | ns::Error::NotANamespace { .. }) => {
+                Err(ns::Error::NotFound(_) | ns::Error::NotANamespace(_)) => {
                     self.addresses.unread_sandboxes.forget(id);
                     return Ok(());
                 }

@@ -71,7 +71,7 @@ impl Handle {
     pub async fn link(&self, name: &str) -> Result<Link> {
         let what = || format!("find link {name}");
         let get = RouteNetlinkMessage::GetLink(named(name, what)?);
-        self.query(get, false, what, pick).await?.pop().ok_or_else(|| Error::Unexpected { what: what() })
+        self.query(get, false, what, pick).await?.pop().ok_or_else(|| Error::Unexpected(what()))
     }
 
     /// Index of the link of that name.

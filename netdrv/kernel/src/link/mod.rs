@@ -45,17 +45,11 @@ const ATTEMPTS: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The object exists already.
-    #[error("{what}: it already exists")]
-    AlreadyExists {
-        /// The request, with its object.
-        what: String,
-    },
+    #[error("{0}: it already exists")]
+    AlreadyExists(String),
     /// The object or its link does not exist.
-    #[error("{what}: no such object")]
-    NotFound {
-        /// The request, with its object.
-        what: String,
-    },
+    #[error("{0}: no such object")]
+    NotFound(String),
     /// Any other refusal of the kernel.
     #[error("{what}: {}", std::io::Error::from(*errno))]
     Refused {
@@ -73,11 +67,8 @@ pub enum Error {
         why: &'static str,
     },
     /// The kernel did not answer within five seconds.
-    #[error("{what}: no answer from the kernel within {} s", DEADLINE.as_secs())]
-    TimedOut {
-        /// The request, with its object.
-        what: String,
-    },
+    #[error("{0}: no answer from the kernel within {seconds} s", seconds = DEADLINE.as_secs())]
+    TimedOut(String),
     /// The socket failed.
     #[error("{what}: netlink socket: {}", std::io::Error::from(*errno))]
     Broken {
@@ -87,17 +78,11 @@ pub enum Error {
         errno: Errno,
     },
     /// The objects changed during each attempt to list them; try again later.
-    #[error("{what}: the objects changed during each attempt to read them")]
-    Interrupted {
-        /// The request.
-        what: String,
-    },
+    #[error("{0}: the objects changed during each attempt to read them")]
+    Interrupted(String),
     /// The kernel's answer had an unexpected type.
-    #[error("{what}: unexpected answer from the kernel")]
-    Unexpected {
-        /// The request, with its object.
-        what: String,
-    },
+    #[error("{0}: unexpected answer from the kernel")]
+    Unexpected(String),
     /// The socket could not be opened.
     #[error("open a netlink socket: {0}")]
     Socket(#[source] std::io::Error),
@@ -112,8 +97,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     fn from_errno(what: String, errno: Errno) -> Self {
         match errno {
-            Errno::EXIST => Self::AlreadyExists { what },
-            Errno::NODEV | Errno::NOENT | Errno::SRCH | Errno::ADDRNOTAVAIL => Self::NotFound { what },
+            Errno::EXIST => Self::AlreadyExists(what),
+            Errno::NODEV | Errno::NOENT | Errno::SRCH | Errno::ADDRNOTAVAIL => Self::NotFound(what),
             errno => Self::Refused { what, errno },
         }
     }
@@ -122,7 +107,7 @@ impl Error {
 /// For removals: ignores the error that the object does not exist.
 pub fn absent_is_fine(result: Result<()>) -> Result<()> {
     match result {
-        Err(Error::NotFound { .. }) => Ok(()),
+        Err(Error::NotFound(_)) => Ok(()),
         other => other,
     }
 }
@@ -130,7 +115,7 @@ pub fn absent_is_fine(result: Result<()>) -> Result<()> {
 /// For additions of objects without further properties: ignores the error that the object exists.
 pub fn present_is_fine(result: Result<()>) -> Result<()> {
     match result {
-        Err(Error::AlreadyExists { .. }) => Ok(()),
+        Err(Error::AlreadyExists(_)) => Ok(()),
         other => other,
     }
 }
@@ -197,15 +182,15 @@ impl Handle {
                 other => return other.map_err(|failed| failed_to(what(), failed)),
             }
         }
-        Err(Error::Interrupted { what: what() })
+        Err(Error::Interrupted(what()))
     }
 }
 
 fn failed_to(what: String, failed: Failed) -> Error {
     match failed {
         Failed::Refused(errno) => Error::from_errno(what, errno),
-        Failed::TimedOut => Error::TimedOut { what },
-        Failed::Interrupted => Error::Interrupted { what },
+        Failed::TimedOut => Error::TimedOut(what),
+        Failed::Interrupted => Error::Interrupted(what),
         Failed::Socket(errno) => Error::Broken { what, errno },
     }
 }

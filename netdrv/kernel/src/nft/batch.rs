@@ -318,10 +318,10 @@ impl Batch {
             return Ok(());
         };
         if let Some(what) = &self.too_long {
-            return Err(Error::TooLong { what: what.clone() });
+            return Err(Error::TooLong(what.clone()));
         }
         if self.bytes() > MAX_BATCH {
-            return Err(Error::TooLarge { bytes: self.bytes() });
+            return Err(Error::TooLarge(self.bytes()));
         }
         let last_sequence = u32::try_from(self.messages.len()).unwrap_or(u32::MAX);
         let request = self.request(last, last_sequence);
@@ -352,7 +352,7 @@ impl Batch {
                 Err(Error::Refused { what, position, errno, text, refused })
             }
             (None, Err(e)) => Err(fail(e)),
-            (None, Ok(false)) => Err(Error::NoAnswer { what: "commit".to_owned() }),
+            (None, Ok(false)) => Err(Error::NoAnswer("commit".to_owned())),
             (None, Ok(true)) => Ok(()),
         }
     }

@@ -110,7 +110,7 @@ impl Socket {
         let what = "read the generation";
         let each = |_, attributes: Attributes<'_>| found = attributes.get_be32(1).map(|id| Generation { id });
         self.ask(what, message::GET_GENERATION, Family::Other(0), false, |_| {}, each)?;
-        found.ok_or_else(|| Error::NoAnswer { what: what.to_owned() })
+        found.ok_or_else(|| Error::NoAnswer(what.to_owned()))
     }
 
     /// All tables of the namespace.
@@ -226,11 +226,11 @@ impl Socket {
             match self.ask(what, kind, family, true, &body, |family, attributes| found.extend(read(family, attributes)))
             {
                 Ok(()) => return Ok(found),
-                Err(Error::Interrupted { .. }) => {}
+                Err(Error::Interrupted(_)) => {}
                 Err(e) => return Err(e),
             }
         }
-        Err(Error::Interrupted { what: what.to_owned() })
+        Err(Error::Interrupted(what.to_owned()))
     }
 
     fn ask(

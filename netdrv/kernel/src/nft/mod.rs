@@ -42,30 +42,18 @@ pub enum Error {
     #[error("nftables: another program changed the ruleset since it was read")]
     Changed,
     /// The batch is larger than the limit of one transaction; split it.
-    #[error("nftables: a batch of {bytes} bytes is too large; split it")]
-    TooLarge {
-        /// Its size.
-        bytes: usize,
-    },
+    #[error("nftables: a batch of {0} bytes is too large; split it")]
+    TooLarge(usize),
     /// A value exceeds its field (an attribute of 64 KiB, a comment of 127 bytes, a register beyond the last).
-    #[error("nftables: {what}: a value is too long")]
-    TooLong {
-        /// The message, with its object.
-        what: String,
-    },
+    #[error("nftables: {0}: a value is too long")]
+    TooLong(String),
     /// The ruleset changed during each attempt to read it; try again later.
-    #[error("nftables: {what}: the ruleset changed during each attempt to read it")]
-    Interrupted {
-        /// The query.
-        what: String,
-    },
+    #[error("nftables: {0}: the ruleset changed during each attempt to read it")]
+    Interrupted(String),
     /// The kernel did not answer, or the socket's queue was full. Read the generation to find out whether a batch is in
     /// force.
-    #[error("nftables: {what}: no answer from the kernel")]
-    NoAnswer {
-        /// The request.
-        what: String,
-    },
+    #[error("nftables: {0}: no answer from the kernel")]
+    NoAnswer(String),
     /// The socket failed.
     #[error("nftables: {what}: {}", std::io::Error::from(*errno))]
     Socket {
@@ -97,9 +85,9 @@ impl Error {
         let what = what.to_owned();
         match error {
             netlink::Error::Namespace(e) => Self::Namespace(e),
-            netlink::Error::Socket(Errno::NOBUFS) | netlink::Error::TimedOut => Self::NoAnswer { what },
+            netlink::Error::Socket(Errno::NOBUFS) | netlink::Error::TimedOut => Self::NoAnswer(what),
             netlink::Error::Socket(errno) => Self::Socket { what, errno },
-            netlink::Error::Interrupted => Self::Interrupted { what },
+            netlink::Error::Interrupted => Self::Interrupted(what),
             netlink::Error::Refused(errno, text) => Self::Refused { what, position: None, errno, text, refused: 1 },
         }
     }

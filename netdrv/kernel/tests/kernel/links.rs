@@ -26,7 +26,7 @@ async fn a_created_bridge_is_read_back() -> Result<()> {
     let link = handle.link("br0").await?;
     assert_eq!((link.index, link.mac, link.mtu, link.up), (index, Some(Mac::of(OWN)), 1450, true));
     assert_eq!(link.kind, Kind::Bridge);
-    assert!(matches!(bridge(&handle).await.unwrap_err().downcast_ref(), Some(Error::AlreadyExists { .. })));
+    assert!(matches!(bridge(&handle).await.unwrap_err().downcast_ref(), Some(Error::AlreadyExists(_))));
     let change = Change {
         name: Some("br1"),
         mtu: Some(1400),
@@ -40,8 +40,8 @@ async fn a_created_bridge_is_read_back() -> Result<()> {
     handle.set_down(index).await?;
     assert!(!handle.link("br1").await?.up);
     handle.delete_link(index).await?;
-    assert!(matches!(handle.link("br1").await, Err(Error::NotFound { .. })));
-    assert!(matches!(handle.delete_link_named("br1").await, Err(Error::NotFound { .. })));
+    assert!(matches!(handle.link("br1").await, Err(Error::NotFound(_))));
+    assert!(matches!(handle.delete_link_named("br1").await, Err(Error::NotFound(_))));
     absent_is_fine(handle.delete_link_named("br1").await)?;
     Ok(())
 }
@@ -72,7 +72,7 @@ async fn a_vxlan_device_is_created_in_another_namespace_and_joins_a_bridge() -> 
         namespace: Some(&balancer),
     };
     outside.add_vxlan(&vxlan).await?;
-    assert!(matches!(outside.link("vx0").await, Err(Error::NotFound { .. })));
+    assert!(matches!(outside.link("vx0").await, Err(Error::NotFound(_))));
     let bridge = bridge(&inside).await?;
     let index = inside.index("vx0").await?;
     inside.change(index, &Change { master: Some(bridge), up: Some(true), ..Change::default() }).await?;
@@ -114,17 +114,17 @@ async fn a_veth_pair_is_created_completely_or_not_at_all() -> Result<()> {
     assert_eq!(a.peer, Some(b.index));
     // The name of the peer exists in the other namespace.
     let port2 = VethEnd { name: "port2", ..port.clone() };
-    assert!(matches!(left.add_veth(&port2, &end).await, Err(Error::AlreadyExists { .. })));
-    assert!(matches!(left.link("port2").await, Err(Error::NotFound { .. })));
+    assert!(matches!(left.add_veth(&port2, &end).await, Err(Error::AlreadyExists(_))));
+    assert!(matches!(left.link("port2").await, Err(Error::NotFound(_))));
     // The bridge for the peer does not exist in the other namespace.
     let lost = VethEnd { name: "eth1", master: Some(9999), namespace: Some(&other), ..VethEnd::default() };
     assert!(left.add_veth(&port2, &lost).await.is_err());
-    assert!(matches!(left.link("port2").await, Err(Error::NotFound { .. })));
+    assert!(matches!(left.link("port2").await, Err(Error::NotFound(_))));
     // A moved link keeps its name. Removing one end removes the other.
     left.move_to(a.index, &other).await?;
-    assert!(matches!(left.link("port").await, Err(Error::NotFound { .. })));
+    assert!(matches!(left.link("port").await, Err(Error::NotFound(_))));
     right.delete_link_named("port").await?;
-    assert!(matches!(right.link("eth0").await, Err(Error::NotFound { .. })));
+    assert!(matches!(right.link("eth0").await, Err(Error::NotFound(_))));
     Ok(())
 }
 
@@ -134,9 +134,9 @@ async fn addresses_and_routes_are_read_back() -> Result<()> {
     let device = bridge(&handle).await?;
     let net = IpNet::new_assert(OWN.into(), 24);
     handle.add_address(device, net).await?;
-    assert!(matches!(handle.add_address(device, net).await, Err(Error::AlreadyExists { .. })));
+    assert!(matches!(handle.add_address(device, net).await, Err(Error::AlreadyExists(_))));
     assert!(handle.addresses().await?.contains(&Address { device, net }));
-    assert!(matches!(handle.add_address(9999, net).await, Err(Error::NotFound { .. })));
+    assert!(matches!(handle.add_address(9999, net).await, Err(Error::NotFound(_))));
 
     let gateway = Some(IpAddr::from([10, 0, 0, 1]));
     let routes = [
@@ -153,7 +153,7 @@ async fn addresses_and_routes_are_read_back() -> Result<()> {
     ];
     for route in &routes {
         handle.add_route(route).await?;
-        assert!(matches!(handle.add_route(route).await, Err(Error::AlreadyExists { .. })), "{route:?}");
+        assert!(matches!(handle.add_route(route).await, Err(Error::AlreadyExists(_))), "{route:?}");
         let found = handle.routes(Some(route.table)).await?;
         assert!(found.contains(route), "{route:?} is not among {found:?}");
     }
@@ -163,10 +163,10 @@ async fn addresses_and_routes_are_read_back() -> Result<()> {
     assert_eq!(defaults.collect::<Vec<_>>(), [better]);
     for route in &routes {
         handle.delete_route(route).await?;
-        assert!(matches!(handle.delete_route(route).await, Err(Error::NotFound { .. })));
+        assert!(matches!(handle.delete_route(route).await, Err(Error::NotFound(_))));
     }
     handle.delete_address(device, net).await?;
-    assert!(matches!(handle.delete_address(device, net).await, Err(Error::NotFound { .. })));
+    assert!(matches!(handle.delete_address(device, net).await, Err(Error::NotFound(_))));
     Ok(())
 }
 
@@ -185,14 +185,14 @@ async fn rules_are_read_back() -> Result<()> {
     ];
     for rule in &rules {
         handle.add_rule(rule).await?;
-        assert!(matches!(handle.add_rule(rule).await, Err(Error::AlreadyExists { .. })), "{rule:?}");
+        assert!(matches!(handle.add_rule(rule).await, Err(Error::AlreadyExists(_))), "{rule:?}");
         present_is_fine(handle.add_rule(rule).await)?;
         let found = handle.rules().await?;
         assert!(found.contains(rule), "{rule:?} is not among {found:?}");
     }
     for rule in &rules {
         handle.delete_rule(rule).await?;
-        assert!(matches!(handle.delete_rule(rule).await, Err(Error::NotFound { .. })));
+        assert!(matches!(handle.delete_rule(rule).await, Err(Error::NotFound(_))));
     }
     Ok(())
 }
@@ -219,13 +219,13 @@ async fn neighbours_and_forwarding_entries_are_read_back() -> Result<()> {
 
     let entry = Neighbour { device: bridge, address: FAR.into(), mac: Mac::of(FAR) };
     handle.add_neighbour(&entry).await?;
-    assert!(matches!(handle.add_neighbour(&entry).await, Err(Error::AlreadyExists { .. })));
+    assert!(matches!(handle.add_neighbour(&entry).await, Err(Error::AlreadyExists(_))));
     let moved = Neighbour { mac: Mac::of(OWN), ..entry };
     handle.replace_neighbour(&moved).await?;
     assert_eq!(handle.neighbours().await?, [moved]);
     handle.delete_neighbour(bridge, FAR.into()).await?;
     assert_eq!(handle.neighbours().await?, []);
-    assert!(matches!(handle.delete_neighbour(bridge, FAR.into()).await, Err(Error::NotFound { .. })));
+    assert!(matches!(handle.delete_neighbour(bridge, FAR.into()).await, Err(Error::NotFound(_))));
 
     let mac = Mac::of(FAR);
     let mut entries = [
@@ -234,7 +234,7 @@ async fn neighbours_and_forwarding_entries_are_read_back() -> Result<()> {
     ];
     for entry in &entries {
         handle.add_fdb(entry).await?;
-        assert!(matches!(handle.add_fdb(entry).await, Err(Error::AlreadyExists { .. })), "{entry:?}");
+        assert!(matches!(handle.add_fdb(entry).await, Err(Error::AlreadyExists(_))), "{entry:?}");
     }
     entries[0].target = FdbTarget::Tunnel { remote: [10, 99, 60, 3].into() };
     handle.replace_fdb(&entries[0]).await?;
@@ -244,7 +244,7 @@ async fn neighbours_and_forwarding_entries_are_read_back() -> Result<()> {
     assert_eq!(found, entries);
     for entry in &entries {
         handle.delete_fdb(entry).await?;
-        assert!(matches!(handle.delete_fdb(entry).await, Err(Error::NotFound { .. })), "{entry:?}");
+        assert!(matches!(handle.delete_fdb(entry).await, Err(Error::NotFound(_))), "{entry:?}");
     }
     assert_eq!(handle.fdb().await?, []);
     Ok(())
@@ -272,7 +272,7 @@ async fn concurrent_calls_get_their_own_results() -> Result<()> {
     handle.add_address(device, net(7)).await?;
     let outcomes = futures::future::join_all((0..100).map(|n| handle.add_address(device, net(n)))).await;
     for (n, outcome) in outcomes.into_iter().enumerate() {
-        assert_eq!(matches!(outcome, Err(Error::AlreadyExists { .. })), n == 7, "{n}");
+        assert_eq!(matches!(outcome, Err(Error::AlreadyExists(_))), n == 7, "{n}");
         assert_eq!(outcome.is_ok(), n != 7, "{n}");
     }
     let found = handle.addresses().await?.into_iter().filter(|a| a.net.addr().is_ipv4() && a.device == device);
@@ -284,6 +284,6 @@ async fn concurrent_calls_get_their_own_results() -> Result<()> {
         assert!(futures::poll!(cancelled.as_mut()).is_pending());
     }
     handle.delete_address(device, net(7)).await?;
-    assert!(matches!(handle.delete_address(device, net(7)).await, Err(Error::NotFound { .. })));
+    assert!(matches!(handle.delete_address(device, net(7)).await, Err(Error::NotFound(_))));
     Ok(())
 }

@@ -17,12 +17,12 @@ fn a_pinned_namespace_is_created_opened_listed_and_deleted() -> Result<()> {
     assert_ne!(made.id()?, Namespace::current()?.id()?);
     assert_eq!(Namespace::open(&path)?.id()?, made.id()?);
     assert_eq!(Namespace::open_or_create(&path)?.id()?, made.id()?);
-    assert!(matches!(Namespace::create(&path), Err(Error::AlreadyExists { .. })));
+    assert!(matches!(Namespace::create(&path), Err(Error::AlreadyExists(_))));
     assert_eq!(ns::list(pins.dir())?, ["one"]);
     ns::delete(&path)?;
     ns::delete(&path)?;
     assert!(!path.exists());
-    assert!(matches!(Namespace::open(&path), Err(Error::NotFound { .. })));
+    assert!(matches!(Namespace::open(&path), Err(Error::NotFound(_))));
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     assert!(!mounts.contains(path.to_str().unwrap()), "still mounted");
     Ok(())
@@ -33,7 +33,7 @@ fn the_file_of_a_pinned_namespace_is_used_again_after_a_reboot() -> Result<()> {
     let pins = Pins::new()?;
     let path = pins.path("stale");
     fs::write(&path, "")?;
-    assert!(matches!(Namespace::open(&path), Err(Error::NotANamespace { .. })));
+    assert!(matches!(Namespace::open(&path), Err(Error::NotANamespace(_))));
     Namespace::create(&path)?;
     Namespace::open(&path)?;
     Ok(())
@@ -44,7 +44,7 @@ fn a_file_with_content_is_not_used_as_mount_point() -> Result<()> {
     let pins = Pins::new()?;
     let path = pins.path("precious");
     fs::write(&path, "data")?;
-    assert!(matches!(Namespace::create(&path), Err(Error::NotANamespace { .. })));
+    assert!(matches!(Namespace::create(&path), Err(Error::NotANamespace(_))));
     assert_eq!(fs::read_to_string(&path)?, "data");
     Ok(())
 }
@@ -69,7 +69,7 @@ fn each_namespace_has_its_own_kernel_parameters() -> Result<()> {
     assert_eq!(one.sysctl("net/ipv4/ip_forward")?, "1");
     assert_eq!(other.sysctl("net/ipv4/ip_forward")?, "0");
     assert!(matches!(one.set_sysctl("net/ipv4/no_such_thing", "1"), Err(Error::Sysctl { .. })));
-    assert!(matches!(one.set_sysctl("kernel/hostname", "x"), Err(Error::BadSysctl { .. })));
+    assert!(matches!(one.set_sysctl("kernel/hostname", "x"), Err(Error::BadSysctl(_))));
     Ok(())
 }
 

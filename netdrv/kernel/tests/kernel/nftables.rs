@@ -400,7 +400,7 @@ fn dumps_during_changes_are_complete_or_fail() -> Result<()> {
     for result in outcome {
         match result {
             Ok(elements) => assert_eq!(elements.len(), many.len()),
-            Err(error) => assert!(matches!(error, Error::Interrupted { .. }), "{error:?}"),
+            Err(error) => assert!(matches!(error, Error::Interrupted(_)), "{error:?}"),
         }
     }
     // The rest of interrupted dumps does not affect the next one.

@@ -215,7 +215,7 @@ fn confine(desired: &mut Desired, added_to_tasks: &BTreeMap<String, Arc<Sandbox>
 fn open_in(directory: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
     // A crash or reboot leaves files without a namespace. An unreadable file counts as an open namespace.
-    let stale = |error| matches!(error, NamespaceError::NotFound { .. } | NamespaceError::NotANamespace { .. });
+    let stale = |error| matches!(error, NamespaceError::NotFound(_) | NamespaceError::NotANamespace(_));
     let open = entries.flatten().filter(|entry| !Namespace::open(&entry.path()).is_err_and(stale));
     open.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }

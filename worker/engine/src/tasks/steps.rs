@@ -76,7 +76,7 @@ impl TaskSteps for NodeSteps {
             }
             Err(NamespaceError::NotFound { .. }) => {}
             // A file without a namespace, as a crash or a reboot leaves it.
-            Err(NamespaceError::NotANamespace { .. }) => self.close_sandbox(entry, Some(task)).await?,
+            Err(NamespaceError::NotANamespace(_)) => self.close_sandbox(entry, Some(task)).await?,
             Err(error) => return Err(Error::failed("network namespace", &error)),
         }
         if let Some(stored) = stored {
