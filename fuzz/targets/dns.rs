@@ -15,20 +15,7 @@ const MAX_DATAGRAM: usize = 1400;
 /// The service `web` has a virtual address, and `many` has more addresses than fit into a datagram.
 static NAMES: LazyLock<NameTable> = LazyLock::new(|| {
     let ip = |number: u8| Ipv4Addr::new(10, 0, 1, number);
-    let network = Network::Overlay(Overlay {
-        id: "n".into(),
-        name: "app".into(),
-        vni: 4097,
-        subnet: Ipv4Net::new_assert(ip(0), 24),
-        more: Vec::new(),
-        ipv6: None,
-        balancer: ip(2),
-        ingress: false,
-        internal: false,
-        mtu: None,
-        encrypted: false,
-        peers: BTreeMap::new(),
-    });
+    let network = Network::Overlay(Overlay::new("n", "app", 4097, Ipv4Net::new_assert(ip(0), 24), ip(2)));
     let endpoint = |number: u8| Endpoint {
         task_id: format!("t{number}"),
         name: format!("many.{number}"),

@@ -5,16 +5,13 @@
 //! `strace -c -f`. Needs root. The CPU time is that of the whole process, including the kernel's.
 #![allow(clippy::print_stdout, reason = "a program that prints figures")]
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use skep_net_testkit::Topology;
-use skep_netdrv::{
-    Attachment, Config, Desired, Driver, Ipv4Net, Network, Overlay, Sandbox, SandboxState, Underlay, Upstream,
-};
+use skep_netdrv::{Attachment, Config, Desired, Driver, Ipv4Net, Network, Overlay, Sandbox, SandboxState, Underlay};
 use tokio::sync::watch;
 
 /// The two networks.
@@ -22,20 +19,9 @@ const NETWORKS: [&str; 2] = ["app", "ingress"];
 
 fn network(number: u8) -> Option<Network> {
     let id = *NETWORKS.get(usize::from(number))?;
-    Some(Network::Overlay(Overlay {
-        id: id.to_owned(),
-        name: id.to_owned(),
-        vni: 4096 + u32::from(number),
-        subnet: Ipv4Net::new_assert(Ipv4Addr::new(10, number, 0, 0), 16),
-        more: Vec::new(),
-        ipv6: None,
-        balancer: Ipv4Addr::new(10, number, 0, 2),
-        ingress: id == "ingress",
-        internal: false,
-        mtu: None,
-        encrypted: false,
-        peers: BTreeMap::new(),
-    }))
+    let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, number, 0, 0), 16);
+    let plain = Overlay::new(id, id, 4096 + u32::from(number), subnet, Ipv4Addr::new(10, number, 0, 2));
+    Some(Network::Overlay(Overlay { ingress: id == "ingress", ..plain }))
 }
 
 fn sandbox(number: u8) -> Sandbox {
@@ -48,9 +34,7 @@ fn sandbox(number: u8) -> Sandbox {
     Sandbox {
         hostname: format!("c{number}"),
         networks: (0_u8..).zip(NETWORKS).map(|(third, id)| (id.to_owned(), at(third))).collect(),
-        host_ports: Vec::new(),
         gateway: true,
-        upstream: Upstream::default(),
         ..Sandbox::default()
     }
 }

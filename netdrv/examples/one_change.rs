@@ -39,20 +39,10 @@ fn network(number: usize) -> Network {
         let underlay = Ipv4Addr::from(0x0a63_3d00 + u32::try_from(n).unwrap_or(0)).into();
         (format!("node-{n}"), Peer { underlay, balancer: at(number, 2 + n), tunnel_key: None, path_mtu: None })
     };
-    Network::Overlay(Overlay {
-        id: format!("network-{number}"),
-        name: format!("net{number}"),
-        vni: 4096 + u32::try_from(number).unwrap_or(0),
-        subnet: Ipv4Net::new_assert(at(number, 0), 16),
-        more: Vec::new(),
-        ipv6: None,
-        balancer: at(number, 1),
-        ingress: number == 0,
-        internal: false,
-        mtu: None,
-        encrypted: false,
-        peers: (0..PEERS).map(peer).collect(),
-    })
+    let (id, name) = (format!("network-{number}"), format!("net{number}"));
+    let vni = 4096 + u32::try_from(number).unwrap_or(0);
+    let plain = Overlay::new(&id, &name, vni, Ipv4Net::new_assert(at(number, 0), 16), at(number, 1));
+    Network::Overlay(Overlay { ingress: number == 0, peers: (0..PEERS).map(peer).collect(), ..plain })
 }
 
 fn endpoint(service: usize, n: usize, own: usize, each: usize) -> Endpoint {

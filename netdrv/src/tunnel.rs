@@ -116,20 +116,8 @@ mod tests {
             (format!("n{n}"), Node { underlay, balancer: Ipv4Addr::new(10, 0, 1, n), tunnel_key: key, path_mtu: None })
         };
         let network = |id: &str, encrypted, peers| {
-            let overlay = Overlay {
-                id: id.into(),
-                name: id.into(),
-                vni: 1,
-                subnet: Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 1, 0), 24),
-                more: Vec::new(),
-                ipv6: None,
-                balancer: Ipv4Addr::new(10, 0, 1, 9),
-                ingress: false,
-                internal: false,
-                mtu: None,
-                encrypted,
-                peers,
-            };
+            let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 1, 0), 24);
+            let overlay = Overlay { encrypted, peers, ..Overlay::new(id, id, 1, subnet, Ipv4Addr::new(10, 0, 1, 9)) };
             (id.to_owned(), Arc::new(Network::Overlay(overlay)))
         };
         let desired = Desired {

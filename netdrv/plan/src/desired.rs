@@ -386,6 +386,24 @@ pub struct Overlay {
 }
 
 impl Overlay {
+    /// A plain IPv4 network with one subnet, on this node only.
+    pub fn new(id: &str, name: &str, vni: u32, subnet: Ipv4Net, balancer: Ipv4Addr) -> Self {
+        Self {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            vni,
+            subnet,
+            more: Vec::new(),
+            ipv6: None,
+            balancer,
+            ingress: false,
+            internal: false,
+            mtu: None,
+            encrypted: false,
+            peers: BTreeMap::new(),
+        }
+    }
+
     /// The subnets, each with the address of this node's balancer in it.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Ipv4Net> + '_ {
         [self.subnet.with_addr(self.balancer)].into_iter().chain(self.more.iter().copied())

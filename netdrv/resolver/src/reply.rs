@@ -144,20 +144,7 @@ mod tests {
     }
 
     fn world(endpoints: u8) -> NameTable {
-        let network = Network::Overlay(Overlay {
-            id: "n".into(),
-            name: "app".into(),
-            vni: 4097,
-            subnet: Ipv4Net::new_assert(ip(0), 24),
-            more: Vec::new(),
-            ipv6: None,
-            balancer: ip(2),
-            ingress: false,
-            internal: false,
-            mtu: None,
-            encrypted: false,
-            peers: BTreeMap::new(),
-        });
+        let network = Network::Overlay(Overlay::new("n", "app", 4097, Ipv4Net::new_assert(ip(0), 24), ip(2)));
         let endpoint = |n: u8| Endpoint {
             task_id: format!("t{n}"),
             name: format!("rr.{n}"),

@@ -235,7 +235,6 @@ impl Cluster {
 
     fn network(&self, host: usize, id: &str, third: u8) -> Network {
         let at = |i: usize| Ipv4Addr::new(10, 0, third, 2 + u8::try_from(i).unwrap());
-        let peers = self.machines.iter().enumerate().filter(|(i, _)| *i != host);
         let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, third, 0), 24);
         let first = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, third, 1), 24);
         // The balancers of the two hosts are in different subnets, too.
@@ -250,26 +249,13 @@ impl Cluster {
         };
         let prefix = Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, third.into(), 0, 0, 0, 0, 0, 0), 64);
         let range = Ipv6Range::new(prefix, subnet).unwrap();
+        let peer = |i| Peer { underlay: self.underlay(i), balancer: at(i), tunnel_key: None, path_mtu: None };
         Network::Overlay(Overlay {
-            id: format!("id-{id}"),
-            name: id.into(),
-            vni: 4096 + u32::from(third),
-            subnet,
             more,
             ipv6: self.ipv6.map(|only| Ipv6::new(range, only)),
-            balancer: at(host),
             ingress: third == 0,
-            internal: false,
-            mtu: None,
-            encrypted: false,
-            peers: peers
-                .map(|(i, _)| {
-                    (
-                        format!("n{i}"),
-                        Peer { underlay: self.underlay(i), balancer: at(i), tunnel_key: None, path_mtu: None },
-                    )
-                })
-                .collect(),
+            peers: (0..self.machines.len()).filter(|i| *i != host).map(|i| (format!("n{i}"), peer(i))).collect(),
+            ..Overlay::new(&format!("id-{id}"), id, 4096 + u32::from(third), subnet, at(host))
         })
     }
 

@@ -277,15 +277,9 @@ impl Topology {
             id: n.id.clone(),
             name: n.name.clone(),
             peers: BTreeMap::new(),
-            vni: n.vni,
-            subnet: n.subnet,
             more: n.more.clone(),
-            balancer: n.balancer,
             ipv6: n.ipv6.clone(),
-            ingress: n.ingress,
-            internal: n.internal,
-            mtu: n.mtu,
-            encrypted: n.encrypted,
+            ..*n
         };
         // All nodes on a network use the smallest MTU that one of them needs.
         let limit = |network: &Overlay| {

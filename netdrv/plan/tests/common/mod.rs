@@ -16,23 +16,9 @@ pub fn ip(a: u8, b: u8) -> Ipv4Addr {
 }
 
 pub fn network(id: &str, third: u8, ingress: bool) -> Network {
-    Network::Overlay(Overlay {
-        id: id.into(),
-        name: id.into(),
-        vni: 4096 + u32::from(third),
-        subnet: Ipv4Net::new_assert(ip(third, 0), 24),
-        more: Vec::new(),
-        ipv6: None,
-        balancer: ip(third, 2),
-        ingress,
-        internal: false,
-        mtu: None,
-        encrypted: false,
-        peers: BTreeMap::from([(
-            "n2".into(),
-            Peer { underlay: FAR, balancer: ip(third, 3), tunnel_key: None, path_mtu: None },
-        )]),
-    })
+    let plain = Overlay::new(id, id, 4096 + u32::from(third), Ipv4Net::new_assert(ip(third, 0), 24), ip(third, 2));
+    let peer = Peer { underlay: FAR, balancer: ip(third, 3), tunnel_key: None, path_mtu: None };
+    Network::Overlay(Overlay { ingress, peers: BTreeMap::from([("n2".into(), peer)]), ..plain })
 }
 
 /// The overlay network with this id, for changes.
@@ -95,9 +81,7 @@ pub fn sandbox(n: u8) -> Sandbox {
     Sandbox {
         hostname: format!("t{n}"),
         networks: BTreeMap::from([("ing".into(), at(0)), ("app".into(), at(1))]),
-        host_ports: vec![],
         gateway: true,
-        upstream: Upstream::default(),
         ..Sandbox::default()
     }
 }

@@ -539,20 +539,9 @@ mod tests {
             ..Sandbox::default()
         };
         let overlay = |internal| {
-            Arc::new(Network::Overlay(Overlay {
-                id: "near".into(),
-                name: "near".into(),
-                vni: 1,
-                subnet: Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 1, 0), 24),
-                more: Vec::new(),
-                ipv6: None,
-                balancer: Ipv4Addr::new(10, 0, 1, 2),
-                ingress: false,
-                internal,
-                mtu: None,
-                encrypted: false,
-                peers: BTreeMap::new(),
-            }))
+            let subnet = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 1, 0), 24);
+            let plain = Overlay::new("near", "near", 1, subnet, Ipv4Addr::new(10, 0, 1, 2));
+            Arc::new(Network::Overlay(Overlay { internal, ..plain }))
         };
         let services = ["near", "late"].map(|network| (network.to_owned(), format!("service-{network}")));
         let local = Local {
