@@ -14,12 +14,12 @@ use skep_net_kernel::ns::Namespace;
 use skep_net_testkit::{Server, Topology, eventually, http_get};
 use skep_netdrv::plan::{BridgeLink, Reached, Routing, SourceAddress};
 use skep_netdrv::{
-    Attachment, BoundPort, Bridge, Config, Desired, Driver, HostPort, Network, Protocol, Sandbox, SandboxState,
-    Underlay, Upstream,
+    Attachment, BoundPort, Bridge, Config, Desired, Driver, HostPort, Network, Protocol, Sandbox, SandboxState, Status,
+    Underlay,
 };
 use tokio::sync::watch;
 
-use crate::common::privileged;
+use crate::common::{privileged, reports};
 use crate::names::lookup;
 
 const WAIT_TIMEOUT: Duration = skep_net_testkit::ANSWER_TIMEOUT;
@@ -51,8 +51,6 @@ fn container(name: &str, network: &str, address: Ipv4Addr, ports: Vec<HostPort>)
         hostname: name.into(),
         networks: BTreeMap::from([(network.into(), at)]),
         host_ports: ports,
-        gateway: false,
-        upstream: Upstream::default(),
         ..Sandbox::default()
     };
     (name.into(), Arc::new(sandbox))
@@ -104,23 +102,17 @@ async fn a_bound_port_is_open_on_its_address_only() -> Result<()> {
     let port = |published| HostPort { protocol: Protocol::Tcp, published, target: 80 };
     let bound = |address, published| BoundPort { address, port: port(published) };
     let desired = Desired {
-        generation: 1,
-        underlay: Underlay { mtu: 1500, ..Desired::default().underlay },
         networks: [bridge("a", 1, false)].into(),
         attachments: [container("a1", "a", at(1, 2), vec![])].into(),
         bound_ports: [("a1".into(), vec![bound(second.into(), 8081), bound(Ipv4Addr::LOCALHOST.into(), 8082)])].into(),
-        ..Desired::default()
+        ..desired()
     };
     let wanted = watch::Sender::new(Arc::new(desired));
     let driver = Driver::start(config, wanted.subscribe())?;
     let inside = Namespace::open(&driver.open_sandbox("a1").await?)?;
     let _server = Server::http(&inside, 80, "a1")?;
-    eventually("the container is attached", || async {
-        let status = driver.status().borrow().clone();
-        ensure!(matches!(status.sandboxes.get("a1"), Some(SandboxState::Ready { .. })), "{status:?}");
-        Ok(())
-    })
-    .await?;
+    let attached = |now: &Status| matches!(now.sandboxes.get("a1"), Some(SandboxState::Ready { .. }));
+    reports(&driver, "the container is attached", attached).await?;
     for (what, from, to, reached) in [
         ("its address", &client, (second, 8081), true),
         ("another address of the node", &client, (node.address, 8081), false),
@@ -173,11 +165,7 @@ async fn a_bound_port_is_open_on_its_address_only() -> Result<()> {
             bridge.trusted_links.clone_from(&trusted);
         });
         let generation = wanted.borrow().generation;
-        eventually("the network is as it is asked for", || async {
-            ensure!(driver.status().borrow().applied == generation);
-            Ok(())
-        })
-        .await?;
+        reports(&driver, "the network is as it is asked for", |now| now.applied == generation).await?;
         let called = [(at(1, 2), 80), (at(1, 2), 81), (second, 8081)];
         for (to, expected) in called.into_iter().zip(expected) {
             reaches(&format!("{reached:?} {trusted:?} {to:?}"), &client.namespace, to, expected).await?;
@@ -217,22 +205,13 @@ async fn bridges_with_user_defined_names() -> Result<()> {
         named("c", 3, BridgeLink::Named("taken".into())),
     ];
     let attachments = [container("a1", "a", at(1, 2), vec![]), container("b1", "b", at(2, 2), vec![])];
-    let wanted = watch::Sender::new(Arc::new(Desired {
-        generation: 1,
-        underlay: Underlay { mtu: 1500, ..Desired::default().underlay },
-        networks: networks.into(),
-        attachments: attachments.into(),
-        ..Desired::default()
-    }));
-    let addresses = |bridge: &'static str| {
-        let handle = handle.clone();
-        async move {
-            let link = handle.links().await?.into_iter().find(|link| link.name == bridge);
-            let Some(link) = link else { return Ok::<_, anyhow::Error>(None) };
-            let all =
-                handle.addresses().await?.into_iter().filter(|a| a.device == link.index && a.net.addr().is_ipv4());
-            Ok(Some(all.map(|address| address.net.addr()).collect::<Vec<_>>()))
-        }
+    let first = Desired { networks: networks.into(), attachments: attachments.into(), ..desired() };
+    let wanted = watch::Sender::new(Arc::new(first));
+    let addresses = async |bridge: &'static str| {
+        let link = handle.links().await?.into_iter().find(|link| link.name == bridge);
+        let Some(link) = link else { return Ok::<_, anyhow::Error>(None) };
+        let all = handle.addresses().await?.into_iter().filter(|a| a.device == link.index && a.net.addr().is_ipv4());
+        Ok(Some(all.map(|address| address.net.addr()).collect::<Vec<_>>()))
     };
     let with_ipv6 = || node.namespace.sysctl("net/ipv6/conf/lan/disable_ipv6");
     let before = with_ipv6()?;
@@ -264,12 +243,7 @@ async fn bridges_with_user_defined_names() -> Result<()> {
     let mut fewer = Desired::clone(&wanted.borrow());
     (fewer.generation, fewer.networks) = (2, fewer.networks.into_iter().filter(|(id, _)| id != "c").collect());
     wanted.send_replace(Arc::new(fewer));
-    eventually("nothing is in the way of the others", || async {
-        let status = driver.status().borrow().clone();
-        ensure!((status.applied, status.last_error.as_ref()) == (2, None), "{status:?}");
-        Ok(())
-    })
-    .await?;
+    reports(&driver, "nothing is in the way of the others", |now| now.applied == 2 && now.last_error.is_none()).await?;
     let underlay = wanted.borrow().underlay.clone();
     wanted.send_replace(Arc::new(Desired { generation: 3, underlay, ..Desired::default() }));
     driver.close_sandbox("a1").await?;
@@ -307,16 +281,8 @@ async fn bridge_networks_are_isolated() -> Result<()> {
         inside.insert(name, namespace);
     }
     servers.push(Server::http(&client.namespace, 80, "outside")?);
-    let ready = async |driver: &Driver| {
-        eventually("containers attached", || async {
-            let status = driver.status().borrow().clone();
-            let ready = status.sandboxes.values().filter(|s| matches!(s, SandboxState::Ready { .. })).count();
-            ensure!(ready == 4, "{status:?}");
-            Ok(())
-        })
-        .await
-    };
-    ready(&driver).await?;
+    let ready = |now: &Status| now.sandboxes.values().filter(|s| matches!(s, SandboxState::Ready { .. })).count() == 4;
+    reports(&driver, "containers attached", ready).await?;
 
     let (a1, a2, b1, c1) = (&inside["a1"], &inside["a2"], &inside["b1"], &inside["c1"]);
     reaches("the same network", a2, (at(1, 2), 80), true).await?;
@@ -340,7 +306,7 @@ async fn bridge_networks_are_isolated() -> Result<()> {
     driver.stop().await;
     reaches("without a driver", &client.namespace, (node.address, 8080), true).await?;
     driver = Driver::start(config, wanted.subscribe())?;
-    ready(&driver).await?;
+    reports(&driver, "containers attached", ready).await?;
     reaches("with the next driver", &client.namespace, (node.address, 8080), true).await?;
 
     drop(servers);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use skep_net_kernel::nft;
 use skep_net_kernel::ns::{self, Namespace};
 use skep_net_testkit::{Answer, Node, Server, Topology, eventually, has_sctp};
 use skep_netdrv::plan::{Callers, Ipv6, Ipv6Net, Ipv6Range};
@@ -94,6 +95,25 @@ pub fn privileged() -> bool {
         println!("UNTESTED: network driver in namespaces (needs root)");
     }
     root
+}
+
+/// Waits until the status of a driver is as wanted.
+pub async fn reports(driver: &Driver, what: &str, wanted: impl Fn(&Status) -> bool) -> Result<()> {
+    eventually(what, || async {
+        let status = driver.status().borrow().clone();
+        ensure!(wanted(&status), "{status:?}");
+        Ok(())
+    })
+    .await
+}
+
+pub fn delete_tables(namespace: &Namespace) -> Result<()> {
+    let mut socket = nft::Socket::open(namespace)?;
+    let mut batch = nft::Batch::new();
+    for table in socket.tables()? {
+        batch.delete_table(&table.table);
+    }
+    Ok(batch.commit(&mut socket)?)
 }
 
 pub fn app(n: u8) -> Ipv4Addr {
@@ -206,6 +226,20 @@ impl Cluster {
             self.machines[host].desired.send_replace(Arc::new(self.desired(host)));
         }
         self.settled().await
+    }
+
+    /// Sends a state to one host. Returns the first status with its generation.
+    pub async fn send(&self, host: usize, desired: Desired) -> Result<Arc<Status>> {
+        let (mut status, generation) = (self.driver(host).status(), desired.generation);
+        self.machines[host].desired.send_replace(Arc::new(desired));
+        let applied = status.wait_for(|s| s.applied == generation);
+        let observed = tokio::time::timeout(Duration::from_secs(10), applied).await??.clone();
+        Ok(observed)
+    }
+
+    /// Waits until the first host has counted more repairs than `before`.
+    pub async fn repairs_after(&self, before: u64, what: &str) -> Result<()> {
+        reports(self.driver(0), what, |now| now.repaired > before).await
     }
 
     /// Waits until every host has applied the current generation and all sandboxes are ready.
@@ -348,7 +382,7 @@ impl Cluster {
             let links = machine.node.link.links().await?;
             let names: Vec<_> = links.iter().map(|l| l.name.as_str()).collect();
             ensure!(names.iter().all(|n| ["lo", "eth0"].contains(n)), "{names:?}");
-            let tables = skep_net_kernel::nft::Socket::open(&machine.node.namespace)?.tables()?;
+            let tables = nft::Socket::open(&machine.node.namespace)?.tables()?;
             ensure!(tables.is_empty(), "{tables:?}");
             for dir in ["netns", "balancers"] {
                 ensure!(!machine.config.run_dir.join(dir).exists(), "{dir} is left");

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use skep_net_kernel::link::Handle;
 use skep_net_kernel::nft;
-use skep_net_kernel::ns::Namespace;
 use skep_net_testkit::eventually;
 
 use crate::common::*;
@@ -25,15 +24,6 @@ async fn healed(c: &Cluster, what: &str) -> Result<()> {
     .await
 }
 
-async fn delete_tables(namespace: &Namespace) -> Result<()> {
-    let mut socket = nft::Socket::open(namespace)?;
-    let mut batch = nft::Batch::new();
-    for table in socket.tables()? {
-        batch.delete_table(&table.table);
-    }
-    Ok(batch.commit(&mut socket)?)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drift_is_repaired_and_counted() -> Result<()> {
     if !privileged() {
@@ -46,20 +36,13 @@ async fn drift_is_repaired_and_counted() -> Result<()> {
         ("app balancer", c.balancer(0, "id-app")?),
         ("container", c.inside("t1")?),
     ];
-    let repaired = |before: u64, what: String| {
-        let c = &c;
-        async move {
-            eventually(&what, || async {
-                ensure!(c.status(0).repaired > before, "{:?}", c.status(0));
-                Ok(())
-            })
-            .await?;
-            healed(c, &what).await
-        }
+    let repaired = async |before: u64, what: String| {
+        c.repairs_after(before, &what).await?;
+        healed(&c, &what).await
     };
     for (name, namespace) in &namespaces {
         let before = c.status(0).repaired;
-        delete_tables(namespace).await?;
+        delete_tables(namespace)?;
         repaired(before, format!("ruleset of {name} flushed")).await?;
     }
     for (name, namespace, link) in [
@@ -109,23 +92,15 @@ async fn notifications_cause_repairs() -> Result<()> {
     let node = c.machines[0].node.namespace.clone();
     let (ingress, app) = (c.balancer(0, "id-ing")?, c.balancer(0, "id-app")?);
     let t1 = c.inside("t1")?;
-    let mended = |before: Arc<skep_netdrv::Status>, what: &'static str| {
-        let c = &c;
-        async move {
-            let start = std::time::Instant::now();
-            eventually(what, || async {
-                let now = c.status(0);
-                ensure!(now.repaired > before.repaired && now.woken > before.woken, "{now:?}");
-                Ok(())
-            })
-            .await?;
-            println!("{what}: mended after {:?}", start.elapsed());
-            healed(c, what).await
-        }
+    let mended = async |before: Arc<skep_netdrv::Status>, what: &'static str| {
+        let start = std::time::Instant::now();
+        reports(c.driver(0), what, |now| now.repaired > before.repaired && now.woken > before.woken).await?;
+        println!("{what}: mended after {:?}", start.elapsed());
+        healed(&c, what).await
     };
     for (what, namespace) in [("node's ruleset", &node), ("ingress ruleset", &ingress), ("app ruleset", &app)] {
         let before = c.status(0);
-        delete_tables(namespace).await?;
+        delete_tables(namespace)?;
         mended(before, what).await?;
     }
     for (what, namespace, link) in [
@@ -175,11 +150,7 @@ async fn netlink_events_are_debounced_and_an_idle_driver_sleeps() -> Result<()> 
         changes += 1;
         tokio::task::yield_now().await;
     }
-    eventually("a look", || async {
-        ensure!(c.status(0).woken > earlier);
-        Ok(())
-    })
-    .await?;
+    reports(c.driver(0), "a look", |now| now.woken > earlier).await?;
     let woken = c.status(0).woken - earlier;
     // One resync each half second, and one more for the remaining notifications.
     let most = 2 + u64::try_from(start.elapsed().as_millis() / 500)?;
@@ -221,11 +192,7 @@ async fn objects_of_other_programs_are_kept() -> Result<()> {
     let before = c.status(0).repaired;
     // Breaks something of Skep, to detect when a complete resync is done.
     node.link.delete_link_named("skep-gw").await?;
-    eventually("repaired", || async {
-        ensure!(c.status(0).repaired > before);
-        Ok(())
-    })
-    .await?;
+    c.repairs_after(before, "repaired").await?;
     node.link.index("skepfoo").await?;
     ensure!(socket.tables()?.iter().any(|t| t.table == table), "a table of others is gone");
     Ok(())
@@ -251,18 +218,14 @@ async fn closing_a_sandbox_keeps_notifications() -> Result<()> {
 
     let (node, ingress) = (c.machines[0].node.namespace.clone(), c.balancer(0, "id-ing")?);
     let before = c.status(0).repaired;
-    delete_tables(&node).await?;
-    eventually("node's ruleset", || async {
-        ensure!(c.status(0).repaired > before);
-        Ok(())
-    })
-    .await?;
+    delete_tables(&node)?;
+    c.repairs_after(before, "node's ruleset").await?;
     // The next resync is half a second later. Until then, notifications wait in the sockets.
     let before = c.status(0).repaired;
     Handle::open(&node)?.delete_link_named("skep-gw").await?;
     tokio::task::yield_now().await;
-    delete_tables(&ingress).await?;
-    delete_tables(&node).await?;
+    delete_tables(&ingress)?;
+    delete_tables(&node)?;
     driver.close_sandbox("t3").await?;
     eventually("node and balancer", || async {
         ensure!(c.status(0).repaired > before);

@@ -155,10 +155,7 @@ async fn names_are_resolved_on_their_networks_only() -> Result<()> {
     let at = skep_netdrv::Attachment { address: "10.7.0.8".parse()?, mac: None, link: 2, aliases: vec!["mine".into()] };
     moved.networks = [("id-other".to_owned(), at)].into();
     desired.attachments.insert("t2".into(), moved.into());
-    let mut status = c.driver(0).status();
-    c.machines[0].desired.send_replace(std::sync::Arc::new(desired.clone()));
-    let applied = status.wait_for(|s| s.applied == desired.generation);
-    tokio::time::timeout(Duration::from_secs(10), applied).await??;
+    c.send(0, desired).await?;
 
     let (t1, t2) = (c.inside("t1")?, c.inside("t2")?);
     let names =

@@ -2,12 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use skep_common::Subnet;
 use skep_net_kernel::link::{Handle, IpNet};
-use skep_net_kernel::nft;
 use skep_net_kernel::ns::Namespace;
 use skep_net_testkit::eventually;
 
@@ -88,17 +86,8 @@ async fn only_nodes_can_send_into_an_overlay() -> Result<()> {
         for repaired in [false, true] {
             if repaired {
                 let before = c.status(0).repaired;
-                let mut socket = nft::Socket::open(&c.machines[0].node.namespace)?;
-                let mut batch = nft::Batch::new();
-                for table in socket.tables()? {
-                    batch.delete_table(&table.table);
-                }
-                batch.commit(&mut socket)?;
-                eventually("the rules are back", || async {
-                    ensure!(c.status(0).repaired > before);
-                    Ok(())
-                })
-                .await?;
+                delete_tables(&c.machines[0].node.namespace)?;
+                c.repairs_after(before, "the rules are back").await?;
             }
             for (who, from, source, node) in strangers {
                 let sent = from
@@ -127,10 +116,7 @@ async fn a_single_node_uses_the_loopback_address() -> Result<()> {
     for service in desired.services.values_mut() {
         Arc::make_mut(service).endpoints.iter_mut().for_each(|endpoint| endpoint.underlay = Ipv4Addr::LOCALHOST.into());
     }
-    let mut status = c.driver(0).status();
-    c.machines[0].desired.send_replace(Arc::new(desired.clone()));
-    let applied = status.wait_for(|s| s.applied == desired.generation);
-    let observed = tokio::time::timeout(Duration::from_secs(10), applied).await??.clone();
+    let observed = c.send(0, desired).await?;
     ensure!(observed.last_error.is_none(), "{observed:?}");
     let t1 = c.inside("t1")?;
     let link = Handle::open(&t1)?.link("eth0").await?;
