@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::thread;
 
 use skep_image::archive::{SingleBinary, single_binary};
-use skep_image::{Digest, Limits, Platform, Reference, Store};
+use skep_image::{Digest, Limits, Reference, Store};
 
 use crate::kit::{Halfway, Layer, TestStore, docker_save, gzip, oci, zst};
 
@@ -16,15 +16,11 @@ fn layers() -> Vec<Vec<u8>> {
     vec![base.tar(), top.tar()]
 }
 
-fn limits() -> Limits {
-    Limits::default()
-}
-
 #[test]
 fn docker_archives_are_loaded_and_saved() {
     let archive = docker_save(&layers(), &["hive/demo:1", "hive/demo:2"]);
     let first = TestStore::new();
-    let loaded = first.store.load(archive.as_slice(), &limits()).unwrap();
+    let loaded = first.load(&archive).unwrap();
     assert_eq!(loaded.len(), 1);
     assert_eq!(loaded[0].references, ["hive/demo:1", "hive/demo:2"]);
     let image = first.store.resolve("hive/demo:1").unwrap();
@@ -41,23 +37,20 @@ fn docker_archives_are_loaded_and_saved() {
     assert_eq!(fs::read_to_string(paths[1].join("etc/same")).unwrap(), "one");
     assert_eq!(fs::metadata(paths[1].join("etc/same")).unwrap().nlink(), 2);
 
-    let mut saved = Vec::new();
-    first.store.save(&["hive/demo"], &mut saved).unwrap();
-    let mut again = Vec::new();
-    first.store.save(&["hive/demo"], &mut again).unwrap();
+    let saved = first.save(&["hive/demo"]);
+    let again = first.save(&["hive/demo"]);
     assert_eq!(saved, again, "saving is deterministic");
     for bytes in [saved.clone(), gzip(&saved), zst(&saved), gzip(&archive)] {
         let second = TestStore::new();
-        let reloaded = second.store.load(bytes.as_slice(), &limits()).unwrap();
+        let reloaded = second.load(&bytes).unwrap();
         assert_eq!(reloaded, loaded);
         assert_eq!(second.store.resolve("hive/demo:2").unwrap(), image);
     }
     // Saved by id, an image has no names; saved by tag, it has that name.
     for (name, expected) in [(&image.id[7..20], vec![]), ("hive/demo:2", vec!["hive/demo:2"])] {
-        let mut saved = Vec::new();
-        first.store.save(&[name], &mut saved).unwrap();
+        let saved = first.save(&[name]);
         let third = TestStore::new();
-        assert_eq!(third.store.load(saved.as_slice(), &limits()).unwrap()[0].references, expected);
+        assert_eq!(third.load(&saved).unwrap()[0].references, expected);
     }
 }
 
@@ -67,7 +60,7 @@ fn oci_layouts_keep_their_blobs_and_digests() {
     let blobs = vec![gzip(&layers[0]), zst(&layers[1])];
     let layout = oci(&layers, &blobs, "registry.example:5000/demo:3");
     let tar = TestStore::new();
-    let loaded = tar.store.load(layout.tar().as_slice(), &limits()).unwrap();
+    let loaded = tar.load(&layout.tar()).unwrap();
     assert_eq!(loaded[0].references, ["registry.example:5000/demo:3"]);
     let pinned = format!("registry.example:5000/demo@{}", layout.manifest);
     let image = tar.store.resolve(&pinned).unwrap();
@@ -79,12 +72,11 @@ fn oci_layouts_keep_their_blobs_and_digests() {
 
     let dir = TestStore::new();
     layout.write_to(&dir.path("layout"));
-    assert_eq!(dir.store.load_dir(&dir.path("layout"), &limits()).unwrap(), loaded);
+    assert_eq!(dir.store.load_dir(&dir.path("layout"), &Limits::default()).unwrap(), loaded);
 
-    let mut saved = Vec::new();
-    tar.store.save(&["registry.example:5000/demo:3"], &mut saved).unwrap();
+    let saved = tar.save(&["registry.example:5000/demo:3"]);
     let again = TestStore::new();
-    assert_eq!(again.store.load(saved.as_slice(), &limits()).unwrap(), loaded);
+    assert_eq!(again.load(&saved).unwrap(), loaded);
     assert_eq!(again.store.resolve(&pinned).unwrap().id, image.id, "the manifest kept its digest");
 }
 
@@ -92,14 +84,13 @@ fn oci_layouts_keep_their_blobs_and_digests() {
 fn one_archive_may_hold_images_that_share_layers() {
     let all = layers();
     let place = TestStore::new();
-    place.store.load(docker_save(&all, &["a:1"]).as_slice(), &limits()).unwrap();
-    place.store.load(docker_save(&all[..1], &["b:1"]).as_slice(), &limits()).unwrap();
+    place.load(&docker_save(&all, &["a:1"])).unwrap();
+    place.load(&docker_save(&all[..1], &["b:1"])).unwrap();
     let (a, b) = (place.store.layers("a:1").unwrap(), place.store.layers("b:1").unwrap());
     assert_eq!(a[0], b[0], "shared by chain id");
-    let mut saved = Vec::new();
-    place.store.save(&["a:1", "b:1"], &mut saved).unwrap();
+    let saved = place.save(&["a:1", "b:1"]);
     let second = TestStore::new();
-    let loaded = second.store.load(saved.as_slice(), &limits()).unwrap();
+    let loaded = second.load(&saved).unwrap();
     assert_eq!(loaded.len(), 2);
     assert_eq!(second.store.list().unwrap().len(), 2);
     assert_eq!(fs::read_dir(second.path("store/layers")).unwrap().count(), 2);
@@ -117,7 +108,7 @@ fn older_archives_link_equal_layers() {
         .symlink("b/layer.tar", "../a/layer.tar")
         .file("manifest.json", manifest);
     let place = TestStore::new();
-    let loaded = place.store.load(archive.tar().as_slice(), &limits()).unwrap();
+    let loaded = place.load(&archive.tar()).unwrap();
     assert_eq!(loaded[0].references, Vec::<String>::new());
     assert_eq!(place.store.layers(&loaded[0].id).unwrap().len(), 2);
 }
@@ -128,28 +119,21 @@ fn a_root_file_system_is_imported_as_an_image() {
     for bytes in [rootfs.clone(), gzip(&rootfs), zst(&rootfs)] {
         let place = TestStore::new();
         let changes = ["CMD [\"/bin/x\"]".to_owned(), "ENV P=1".to_owned()];
-        let loaded = place
-            .store
-            .import(bytes.as_slice(), Some("flat"), (&changes, Some("by hand")), &Platform::host(), &limits())
-            .unwrap();
+        let loaded = place.import(&bytes, Some("flat"), (&changes, Some("by hand"))).unwrap();
         assert_eq!(loaded.references, ["flat:latest"]);
         let image = place.store.resolve("flat").unwrap();
         assert_eq!(image.config.cmd.as_deref(), Some(&["/bin/x".to_owned()][..]));
         assert_eq!(image.layers, [Digest::of(&rootfs).to_string()]);
         assert_eq!(image.history[0].comment, "by hand");
-        let mut saved = Vec::new();
-        place.store.save(&["flat"], &mut saved).unwrap();
-        assert_eq!(TestStore::new().store.load(saved.as_slice(), &limits()).unwrap()[0].id, image.id);
+        let saved = place.save(&["flat"]);
+        assert_eq!(TestStore::new().load(&saved).unwrap()[0].id, image.id);
     }
     let place = TestStore::new();
     for bytes in [&b""[..], b"no tar at all", &rootfs[..rootfs.len() - 1024], &rootfs[..5000]] {
-        place.store.import(bytes, Some("flat"), (&[], None), &Platform::host(), &limits()).unwrap_err();
+        place.import(bytes, Some("flat"), (&[], None)).unwrap_err();
         assert_eq!(place.left(), Vec::<String>::new());
     }
-    place
-        .store
-        .import(rootfs.as_slice(), None, (&["RUN x".to_owned()], None), &Platform::host(), &limits())
-        .unwrap_err();
+    place.import(&rootfs, None, (&["RUN x".to_owned()], None)).unwrap_err();
 }
 
 #[test]
@@ -165,7 +149,7 @@ fn the_image_of_one_program_is_reproducible_and_loads() {
     single_binary(&spec, b"\x7fELF program", &mut second).unwrap();
     assert_eq!(first, second);
     let place = TestStore::new();
-    let loaded = place.store.load(first.as_slice(), &limits()).unwrap();
+    let loaded = place.load(&first).unwrap();
     assert_eq!((&loaded[0].id, &loaded[0].references), (&id, &vec!["skep/whoami:latest".to_owned()]));
     let image = place.store.resolve("skep/whoami").unwrap();
     assert_eq!(image.config.entrypoint.as_deref(), Some(&["/whoami".to_owned()][..]));
@@ -186,7 +170,7 @@ fn concurrent_loads_and_collections_are_consistent() {
             scope.spawn(|| {
                 let store = Store::open(&root).unwrap();
                 for _ in 0..3 {
-                    store.load(archive.as_slice(), &limits()).unwrap();
+                    store.load(archive.as_slice(), &Limits::default()).unwrap();
                     store.collect(&HashSet::new()).unwrap();
                 }
             });
@@ -213,6 +197,6 @@ fn opening_removes_staging_directories_of_ended_processes_only() {
             assert_eq!(left, 1, "this load's own staging directory");
         },
     };
-    place.store.load(reader, &limits()).unwrap();
+    place.store.load(reader, &Limits::default()).unwrap();
     assert_eq!(fs::read_dir(root.join("tmp")).unwrap().count(), 0);
 }

@@ -36,7 +36,7 @@ fn archives_cut_off_anywhere_are_refused() {
         (gzip(&layout), 1),
         (zst(&layout), 1),
     ] {
-        place.store.load(archive.as_slice(), &Limits::default()).unwrap();
+        place.load(&archive).unwrap();
         place.store.remove("x:1", true, &Default::default()).unwrap();
         let last = archive.len() - end;
         let step = (last / 60).max(1);
@@ -193,7 +193,7 @@ fn damaged_records_stop_no_command() {
     for (kind, find) in records {
         for damage in ["cut short", "empty", "garbage"] {
             let place = TestStore::new();
-            place.store.load(archive.as_slice(), &Limits::default()).unwrap();
+            place.load(&archive).unwrap();
             let path = find(&place);
             let whole = std::fs::read(&path).unwrap();
             let damaged = match damage {
@@ -212,7 +212,7 @@ fn damaged_records_stop_no_command() {
                 assert_eq!(place.store.list().unwrap()[0].references, Vec::<String>::new());
                 place.store.tag(&image.id, "y:1").unwrap();
             }
-            place.store.load(archive.as_slice(), &Limits::default()).unwrap();
+            place.load(&archive).unwrap();
             let image = place.store.resolve("x:1").unwrap_or_else(|error| panic!("{kind} {damage}: {error}"));
             place.store.layers(&image.id).unwrap();
             place.store.remove(&image.id, true, &Default::default()).unwrap();

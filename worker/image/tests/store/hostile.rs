@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use skep_image::{Limits, Platform};
+use skep_image::Limits;
 
 use crate::kit::{Layer, Member, TestStore, canary, docker_save};
 
@@ -152,7 +152,7 @@ fn nothing_outside_of_a_layer_is_ever_touched() {
         let tar = attack.layer.tar();
         let before = place.canary();
         let archive = docker_save(std::slice::from_ref(&tar), &["evil:1"]);
-        let loaded = place.store.load(archive.as_slice(), &Limits::default());
+        let loaded = place.load(&archive);
         assert_eq!(place.canary(), before, "{name}: outside was changed");
         match attack.outcome {
             Outcome::Refused => {
@@ -166,7 +166,7 @@ fn nothing_outside_of_a_layer_is_ever_touched() {
             }
         }
         assert_eq!(place.canary(), before, "{name}: removal changed what is outside");
-        let imported = place.store.import(tar.as_slice(), None, (&[], None), &Platform::host(), &Limits::default());
+        let imported = place.import(&tar, None, (&[], None));
         assert_eq!(imported.is_ok(), attack.outcome == Outcome::Confined, "{name}");
         assert_eq!(place.canary(), before, "{name}: the import changed what is outside");
 
@@ -194,7 +194,7 @@ fn members_of_the_archive_itself_are_only_keys() {
         Layer::new().symlink("x", outside).file("x/canary", b"dead"),
         Layer::new().device(b'4', "manifest.json", (8, 0)),
     ] {
-        place.store.load(archive.tar().as_slice(), &Limits::default()).unwrap_err();
+        place.load(&archive.tar()).unwrap_err();
         assert_eq!(place.canary(), before);
         assert_eq!(place.left(), Vec::<String>::new());
     }
@@ -221,7 +221,7 @@ fn a_link_into_a_layer_below_is_no_directory() {
     let below = Layer::new().dir("usr", 0o755).dir("usr/lib", 0o755).tar();
     let above = Layer::new().symlink("lib", "usr/lib").file("lib/x", b"x").tar();
     let archive = docker_save(&[below, above], &["links:1"]);
-    let error = place.store.load(archive.as_slice(), &Limits::default()).unwrap_err().to_string();
+    let error = place.load(&archive).unwrap_err().to_string();
     assert!(error.contains("\"lib\" on the way to it is a link to no directory of this layer"), "{error}");
     assert_eq!(place.left(), Vec::<String>::new());
 }

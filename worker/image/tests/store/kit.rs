@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use skep_image::{Digest, Store};
+use skep_image::{Digest, Limits, Loaded, Platform, Result, Store};
 use tar::{EntryType, Header};
 
 /// Builds the tar of a layer. Can also write invalid entries.
@@ -203,6 +203,20 @@ impl TestStore {
         fs::write(dir.path().join("outside/canary"), "alive").unwrap();
         let store = Store::open(&dir.path().join("store")).unwrap();
         Self { dir, store }
+    }
+
+    pub fn load(&self, archive: &[u8]) -> Result<Vec<Loaded>> {
+        self.store.load(archive, &Limits::default())
+    }
+
+    pub fn import(&self, tar: &[u8], name: Option<&str>, changes: (&[String], Option<&str>)) -> Result<Loaded> {
+        self.store.import(tar, name, changes, &Platform::host(), &Limits::default())
+    }
+
+    pub fn save(&self, names: &[&str]) -> Vec<u8> {
+        let mut saved = Vec::new();
+        self.store.save(names, &mut saved).unwrap();
+        saved
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -3,14 +3,14 @@
 use std::collections::{HashMap, HashSet};
 use std::fs;
 
-use skep_image::{Collected, Error, Limits, Removed};
+use skep_image::{Collected, Error, Removed};
 
 use crate::kit::{Layer, TestStore, docker_save};
 
 fn load(place: &TestStore, content: &str, tags: &[&str]) -> String {
     let base = Layer::new().file("base", b"base").tar();
     let top = Layer::new().file("top", content.as_bytes()).tar();
-    let loaded = place.store.load(docker_save(&[base, top], tags).as_slice(), &Limits::default()).unwrap();
+    let loaded = place.load(&docker_save(&[base, top], tags)).unwrap();
     loaded[0].id.clone()
 }
 

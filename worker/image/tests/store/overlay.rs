@@ -6,7 +6,6 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use skep_image::Limits;
 
 use crate::kit::{Layer, Member, TestStore, docker_save};
 
@@ -94,7 +93,7 @@ fn whiteouts_links_and_attributes_are_correct_in_the_mount() {
         .file(".wh..wh.plnk", b"")
         .hardlink("y2", "d/y");
     let place = TestStore::new();
-    place.store.load(docker_save(&[base.tar(), top.tar()], &["o:1"]).as_slice(), &Limits::default()).unwrap();
+    place.load(&docker_save(&[base.tar(), top.tar()], &["o:1"])).unwrap();
     let Some(merged) = Mounted::new(&place, "o:1") else {
         return;
     };
@@ -130,7 +129,7 @@ fn an_opaque_root_hides_the_layers_below() {
     let base = Layer::new().file("a", b"1").dir("d", 0o755).file("d/old", b"1").file("b", b"1").tar();
     let top = Layer::new().file("d/new", b"2").file(".wh..wh..opq", b"").file("b", b"2").tar();
     let place = TestStore::new();
-    place.store.load(docker_save(&[base, top], &["o:1"]).as_slice(), &Limits::default()).unwrap();
+    place.load(&docker_save(&[base, top], &["o:1"])).unwrap();
     let Some(merged) = Mounted::new(&place, "o:1") else {
         return;
     };
