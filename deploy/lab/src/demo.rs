@@ -62,33 +62,15 @@ fn steps(lab: &Lab, image: &Path, say: &mut dyn FnMut(&str)) -> Result<()> {
 
     let begun = Instant::now();
     lab.skep_ok(first, &["network", "create", "--driver", "overlay", "demo"])?;
-    lab.skep_ok(
-        first,
-        &[
-            "service",
-            "create",
-            "--name",
-            "web",
-            "--replicas",
-            "3",
-            "--publish",
-            "8080:80",
-            "--network",
-            "demo",
-            "--restart-delay",
-            "100ms",
-            "--detach",
-            "whoami",
-        ],
-    )?;
+    let web =
+        "service create --name web --replicas 3 --publish 8080:80 --network demo --restart-delay 100ms --detach whoami";
+    lab.skep_ok(first, &Vec::from_iter(web.split(' ')))?;
     wait(lab, first, "web", 3)?;
     say(&line(begun, "service web: 3 tasks on an overlay network, port 8080 published on every node"));
 
     let begun = Instant::now();
-    lab.skep_ok(
-        first,
-        &["service", "create", "--name", "client", "--network", "demo", "--detach", "whoami", "client", "http://web/"],
-    )?;
+    let client = "service create --name client --network demo --detach whoami client http://web/";
+    lab.skep_ok(first, &Vec::from_iter(client.split(' ')))?;
     wait(lab, first, "client", 1)?;
     say(&line(begun, "service client: 1 task on the same network"));
 

@@ -9,11 +9,10 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
@@ -221,8 +220,7 @@ fn run_program(args: &[String], mut input: BufReader<TcpStream>, stream: &TcpStr
         scope.spawn(|| stdout.map(|output| forward(output, Output::Stdout, stream)));
         scope.spawn(|| stderr.map(|output| forward(output, Output::Stderr, stream)));
     });
-    let status = child.wait()?;
-    Ok(u8::try_from(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))).unwrap_or(1))
+    Ok(super::machine::exit_code(child.wait()?))
 }
 
 fn forward(mut from: impl Read, output: Output, stream: &TcpStream) -> io::Result<()> {
@@ -242,19 +240,16 @@ fn send(mut stream: &TcpStream, output: Output, piece: &[u8]) -> io::Result<()> 
 
 /// A connection to the agent of the machine in these namespaces, once it is up.
 fn connect(ask: &AgentRequest) -> Result<TcpStream> {
-    let until = Instant::now() + BOOT_TIMEOUT;
-    loop {
-        if let Ok(stream) = TcpStream::connect(("127.0.0.1", PORT))
-            && stream.set_read_timeout(Some(GREETING_TIMEOUT)).is_ok()
-            && (&stream).read_exact(&mut [0; GREETING.len()]).is_ok()
-        {
-            stream.set_read_timeout(None)?;
-            (&stream).write_all(format!("{}\n", serde_json::to_string(ask)?).as_bytes())?;
-            return Ok(stream);
-        }
-        ensure!(Instant::now() < until, "the virtual machine does not answer");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let greeted = || -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(("127.0.0.1", PORT))?;
+        stream.set_read_timeout(Some(GREETING_TIMEOUT))?;
+        stream.read_exact(&mut [0; GREETING.len()]).map(|()| stream)
+    };
+    let stream = crate::poll(BOOT_TIMEOUT, Duration::from_millis(50), greeted).ok();
+    let mut stream = stream.context("the virtual machine does not answer")?;
+    stream.set_read_timeout(None)?;
+    stream.write_all(format!("{}\n", serde_json::to_string(ask)?).as_bytes())?;
+    Ok(stream)
 }
 
 /// Runs a program in the machine, with this process's standard streams.

@@ -8,10 +8,10 @@
 
 use std::io::Write;
 use std::os::fd::AsFd;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sched::CloneFlags;
@@ -58,18 +58,9 @@ impl Init {
         if !status.success() {
             bail!("machine {hostname} did not boot: {status}; are you root?");
         }
-        let until = Instant::now() + DEADLINE;
-        loop {
-            if let Some(init) = Self::read(file)
-                && std::fs::exists(ready_file(file)).unwrap_or(false)
-            {
-                return Ok(init);
-            }
-            if Instant::now() > until {
-                bail!("machine {hostname} did not come up within {} s", DEADLINE.as_secs());
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        let up = || Self::read(file).filter(|_| ready_file(file).exists()).ok_or(());
+        let init = crate::poll(DEADLINE, Duration::from_millis(2), up).ok();
+        init.with_context(|| format!("machine {hostname} did not come up within {} s", DEADLINE.as_secs()))
     }
 
     /// The machine that a file names, if it still runs.
@@ -238,7 +229,10 @@ pub fn enter_main(args: &[String]) -> Result<u8> {
         }
         status => status.with_context(|| format!("{program} could not be run on the machine"))?,
     };
-    use std::os::unix::process::ExitStatusExt;
-    let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
-    Ok(u8::try_from(code).unwrap_or(1))
+    Ok(exit_code(status))
+}
+
+/// The exit code that a shell reports: 128 + signal if a signal ended the program.
+pub(crate) fn exit_code(status: ExitStatus) -> u8 {
+    u8::try_from(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))).unwrap_or(1)
 }

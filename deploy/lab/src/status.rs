@@ -2,13 +2,12 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use crate::{Lab, output};
+use crate::Lab;
 
 /// How long a daemon may take to tell its role.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,10 +99,9 @@ impl Lab {
 
     /// The node's role in its swarm.
     fn role(&self, node: &str) -> SwarmRole {
-        let mut command = Command::new(&self.record.exe);
-        command.args(["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"]);
-        command.env("SKEP_HOST", format!("unix://{}", self.socket(node).display()));
-        let answer = output(command, STATUS_TIMEOUT).map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
+        let args = ["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"];
+        let answer = self.skep_within(STATUS_TIMEOUT, node, &args);
+        let answer = answer.map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned());
         match answer.as_deref() {
             Ok("active true") => SwarmRole::Manager,
             Ok("active false") => SwarmRole::Worker,

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, bail};
 
@@ -93,16 +93,10 @@ pub(crate) fn remains(layout: &Layout) -> Vec<String> {
     }
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     left.extend(mounts.lines().filter(|l| named(l)).map(|l| format!("mount {l}")));
-    left.extend(
-        cgroup_roots()
-            .into_iter()
-            .map(|r| r.join(layout.cgroup()))
-            .filter(|d| d.exists())
-            .map(|d| format!("cgroup {}", d.display())),
-    );
-    left.extend(
-        [layout.run_dir(), layout.state_dir()].iter().filter(|d| d.exists()).map(|d| format!("files {}", d.display())),
-    );
+    let cgroups = cgroup_roots().into_iter().map(|root| ("cgroup", root.join(layout.cgroup())));
+    let files = [layout.run_dir(), layout.state_dir()].map(|dir| ("files", dir.to_owned()));
+    let there = cgroups.chain(files).filter(|(_, dir)| dir.exists());
+    left.extend(there.map(|(what, dir)| format!("{what} {}", dir.display())));
     left
 }
 
@@ -154,14 +148,8 @@ fn remove_cgroup(dir: &Path) -> std::io::Result<()> {
     .map_err(|error| std::io::Error::new(error.kind(), format!("{}: {error}", dir.display())))
 }
 
-fn retry(mut action: impl FnMut() -> std::io::Result<()>) -> std::io::Result<()> {
-    let until = Instant::now() + DEADLINE;
-    loop {
-        match action() {
-            Err(_) if Instant::now() < until => std::thread::sleep(Duration::from_millis(10)),
-            done => return done,
-        }
-    }
+fn retry(action: impl FnMut() -> std::io::Result<()>) -> std::io::Result<()> {
+    crate::poll(DEADLINE, Duration::from_millis(10), action)
 }
 
 fn subdirectories(dir: &Path) -> Vec<PathBuf> {
