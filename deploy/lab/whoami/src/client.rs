@@ -1,6 +1,5 @@
 //! The HTTP client. Each request uses a new connection, and its result is printed in one line.
 
-use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::process::ExitCode;
@@ -23,30 +22,23 @@ struct Response {
     body: String,
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Failure {
+    #[error("invalid URL {0:?}: use http://host[:port][/path]")]
     Url(String),
+    #[error("cannot resolve {0}: {1}")]
     Resolve(String, io::Error),
+    #[error("cannot connect: {0}")]
     Connect(io::Error),
+    #[error("no whole answer: {0}")]
     Transfer(io::Error),
+    #[error("the answer is not HTTP")]
     NotHttp,
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Url(url) => write!(f, "invalid URL {url:?}: use http://host[:port][/path]"),
-            Self::Resolve(host, error) => write!(f, "cannot resolve {host}: {error}"),
-            Self::Connect(error) => write!(f, "cannot connect: {error}"),
-            Self::Transfer(error) => write!(f, "no whole answer: {error}"),
-            Self::NotHttp => f.write_str("the answer is not HTTP"),
-        }
-    }
 }
 
 /// Sends requests to `url` repeatedly. Returns only if the URL is invalid or standard output is closed.
 pub(crate) fn repeat(url: &str, interval: Duration, timeout: Duration) -> io::Result<ExitCode> {
-    let url = Url::parse(url).ok_or_else(|| io::Error::other(Failure::Url(url.to_owned()).to_string()))?;
+    let url = Url::parse(url).ok_or_else(|| io::Error::other(Failure::Url(url.to_owned())))?;
     loop {
         let started = Instant::now();
         let answer = request(&url, timeout);

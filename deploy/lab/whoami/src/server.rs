@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::host::Identity;
 use crate::http::{self, HttpRequest};
@@ -172,16 +172,9 @@ impl Shared {
 
     /// Waits until all listeners and connections are closed. Returns the number of connections that are open after `limit`.
     fn drain(&self, limit: Duration) -> usize {
-        let deadline = Instant::now() + limit;
-        let mut state = self.state();
-        while state.listeners > 0 || !state.connections.is_empty() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
-            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        state.connections.len()
+        let is_busy = |state: &mut ServerState| state.listeners > 0 || !state.connections.is_empty();
+        let waited = self.changed.wait_timeout_while(self.state(), limit, is_busy);
+        waited.unwrap_or_else(PoisonError::into_inner).0.connections.len()
     }
 
     /// Registers a connection; `None` if there are too many.
