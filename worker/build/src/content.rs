@@ -12,9 +12,8 @@ use sha2::{Digest as _, Sha256};
 use skep_image::Digest;
 
 use crate::patterns::Excluded;
-use skep_tree::Owner;
 use skep_tree::root::{self, Root};
-use skep_tree::{MAX_DEPTH, attributes};
+use skep_tree::{Owner, attributes};
 
 /// Collects the inputs of a step.
 pub(crate) struct CacheKey(Sha256);
@@ -76,15 +75,7 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn directory(&mut self, directory: BorrowedFd<'_>, path: &str, depth: usize) -> io::Result<()> {
-        if depth > MAX_DEPTH {
-            return Err(io::Error::other(format!("{path} is more than {MAX_DEPTH} directories deep")));
-        }
-        for name in root::names(directory)? {
-            let path = if path.is_empty() {
-                name.to_string_lossy().into_owned()
-            } else {
-                format!("{path}/{}", name.to_string_lossy())
-            };
+        for (name, path) in root::level(directory, path, depth)? {
             let Some(stat) = root::lookup(directory, &name)? else { continue };
             if self.excluded.leaves_out(&path, root::kind(&stat) == FileType::Directory) {
                 continue;

@@ -10,7 +10,6 @@ use rustix::fs::{FileType, OFlags};
 
 use crate::dockerfile::MAX_BYTES;
 use crate::patterns::Excluded;
-use skep_tree::MAX_DEPTH;
 use skep_tree::root::{self, Root, clean};
 
 /// Reads a small text file of a context. `None` if it does not exist.
@@ -44,15 +43,7 @@ pub fn prepare(directory: &Path, dockerfile: &str) -> io::Result<String> {
 }
 
 fn exclude(directory: std::os::fd::BorrowedFd<'_>, path: &str, excluded: &Excluded, depth: usize) -> io::Result<()> {
-    if depth > MAX_DEPTH {
-        return Err(io::Error::other(format!("{path} is more than {MAX_DEPTH} directories deep")));
-    }
-    for name in root::names(directory)? {
-        let inner = if path.is_empty() {
-            name.to_string_lossy().into_owned()
-        } else {
-            format!("{path}/{}", name.to_string_lossy())
-        };
+    for (name, inner) in root::level(directory, path, depth)? {
         let Some(stat) = root::lookup(directory, &name)? else { continue };
         let is_directory = root::kind(&stat) == FileType::Directory;
         if excluded.leaves_out(&inner, is_directory) {

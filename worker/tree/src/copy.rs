@@ -120,15 +120,7 @@ impl Copier<'_> {
         target: &Path,
         depth: usize,
     ) -> io::Result<()> {
-        if depth > MAX_DEPTH {
-            return Err(io::Error::other(format!("{path} is more than {MAX_DEPTH} directories deep")));
-        }
-        for name in root::names(from)? {
-            let path = if path.is_empty() {
-                name.to_string_lossy().into_owned()
-            } else {
-                format!("{path}/{}", name.to_string_lossy())
-            };
+        for (name, path) in root::level(from, path, depth)? {
             let Some(stat) = root::lookup(from, &name)? else { continue };
             let is_directory = root::kind(&stat) == FileType::Directory;
             if self.how.leaves_out(&path, is_directory) {

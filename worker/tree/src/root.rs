@@ -1,6 +1,6 @@
 //! Files of a directory tree, reached through its open root: no link leads out of it.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +11,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::Owner;
+use crate::{MAX_DEPTH, Owner};
 
 pub use rustix::fs::{FileType as Kind, Stat};
 
@@ -214,7 +214,7 @@ pub fn lookup(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<Option<Stat
 }
 
 /// Names in a directory, sorted.
-pub fn names(directory: impl AsFd) -> io::Result<Vec<std::ffi::OsString>> {
+pub fn names(directory: impl AsFd) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
@@ -225,6 +225,22 @@ pub fn names(directory: impl AsFd) -> io::Result<Vec<std::ffi::OsString>> {
     }
     names.sort_unstable();
     Ok(names)
+}
+
+/// One level of a walk: the [`names`] in the directory at `path`, each with its own path. Fails below [`MAX_DEPTH`].
+pub fn level(
+    directory: BorrowedFd<'_>,
+    path: &str,
+    depth: usize,
+) -> io::Result<impl Iterator<Item = (OsString, String)>> {
+    if depth > MAX_DEPTH {
+        return Err(io::Error::other(format!("{path} is more than {MAX_DEPTH} directories deep")));
+    }
+    let slash = if path.is_empty() { "" } else { "/" };
+    Ok(names(directory)?.into_iter().map(move |name| {
+        let inner = format!("{path}{slash}{}", name.to_string_lossy());
+        (name, inner)
+    }))
 }
 
 /// Opens an entry of a directory that is no link.
@@ -238,7 +254,7 @@ pub fn open_directory(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<Own
 }
 
 /// Where a link leads.
-pub fn link(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<std::ffi::OsString> {
+pub fn link(directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<OsString> {
     Ok(OsStr::from_bytes(readlinkat(directory, name, Vec::new())?.as_bytes()).to_owned())
 }
 
