@@ -10,13 +10,13 @@ use skep_image::{Descriptor, Digest, Fetched, Index, Limits, Platform, Reference
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 
+use crate::Registries;
 use crate::credentials::Credentials;
 use crate::endpoint;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 use crate::session::{Access, Session};
 use crate::transfer::{Origin, short};
-use crate::{Registries, transfer};
 
 /// Number of layers that are fetched at the same time.
 const PARALLEL: usize = 3;
@@ -138,9 +138,7 @@ impl Registries {
     /// The tags of a repository.
     pub async fn tags(&self, name: &Reference, credentials: &Credentials) -> Result<Vec<String>> {
         let session = self.connect(name.domain(), name.path(), Access::Pull, credentials).await?;
-        let mut found = Vec::new();
-        session.tags(&mut found).await?;
-        Ok(found)
+        session.tags().await
     }
 
     /// Fetches the manifest or index of a name. Tries the addresses of the registry one after the other.
@@ -169,7 +167,7 @@ impl Registries {
     pub async fn pull(&self, found: RemoteImage, progress: &Progress) -> Result<Pulled> {
         let RemoteImage { origin, image, .. } = found;
         let limits = Limits::default();
-        let store = transfer::shared(self);
+        let store = Arc::clone(&self.store);
         let (present, before, image) = spawn_blocking(move || {
             store.sweep_downloads()?;
             let names = image.references.first().or(image.pinned.first()).map(ToString::to_string);
@@ -190,12 +188,9 @@ impl Registries {
                 missing.push((layer, sender));
             }
         }
-        let store = transfer::shared(self);
-        let source = ExpectedLayers { layers: expected, unpacking: None, progress: progress.clone() };
-        let install = spawn_blocking(move || {
-            let mut source = source;
-            store.install_fetched(&image, &mut source, &limits)
-        });
+        let store = Arc::clone(&self.store);
+        let mut source = ExpectedLayers { layers: expected, unpacking: None, progress: progress.clone() };
+        let install = spawn_blocking(move || store.install_fetched(&image, &mut source, &limits));
         let fetched = self.fetch_all(origin.as_ref(), missing, progress).await;
         // If a layer failed, its sender was dropped, so the installation ends with an error.
         let loaded = install.await;
@@ -289,10 +284,10 @@ impl Session {
         Err(Error::Corrupt { registry, expected: config.digest, actual, resumed: false })
     }
 
-    async fn tags(&self, found: &mut Vec<String>) -> Result<()> {
-        let mut next = Some(self.of_repository("tags/list")?);
+    async fn tags(&self) -> Result<Vec<String>> {
+        let (mut found, mut next) = (Vec::new(), Some(self.of_repository("tags/list")?));
         for _ in 0..MAX_PAGES {
-            let Some(url) = next.take() else { return Ok(()) };
+            let Some(url) = next.take() else { return Ok(found) };
             let response = self.request(&Method::GET, url.clone(), |request| request).await?;
             let link = response.headers().get(header::LINK).and_then(|link| link.to_str().ok()).map(str::to_owned);
             let page: Tags = serde_json::from_slice(&self.document(response).await?)

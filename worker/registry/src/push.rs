@@ -15,7 +15,7 @@ use crate::credentials::Credentials;
 use crate::error::{Error, Result};
 use crate::progress::{Progress, Pushed};
 use crate::session::{Access, Session};
-use crate::transfer::{shared, short};
+use crate::transfer::short;
 use crate::{Registries, retry};
 
 /// Number of blobs that are sent at the same time.
@@ -34,7 +34,7 @@ impl Registries {
         progress: &Progress,
     ) -> Result<Digest> {
         let name = name.clone().without_digest().or_latest();
-        let (store, wanted) = (shared(self), source.to_owned());
+        let (store, wanted) = (Arc::clone(&self.store), source.to_owned());
         let image = spawn_blocking(move || store.portable(&wanted)).await??;
         for layer in &image.layers {
             progress.status(short(&layer.digest), "Preparing").await;
@@ -56,7 +56,7 @@ impl Registries {
         session.request(&Method::PUT, url, put).await?;
         let size = image.manifest.len();
         progress.pushed(Pushed { tag: tag.to_owned(), digest: image.digest.to_string(), size }).await;
-        let (store, id, pushed) = (shared(self), image.id, image.digest.clone());
+        let (store, id, pushed) = (Arc::clone(&self.store), image.id, image.digest.clone());
         spawn_blocking(move || store.pushed(&id, &name, &pushed)).await??;
         Ok(image.digest)
     }
@@ -75,11 +75,7 @@ impl Registries {
             Err(error) => return Err(error),
         }
         let mut failed = 0;
-        loop {
-            let error = match upload(session, &shared(self), blob, &progress).await {
-                Ok(()) => break,
-                Err(error) => error,
-            };
+        while let Err(error) = upload(session, &self.store, blob, &progress).await {
             failed += 1;
             let Some(pause) = retry::pause(&error, failed) else { return Err(error) };
             tracing::info!(digest = %blob.digest, %error, ?pause, "upload failed; trying again");

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use http::{Method, StatusCode, header};
-use skep_image::{Descriptor, Digest, Download, Limits, Store};
+use skep_image::{Descriptor, Digest, Download, Limits};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -70,10 +70,7 @@ impl Registries {
         loop {
             let download = self.start_download(blob).await?;
             let from = download.written();
-            let error = match transfer(origin, blob, download, progress).await {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
+            let Err(error) = transfer(origin, blob, download, progress).await else { return Ok(()) };
             if from >= reached + PROGRESS_BYTES {
                 failed = 0;
             }
@@ -175,9 +172,4 @@ fn write(mut download: Download, mut chunks: mpsc::Receiver<Bytes>) -> Result<Do
 /// The short form of a digest for messages.
 pub(crate) fn short(digest: &Digest) -> &str {
     &digest.hex()[..12]
-}
-
-/// Another handle of the store, for use on other threads.
-pub(crate) fn shared(registries: &Registries) -> Arc<Store> {
-    Arc::clone(&registries.store)
 }
