@@ -39,10 +39,6 @@ pub enum Meta {
     Protocol = 1,
     /// Mark, 4 bytes in host byte order.
     Mark = 3,
-    /// Index of the incoming link, 4 bytes in host byte order.
-    Iif = 4,
-    /// Index of the outgoing link.
-    Oif = 5,
     /// Name of the incoming link, 16 bytes.
     IifName = 6,
     /// Name of the outgoing link.
@@ -88,14 +84,6 @@ pub enum CmpOp {
     Eq = 0,
     /// Not equal.
     Ne = 1,
-    /// Less, compared byte by byte.
-    Lt = 2,
-    /// Less or equal, compared byte by byte.
-    Le = 3,
-    /// Greater, compared byte by byte.
-    Gt = 4,
-    /// Greater or equal, compared byte by byte.
-    Ge = 5,
 }
 
 /// Kind of address translation.
@@ -132,8 +120,6 @@ pub enum CtKey {
     Mark = 3,
     /// Transport destination port of a direction, 2 bytes.
     ProtoDst = 12,
-    /// IPv4 source of a direction, 4 bytes.
-    SrcIp = 19,
     /// IPv4 destination of a direction, 4 bytes.
     DstIp = 20,
 }
