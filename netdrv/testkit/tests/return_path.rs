@@ -396,8 +396,7 @@ async fn map_changes_move_new_connections_and_conntrack_deletions_move_open_ones
         })
         .collect();
     let mut nft = Socket::open(&mesh.balancers[0].namespace)?;
-    let mut batch = Batch::new();
-    batch.replace_elements(&table(Family::Ip), "endpoints", &moved).commit(&mut nft)?;
+    Batch::new().replace_elements(&table(Family::Ip), "endpoints", &moved).commit(&mut nft)?;
 
     for _ in 0..4 {
         let answer = http_get(&client.namespace, published, Duration::from_secs(2)).await?;

@@ -12,6 +12,10 @@ const LEFT: Ipv4Addr = Ipv4Addr::new(10, 5, 0, 1);
 const RIGHT: Ipv4Addr = Ipv4Addr::new(10, 5, 0, 2);
 const PORT: u16 = 7000;
 
+fn udp() -> Filter {
+    Filter { protocol: Some(17), ..Filter::default() }
+}
+
 /// A namespace with `flows` tracked UDP connections from `LEFT` to a virtual address, which is translated to `RIGHT`.
 async fn tracked(flows: usize) -> Result<(Namespace, Namespace, Vec<UdpSocket>)> {
     let (left, right) = crate::pair().await?;
@@ -48,30 +52,16 @@ async fn entries_are_found_by_every_condition() -> Result<()> {
     let (left, right, none) = (IpAddr::from(LEFT), IpAddr::from(RIGHT), Tuple::default());
     let virtual_address = IpAddr::from([10, 5, 0, 50]);
     let table = [
-        (Filter { protocol: Some(17), ..Filter::default() }, 3),
+        (udp(), 3),
         (Filter { protocol: Some(6), ..Filter::default() }, 0),
         (Filter { original: Tuple { destination: Some(virtual_address), ..none }, ..Filter::default() }, 3),
         (Filter { original: Tuple { destination: Some(right), ..none }, ..Filter::default() }, 0),
         (Filter { original: Tuple { source: Some(left), ..none }, ..Filter::default() }, 3),
         (Filter { reply: Tuple { source: Some(right), ..none }, ..Filter::default() }, 3),
-        (
-            Filter {
-                protocol: Some(17),
-                reply: Tuple { source: Some(right), source_port: Some(PORT), ..none },
-                ..Filter::default()
-            },
-            3,
-        ),
-        (Filter { protocol: Some(17), original: Tuple { source_port: Some(port), ..none }, ..Filter::default() }, 1),
-        (
-            Filter {
-                protocol: Some(17),
-                original: Tuple { destination_port: Some(PORT), ..none },
-                ..Filter::default()
-            },
-            3,
-        ),
-        (Filter { protocol: Some(17), reply: Tuple { destination_port: Some(port), ..none }, ..Filter::default() }, 1),
+        (Filter { reply: Tuple { source: Some(right), source_port: Some(PORT), ..none }, ..udp() }, 3),
+        (Filter { original: Tuple { source_port: Some(port), ..none }, ..udp() }, 1),
+        (Filter { original: Tuple { destination_port: Some(PORT), ..none }, ..udp() }, 3),
+        (Filter { reply: Tuple { destination_port: Some(port), ..none }, ..udp() }, 1),
         (
             Filter { protocol: Some(6), original: Tuple { destination_port: Some(PORT), ..none }, ..Filter::default() },
             0,
@@ -91,11 +81,7 @@ async fn entries_are_found_by_every_condition() -> Result<()> {
 async fn deletions_respect_the_filter_and_the_limit() -> Result<()> {
     let (left, _right, sockets) = tracked(150).await?;
     let mut socket = Socket::open(&left)?;
-    let all = Filter {
-        protocol: Some(17),
-        reply: Tuple { source: Some(RIGHT.into()), ..Tuple::default() },
-        ..Filter::default()
-    };
+    let all = Filter { reply: Tuple { source: Some(RIGHT.into()), ..Tuple::default() }, ..udp() };
     assert!(matches!(socket.delete(&Filter::default(), 10), Err(Error::EmptyFilter)));
     let port = Some(sockets[0].local_addr()?.port());
     let one = Filter { original: Tuple { source_port: port, ..Tuple::default() }, ..all };
@@ -112,12 +98,11 @@ async fn deletions_respect_the_filter_and_the_limit() -> Result<()> {
 async fn a_listed_entry_does_not_stand_for_a_later_connection() -> Result<()> {
     let (left, _right, sockets) = tracked(1).await?;
     let mut socket = Socket::open(&left)?;
-    let all = Filter { protocol: Some(17), ..Filter::default() };
+    let all = udp();
     let listed = socket.list(&all, 10)?;
     assert_eq!(socket.delete_listed(&listed)?, 1);
     let other = Ipv4Addr::new(10, 5, 0, 3);
-    let mut batch = Batch::new();
-    batch.delete_table(&TableId::new(Family::Ip, "first")).commit(&mut nft::Socket::open(&left)?)?;
+    Batch::new().delete_table(&TableId::new(Family::Ip, "first")).commit(&mut nft::Socket::open(&left)?)?;
     translate(&left, "second", other)?;
     sockets[0].send_to(b"x", SocketAddr::from(([10, 5, 0, 50], PORT)))?;
     assert_eq!(socket.delete_listed(&listed)?, 0);

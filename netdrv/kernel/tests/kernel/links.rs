@@ -19,6 +19,11 @@ async fn bridge(handle: &Handle) -> Result<u32> {
     Ok(handle.index("br0").await?)
 }
 
+fn vxlan(vni: u32, local: Ipv4Addr, namespace: &Namespace) -> Vxlan<'_> {
+    let (local, namespace) = (local.into(), Some(namespace));
+    Vxlan { name: "vx0", vni, port: 4789, local, learning: false, fragments: true, mac: None, mtu: None, namespace }
+}
+
 #[tokio::test]
 async fn a_created_bridge_is_read_back() -> Result<()> {
     let handle = Handle::open(&Namespace::create_unnamed()?)?;
@@ -60,17 +65,7 @@ async fn invalid_link_names_are_refused() -> Result<()> {
 async fn a_vxlan_device_is_created_in_another_namespace_and_joins_a_bridge() -> Result<()> {
     let (host, balancer) = (Namespace::create_unnamed()?, Namespace::create_unnamed()?);
     let (outside, inside) = (Handle::open(&host)?, Handle::open(&balancer)?);
-    let vxlan = Vxlan {
-        name: "vx0",
-        vni: 4096,
-        port: 4789,
-        local: REMOTE.into(),
-        learning: false,
-        fragments: true,
-        mac: None,
-        mtu: Some(1450),
-        namespace: Some(&balancer),
-    };
+    let vxlan = Vxlan { mtu: Some(1450), ..vxlan(4096, REMOTE, &balancer) };
     outside.add_vxlan(&vxlan).await?;
     assert!(matches!(outside.link("vx0").await, Err(Error::NotFound(_))));
     let bridge = bridge(&inside).await?;
@@ -202,18 +197,7 @@ async fn neighbours_and_forwarding_entries_are_read_back() -> Result<()> {
     let (host, balancer) = (Namespace::create_unnamed()?, Namespace::create_unnamed()?);
     let handle = Handle::open(&balancer)?;
     let bridge = bridge(&handle).await?;
-    let vxlan = Vxlan {
-        name: "vx0",
-        vni: 1,
-        port: 4789,
-        local: OWN.into(),
-        learning: false,
-        fragments: true,
-        mac: None,
-        mtu: None,
-        namespace: Some(&balancer),
-    };
-    Handle::open(&host)?.add_vxlan(&vxlan).await?;
+    Handle::open(&host)?.add_vxlan(&vxlan(1, OWN, &balancer)).await?;
     let vxlan = handle.index("vx0").await?;
     handle.set_master(vxlan, Some(bridge)).await?;
 

@@ -9,6 +9,13 @@ use skep_net_kernel::ns::{self, Error, Namespace};
 
 use crate::Pins;
 
+async fn with_loopback() -> Result<Namespace> {
+    let namespace = Namespace::create_unnamed()?;
+    let link = skep_net_kernel::link::Handle::open(&namespace)?;
+    link.set_up(link.index("lo").await?).await?;
+    Ok(namespace)
+}
+
 #[test]
 fn a_pinned_namespace_is_created_opened_listed_and_deleted() -> Result<()> {
     let pins = Pins::new()?;
@@ -75,9 +82,7 @@ fn each_namespace_has_its_own_kernel_parameters() -> Result<()> {
 
 #[tokio::test]
 async fn accepts_tcp_finds_a_server_without_a_visible_connection() -> Result<()> {
-    let namespace = Namespace::create_unnamed()?;
-    let link = skep_net_kernel::link::Handle::open(&namespace)?;
-    link.set_up(link.index("lo").await?).await?;
+    let namespace = with_loopback().await?;
     let address: SocketAddr = "127.0.0.1:80".parse()?;
     let timeout = Duration::from_secs(1);
     assert!(!namespace.accepts_tcp(address, timeout)?);
@@ -92,9 +97,7 @@ async fn accepts_tcp_finds_a_server_without_a_visible_connection() -> Result<()>
 
 #[tokio::test]
 async fn sockets_belong_to_the_namespace() -> Result<()> {
-    let namespace = Namespace::create_unnamed()?;
-    let link = skep_net_kernel::link::Handle::open(&namespace)?;
-    link.set_up(link.index("lo").await?).await?;
+    let namespace = with_loopback().await?;
     let any: SocketAddr = "127.0.0.11:53".parse()?;
     let udp = namespace.udp_socket(any)?;
     let tcp = namespace.tcp_listener(any)?;
@@ -103,9 +106,7 @@ async fn sockets_belong_to_the_namespace() -> Result<()> {
     assert_eq!(client.peer_addr()?, tcp.local_addr()?);
     assert!(namespace.udp_socket(any).is_err(), "bound twice");
     // The same port is free in another namespace.
-    let other = Namespace::create_unnamed()?;
-    let link = skep_net_kernel::link::Handle::open(&other)?;
-    link.set_up(link.index("lo").await?).await?;
+    let other = with_loopback().await?;
     other.udp_socket(any)?;
     Ok(())
 }

@@ -112,11 +112,9 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
         [("endpoints", true, 16), ("ports", false, 2), ("counts", true, 4)]
     );
 
-    let mut batch = Batch::new();
-    batch.delete_rule(&table, "pre", rules[0].handle).commit(&mut socket)?;
+    Batch::new().delete_rule(&table, "pre", rules[0].handle).commit(&mut socket)?;
     assert_eq!(socket.rules(&table)?, rules[1..]);
-    let mut batch = Batch::new();
-    batch.flush_table(&table).delete_set(&table, "counts").delete_chain(&table, "two").commit(&mut socket)?;
+    Batch::new().flush_table(&table).delete_set(&table, "counts").delete_chain(&table, "two").commit(&mut socket)?;
     assert_eq!(socket.rules(&table)?, []);
     let mut remove = Batch::new();
     remove.remove_table(&table);
@@ -132,8 +130,7 @@ fn a_table_is_created_read_back_and_removed() -> Result<()> {
 fn a_failed_batch_changes_nothing_and_names_the_failed_message() -> Result<()> {
     let (_namespace, mut socket) = open()?;
     let table = skep();
-    let mut batch = Batch::new();
-    batch
+    Batch::new()
         .add_table(&table)
         .add_set(&table, "endpoints", &endpoints())
         .add_elements(&table, "endpoints", &[endpoint(0, 11)])
@@ -153,15 +150,12 @@ fn a_failed_batch_changes_nothing_and_names_the_failed_message() -> Result<()> {
     assert_eq!(socket.generation()?.id, before);
 
     // Other data for an existing key.
-    let mut batch = Batch::new();
-    let error = batch.add_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket).unwrap_err();
+    let error = Batch::new().add_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket).unwrap_err();
     assert!(error.is_already_exists(), "{error}");
-    let mut batch = Batch::new();
-    batch.replace_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket)?;
+    Batch::new().replace_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket)?;
     assert_eq!(socket.elements(&table, "endpoints")?, [endpoint(0, 99)]);
     // Adding the same element again succeeds.
-    let mut batch = Batch::new();
-    batch.add_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket)?;
+    Batch::new().add_elements(&table, "endpoints", &[endpoint(0, 99)]).commit(&mut socket)?;
     Batch::new().commit(&mut socket)?;
     Ok(())
 }
@@ -171,8 +165,11 @@ fn changes_by_other_programs_are_detected() -> Result<()> {
     let (namespace, mut socket) = open()?;
     let table = skep();
     let seen = socket.generation()?.id;
-    let mut batch = Batch::new();
-    batch.add_table(&table).add_chain(&table, "one", &Chain::default()).expect_generation(seen).commit(&mut socket)?;
+    Batch::new()
+        .add_table(&table)
+        .add_chain(&table, "one", &Chain::default())
+        .expect_generation(seen)
+        .commit(&mut socket)?;
     let own = socket.generation()?.id;
     assert_eq!(own, seen + 1, "one transaction, one generation");
 
@@ -315,8 +312,7 @@ async fn the_kernel_accepts_every_expression() -> Result<()> {
 fn the_cost_of_a_change_does_not_depend_on_the_size_of_the_map() -> Result<()> {
     let (_namespace, mut socket) = open()?;
     let table = skep();
-    let mut batch = Batch::new();
-    batch.add_table(&table).add_set(&table, "endpoints", &endpoints()).commit(&mut socket)?;
+    Batch::new().add_table(&table).add_set(&table, "endpoints", &endpoints()).commit(&mut socket)?;
     let many: Vec<Element> = (0..100_000).map(|slot| endpoint(slot, 11)).collect();
     let start = Instant::now();
     let mut batch = Batch::new();
@@ -366,8 +362,7 @@ fn errors_above_the_size_of_the_receive_buffer_are_reported() -> Result<()> {
     let error = batch.commit(&mut socket).unwrap_err();
     assert!(error.is_not_found(), "{error:?}");
     // Answers that are still queued do not affect the next batch.
-    let mut batch = Batch::new();
-    batch.add_table(&table).commit(&mut socket)?;
+    Batch::new().add_table(&table).commit(&mut socket)?;
     assert_eq!(socket.tables()?.len(), 1);
     Ok(())
 }
@@ -377,8 +372,7 @@ fn dumps_during_changes_are_complete_or_fail() -> Result<()> {
     let (namespace, mut socket) = open()?;
     let table = skep();
     let many: Vec<Element> = (0..20_000).map(|slot| endpoint(slot, 11)).collect();
-    let mut batch = Batch::new();
-    batch
+    Batch::new()
         .add_table(&table)
         .add_set(&table, "endpoints", &endpoints())
         .add_elements(&table, "endpoints", &many)
