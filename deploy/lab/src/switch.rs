@@ -68,16 +68,11 @@ pub(crate) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()>
 
 /// Drops frames from any machine of the first group to any of the second, and undoes what was dropped before.
 pub(crate) fn drop_between(switch: &Init, [from, to]: &[BTreeSet<String>; 2]) -> Result<()> {
-    let (table, mut batch) = (dropped(), Batch::new());
-    batch.reset_table(&table).add_chain(
-        &table,
-        "forward",
-        &Chain::base(ChainType::Filter, Hook::Forward, 0, Vec::new()),
-    );
-    for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
-        let rule = Rule::new().iif_name(&port(from)).oif_name(&port(to)).verdict(Verdict::Drop);
-        batch.add_rule(&table, "forward", &rule);
-    }
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (port(from), port(to))));
+    let rules = pairs.map(|(from, to)| Rule::new().iif_name(&from).oif_name(&to).verdict(Verdict::Drop));
+    let chain = Chain::base(ChainType::Filter, Hook::Forward, 0, rules.collect());
+    let mut batch = Batch::new();
+    batch.reset_table(&dropped()).add_chain(&dropped(), "forward", &chain);
     Ok(batch.commit(&mut Socket::open(&network(switch)?)?)?)
 }
 
