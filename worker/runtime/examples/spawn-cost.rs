@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use procfs::CurrentSI as _;
 use skep_runtime::{Config, ContainerSpec, Runtime};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -101,21 +102,17 @@ async fn measure(runtime: &Runtime, config: &Config, layer: &Path, rounds: u32) 
 
 /// Processor time of the whole host, because the shims' time is not charged to this process.
 fn processor_time() -> Result<Duration> {
-    let text = fs::read_to_string("/proc/stat")?;
-    let fields: Vec<u64> =
-        text.lines().next().unwrap_or_default().split_whitespace().skip(1).filter_map(|n| n.parse().ok()).collect();
-    // User, nice, system; then idle and I/O wait; then interrupts and soft interrupts. In hundredths of a second.
-    let busy: u64 =
-        fields.iter().enumerate().filter(|(at, _)| ![3, 4].contains(at) && *at < 7).map(|(_, ticks)| ticks).sum();
-    Ok(Duration::from_millis(busy.saturating_mul(10)))
+    let time = procfs::KernelStats::current()?.total;
+    let interrupts = time.irq_duration().unwrap_or_default() + time.softirq_duration().unwrap_or_default();
+    Ok(time.user_duration() + time.nice_duration() + time.system_duration() + interrupts)
 }
 
 fn proportional_kb(file: &Path) -> Result<u64> {
     let text = fs::read_to_string(file)?;
     let value: serde_json::Value = serde_json::from_str(text.lines().last().ok_or("an empty file")?)?;
-    let rollup = fs::read_to_string(format!("/proc/{}/smaps_rollup", value["pid"]))?;
-    let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:")).ok_or("no Pss")?;
-    Ok(line.trim().trim_end_matches(" kB").parse()?)
+    let shim = procfs::process::Process::new(serde_json::from_value(value["pid"].clone())?)?;
+    let rollup = shim.smaps_rollup()?.memory_map_rollup;
+    Ok(rollup.iter().find_map(|all| all.extension.map.get("Pss")).ok_or("no Pss")? / 1024)
 }
 
 /// The shim's binary, which is next to the directory of examples.

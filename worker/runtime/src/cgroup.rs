@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use procfs::process::MountInfo;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::device_filter;
@@ -46,8 +47,8 @@ pub(crate) struct Hierarchy {
     pub(crate) mount: PathBuf,
     /// Whether it is version 2.
     pub(crate) unified: bool,
-    /// Its controllers and its `name=` option. Only for version 1.
-    pub(crate) controllers: Vec<String>,
+    /// Empty for version 2, whose mount options name no controller.
+    pub(crate) controllers: Vec<&'static str>,
 }
 
 /// All cgroup hierarchies of this host.
@@ -94,24 +95,22 @@ impl Cgroups {
     /// Reads the mounted hierarchies.
     pub(crate) fn detect() -> Result<Self, Error> {
         let path = PathBuf::from("/proc/self/mountinfo");
-        let text = fs::read_to_string(&path).map_err(|source| Error::Io { path, source })?;
-        Ok(Self::parse(&text))
+        let table = fs::read(&path).map_err(|source| Error::Io { path, source })?;
+        // Line by line: `MountInfos` refuses the whole table if the path of any mount is not UTF-8.
+        Ok(Self::parse(&String::from_utf8_lossy(&table)))
     }
 
     /// Parses the text of proc_pid_mountinfo(5).
     pub(crate) fn parse(mountinfo: &str) -> Self {
         let mut hierarchies: Vec<Hierarchy> = Vec::new();
-        for line in mountinfo.lines() {
-            let Some((left, right)) = line.split_once(" - ") else { continue };
-            let mut right = right.split(' ');
-            let kind = right.next().unwrap_or_default();
-            let Some(mount) = left.split(' ').nth(4) else { continue };
-            if !["cgroup", "cgroup2"].contains(&kind) || hierarchies.iter().any(|known| known.mount == Path::new(mount))
+        for mount in mountinfo.lines().filter_map(|line| MountInfo::from_line(line).ok()) {
+            let (unified, options) = (mount.fs_type == "cgroup2", mount.super_options);
+            if (unified || mount.fs_type == "cgroup")
+                && hierarchies.iter().all(|known| known.mount != mount.mount_point)
             {
-                continue;
+                let controllers = KNOWN.into_iter().filter(|name| options.contains_key(*name)).collect();
+                hierarchies.push(Hierarchy { mount: mount.mount_point, unified, controllers });
             }
-            let controllers = right.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();
-            hierarchies.push(Hierarchy { mount: mount.into(), unified: kind == "cgroup2", controllers });
         }
         Cgroups { hierarchies }
     }
@@ -157,12 +156,11 @@ impl Cgroups {
         let mut out = Vec::new();
         for hierarchy in self.hierarchies.iter().filter(|hierarchy| !hierarchy.unified) {
             let group = within(&hierarchy.mount, path);
-            let names: Vec<&String> =
-                hierarchy.controllers.iter().filter(|name| KNOWN.contains(&name.as_str())).collect();
+            let names = &hierarchy.controllers;
             let joint = hierarchy.mount.file_name().map(|name| name.to_string_lossy().into_owned());
             let mut seen: Vec<String> = names.iter().map(ToString::to_string).collect();
             // Controllers that share a hierarchy have their own names and the combined one.
-            seen.extend(joint.filter(|joint| names.len() > 1 && !names.contains(&joint)));
+            seen.extend(joint.filter(|joint| names.len() > 1 && !names.contains(&joint.as_str())));
             out.extend(seen.into_iter().map(|name| (name, group.clone())));
         }
         out.retain(|(_, group)| group.is_dir());
@@ -172,12 +170,14 @@ impl Cgroups {
     /// Creates the cgroup of a container with its limits. `devices`: rules for the devices controller; `None`: all
     /// devices are allowed.
     pub(crate) fn create(&self, path: &Path, limits: &[Setting], devices: Option<&[String]>) -> Result<(), Error> {
-        let needed = |name: &str| CONTROLLERS.contains(&name) || limits.iter().any(|limit| limit.controller == name);
+        let needed = |name: &&str| CONTROLLERS.contains(name) || limits.iter().any(|limit| limit.controller == *name);
         if self.is_unified() {
             self.pass_controllers_on(path);
         }
         for hierarchy in &self.hierarchies {
-            if hierarchy.unified != self.is_unified() || !(hierarchy.unified || hierarchy.has(needed)) {
+            if hierarchy.unified != self.is_unified()
+                || !(hierarchy.unified || hierarchy.controllers.iter().any(needed))
+            {
                 continue;
             }
             let group = within(&hierarchy.mount, path);
@@ -187,7 +187,7 @@ impl Cgroups {
             });
             let io_error = |source| Error::Io { path: group.clone(), source };
             made.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into())).map_err(io_error)?;
-            if hierarchy.has(|name| name == "cpuset") && !hierarchy.unified {
+            if hierarchy.controllers.contains(&"cpuset") {
                 fill_cpuset(&hierarchy.mount, path).map_err(io_error)?;
             }
         }
@@ -251,7 +251,7 @@ impl Cgroups {
             }
         }
         for hierarchy in &self.hierarchies {
-            if hierarchy.controllers.iter().any(|name| name == "cpuset") {
+            if hierarchy.controllers.contains(&"cpuset") {
                 continue;
             }
             let group = within(&hierarchy.mount, parent).join(SHIMS);
@@ -335,7 +335,7 @@ impl Cgroups {
         self.hierarchies.iter().any(|hierarchy| {
             let (file, thawed) = match hierarchy.unified {
                 true => ("cgroup.freeze", "0"),
-                false if hierarchy.controllers.iter().any(|name| name == "freezer") => ("freezer.state", "THAWED"),
+                false if hierarchy.controllers.contains(&"freezer") => ("freezer.state", "THAWED"),
                 false => return false,
             };
             fs::read_to_string(within(&hierarchy.mount, path).join(file)).is_ok_and(|text| text.trim() != thawed)
@@ -425,10 +425,7 @@ impl Cgroups {
 
     /// The hierarchy of a controller. Version 2 only counts if there is no version 1 hierarchy.
     pub(crate) fn controller(&self, name: &str) -> Option<&Hierarchy> {
-        let own = self
-            .hierarchies
-            .iter()
-            .find(|hierarchy| hierarchy.controllers.iter().any(|known| known == name) && !hierarchy.unified);
+        let own = self.hierarchies.iter().find(|hierarchy| hierarchy.controllers.contains(&name));
         own.or_else(|| self.hierarchies.iter().find(|hierarchy| hierarchy.unified && self.is_unified()))
     }
 }
@@ -437,10 +434,6 @@ impl Hierarchy {
     /// Whether a child of the root cgroup has this file. The root cgroup does not have all files.
     fn children_have(&self, file: &str) -> bool {
         fs::read_dir(&self.mount).is_ok_and(|entries| entries.flatten().any(|entry| entry.path().join(file).exists()))
-    }
-
-    fn has(&self, wanted: impl Fn(&str) -> bool) -> bool {
-        self.controllers.iter().any(|name| wanted(name))
     }
 }
 

@@ -93,9 +93,8 @@ pub struct ExecProcess {
 impl ExecProcess {
     /// Its process id on the node; `None` before the program runs and after it has ended.
     pub fn pid(&self) -> Option<i32> {
-        let helper = self.helper;
-        let children = std::fs::read_to_string(format!("/proc/{helper}/task/{helper}/children")).ok()?;
-        children.split_whitespace().next()?.parse().ok()
+        let helper = procfs::process::Process::new(self.helper.cast_signed()).ok()?;
+        Some(helper.task_main_thread().ok()?.children().ok()?.first()?.cast_signed())
     }
 }
 

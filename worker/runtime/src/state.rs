@@ -9,6 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use procfs::FromRead as _;
+use procfs::process::Stat;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use skep_common::record;
 
@@ -79,23 +81,17 @@ impl ProcessId {
 
 /// The start time of a process that isn't a zombie.
 fn start_time(pid: i32) -> io::Result<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    parse_stat(&text).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such process, or a zombie"))
+    let stat = fs::read(format!("/proc/{pid}/stat"))?;
+    parse_stat(&stat).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such process, or a zombie"))
 }
 
-/// Parses the start time. The second field may contain spaces and parentheses, so this searches for the last
-/// parenthesis.
-fn parse_stat(text: &str) -> Option<u64> {
-    let mut fields = text[text.rfind(')')? + 1..].split_ascii_whitespace();
-    let state = fields.next()?;
-    if state == "Z" || state == "X" {
-        return None;
-    }
-    fields.nth(18)?.parse().ok()
+/// Takes bytes, because a container chooses the name of its process, which need not be UTF-8.
+fn parse_stat(stat: &[u8]) -> Option<u64> {
+    Stat::from_read(stat).ok().filter(|stat| !matches!(stat.state, 'Z' | 'X')).map(|stat| stat.starttime)
 }
 
 fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// Written when the stop signal is sent.
@@ -218,11 +214,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_names_may_contain_parentheses() {
-        let line = "7 (a) Z 1 2) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 1";
-        assert_eq!(parse_stat(line), Some(4242));
-        assert_eq!(parse_stat(&line.replace(") S", ") Z")), None);
-        assert_eq!(parse_stat("nonsense"), None);
+    fn process_names_may_contain_any_byte() {
+        let fields = " 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 1 0 0 0 0 0 0 0 0 0 0 0 0 0";
+        for (head, expected) in
+            [(&b"7 (a) Z 1 2) S"[..], Some(4242)), (b"7 (a) Z 1 2) Z", None), (b"7 (\xff) S", Some(4242))]
+        {
+            assert_eq!(parse_stat(&[head, fields.as_bytes()].concat()), expected, "{head:?}");
+        }
+        assert_eq!(parse_stat(b"nonsense"), None);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
 use super::zygote::{Zygote, readable};
 use super::{Config, Error, KILL_TIMEOUT, REMOVED_PREFIX, Result, START_TIMEOUT, io_error};
@@ -449,9 +450,8 @@ pub(super) fn read_only_binary(path: &Path) -> io::Result<OwnedFd> {
 
 /// The capabilities in this process's bounding set, which shims inherit.
 pub(super) fn bounding_set() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
-    line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
+    let is_in_set = |bit: &u64| capability_is_in_bounding_set(CapabilitySet::from_bits_retain(*bit)) == Ok(true);
+    (0..u64::BITS).map(|number| 1 << number).filter(is_in_set).sum()
 }
 
 /// The exit status, from the disk or from the run directory.

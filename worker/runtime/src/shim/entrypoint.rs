@@ -10,7 +10,7 @@ use skep_tree::user::Identity;
 
 use super::security::SecurityContext;
 use super::user_namespace::UserNamespace;
-use super::{Error, failed};
+use super::{Error, failed, memory};
 use crate::isolation;
 use crate::spec::ContainerSpec;
 
@@ -213,16 +213,11 @@ impl Entrypoint {
 fn hide_command_line() {
     const NAME: &[u8] = b"init";
     let _ = rustix::thread::set_name(c"init");
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields: Vec<usize> =
-        stat.rsplit(") ").next().unwrap_or_default().split(' ').map(|field| field.parse().unwrap_or(0)).collect();
-    // Fields 48 and 49 of proc_pid_stat(5). The first value of `fields` is field 3.
-    let (Some(&start), Some(&end)) = (fields.get(45), fields.get(46)) else { return };
-    if start == 0 || end < start + NAME.len() {
+    let Some((start, end)) = memory::own_arguments().filter(|(start, end)| end - start >= NAME.len() as u64) else {
         return;
-    }
+    };
     // SAFETY: the kernel says that the arguments are there; they are writable, and nobody reads them any more.
-    let arguments = unsafe { std::slice::from_raw_parts_mut(start as *mut u8, end - start) };
+    let arguments = unsafe { std::slice::from_raw_parts_mut(start as *mut u8, (end - start) as usize) };
     arguments.fill(0);
     arguments[..NAME.len()].copy_from_slice(NAME);
 }

@@ -1,6 +1,9 @@
-//! Returns memory to the kernel after the container was created. From then on, the shim mostly waits.
+//! The memory of a shim: where its command line is, and how it returns memory to the kernel once it mostly waits.
 
 use std::fs;
+
+use procfs::FromRead as _;
+use procfs::process::Stat;
 
 /// Stack space that later calls may need, in bytes.
 const STACK_RESERVE: usize = 16 << 10;
@@ -20,10 +23,20 @@ pub(super) fn release_memory() {
     unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_DONTNEED) };
 }
 
-/// Lowest address of the main thread's stack.
+/// Lowest address of the main thread's stack. `procfs` would allocate for each mapping, in the heap that was just trimmed.
 fn stack_start(maps: &str) -> Option<usize> {
     let line = maps.lines().find(|line| line.ends_with("[stack]"))?;
     usize::from_str_radix(line.split('-').next()?, 16).ok().filter(|start| start % PAGE == 0)
+}
+
+/// The address range of this process's command line.
+pub(super) fn own_arguments() -> Option<(u64, u64)> {
+    arguments_range(&fs::read_to_string("/proc/self/stat").ok()?)
+}
+
+fn arguments_range(stat: &str) -> Option<(u64, u64)> {
+    let stat = Stat::from_read(stat.as_bytes()).ok()?;
+    stat.arg_start.zip(stat.arg_end).filter(|(start, end)| *start != 0 && start < end)
 }
 
 #[cfg(test)]
@@ -36,5 +49,16 @@ mod tests {
                     7ffc49f7c000-7ffc49f9d000 rw-p 00000000 00:00 0                          [stack]\n";
         assert_eq!(stack_start(maps), Some(0x7ffc_49f7_c000));
         assert_eq!(stack_start("nothing"), None);
+    }
+
+    #[test]
+    fn the_range_of_arguments_is_parsed() {
+        let stat = |start: u64, end: u64| {
+            let before: Vec<String> = (3..48).map(|field| field.to_string()).collect();
+            format!("7 (a) b) {} {start} {end} 50 51", before.join(" "))
+        };
+        assert_eq!(arguments_range(&stat(1000, 1010)), Some((1000, 1010)));
+        assert_eq!(arguments_range(&stat(0, 0)), None);
+        assert_eq!(arguments_range("7 (a) S 1 2"), None);
     }
 }

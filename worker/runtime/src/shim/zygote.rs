@@ -18,7 +18,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFl
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::protocol::{ShimResponse, line};
-use super::{Error, answer, check_binary, close_inherited, failed, redirect_to, run_shim};
+use super::{Error, answer, check_binary, close_inherited, failed, memory, redirect_to, run_shim};
 use crate::cgroup::Cgroups;
 use crate::state::{Dirs, ProcessId, write_atomic};
 
@@ -174,8 +174,7 @@ fn run_child(request: ForkRequest, cgroups: Cgroups) -> i32 {
 /// Replaces this process's command line, so that `ps` shows which container the shim belongs to. The zygote's command
 /// line reserves the space.
 fn set_command_line(run: &Path) {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let Some((start, end)) = arguments_range(&stat) else { return };
+    let Some((start, end)) = memory::own_arguments() else { return };
     let mut line = [b"skep\0shim\0", run.as_os_str().as_bytes()].concat();
     let room = usize::try_from(end.saturating_sub(start)).unwrap_or(0);
     // The last byte stays zero: otherwise the kernel would also show the memory after it.
@@ -185,31 +184,7 @@ fn set_command_line(run: &Path) {
         fs::OpenOptions::new().write(true).open("/proc/self/mem").and_then(|memory| memory.write_all_at(&line, start));
 }
 
-/// The address range of a process's arguments: fields 48 and 49 of its stat file.
-fn arguments_range(stat: &str) -> Option<(u64, u64)> {
-    // The second field may contain spaces and parentheses, so this searches for the last parenthesis.
-    let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace().skip(45);
-    let (start, end) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-    (start != 0 && start < end).then_some((start, end))
-}
-
 fn reply(socket: BorrowedFd<'_>, answer: &ShimResponse) {
     // If the daemon has closed the socket, the next receive reports it.
     let _ = send(socket, &line(answer), SendFlags::NOSIGNAL);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_range_of_arguments_is_parsed() {
-        let stat = |start: u64, end: u64| {
-            let before: Vec<String> = (3..48).map(|field| field.to_string()).collect();
-            format!("7 (a) b) {} {start} {end} 50 51", before.join(" "))
-        };
-        assert_eq!(arguments_range(&stat(1000, 1010)), Some((1000, 1010)));
-        assert_eq!(arguments_range(&stat(0, 0)), None);
-        assert_eq!(arguments_range("7 (a) S 1 2"), None);
-    }
 }
