@@ -50,6 +50,12 @@ impl From<tokio::task::JoinError> for Error {
     }
 }
 
+impl From<skep_runtime::VolumeError> for Error {
+    fn from(error: skep_runtime::VolumeError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
 impl Error {
     pub(crate) fn container(name: &str) -> Self {
         Self::NotFound { kind: "container", name: name.to_owned() }

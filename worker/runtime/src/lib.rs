@@ -38,7 +38,7 @@ pub use rootfs::{merge, renew_file_mount};
 pub use security::apparmor::Error as AppArmorError;
 pub use security::caps::Error as CapabilityError;
 pub use security::seccomp::Error as SeccompError;
-pub use security::selinux::{Error as SeLinuxError, Labels, Relabel};
+pub use security::selinux::{Error as SeLinuxError, Labels, PolicyError as SeLinuxPolicyError, Relabel};
 pub use shim::protocol::Attach;
 pub use shim::shim_main;
 pub use shim::user_namespace::creating_as;
@@ -49,4 +49,4 @@ pub use spec::{
 };
 pub use state::{Exit, Record};
 pub use usage::{DeviceUsage, Usage as Stats};
-pub use volume::{Source as VolumeSource, mount as mount_volume, unmount as unmount_volume};
+pub use volume::{Error as VolumeError, Source as VolumeSource, mount as mount_volume, unmount as unmount_volume};

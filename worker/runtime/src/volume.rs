@@ -27,29 +27,40 @@ pub enum Source {
     },
 }
 
+/// Why the options of a volume are invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The local driver has no option of this name.
+    #[error("invalid option: {0:?}; use type, o and device")]
+    Unknown(String),
+    /// The device of a bind mount is a relative path.
+    #[error("invalid device {0:?}: a bind mount needs an absolute path")]
+    Relative(String),
+    /// A file system needs both a type and a device.
+    #[error("missing required option: {0:?}")]
+    Missing(&'static str),
+}
+
 impl Source {
     /// Parses the options `type`, `o` and `device` of a volume.
     ///
     /// # Errors
     /// An option is unknown or missing.
-    pub fn parse(options: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn parse(options: &BTreeMap<String, String>) -> Result<Self, Error> {
         if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
-            return Err(format!("invalid option: {name:?}; use type, o and device"));
+            return Err(Error::Unknown(name.clone()));
         }
         let option = |name: &str| options.get(name).cloned().unwrap_or_default();
         let (kind, device, options) = (option("type"), option("device"), option("o"));
         if options.split(',').any(|word| ["bind", "rbind"].contains(&word)) {
             let path = PathBuf::from(&device);
-            return match path.is_absolute() {
-                true => Ok(Source::Directory(path)),
-                false => Err(format!("invalid device {device:?}: a bind mount needs an absolute path")),
-            };
+            return if path.is_absolute() { Ok(Source::Directory(path)) } else { Err(Error::Relative(device)) };
         }
         match (kind.is_empty(), device.is_empty()) {
             (true, true) if options.is_empty() => Ok(Source::Own),
             (false, false) => Ok(Source::FileSystem { kind, device, options }),
-            (true, _) => Err("missing required option: \"type\"".to_owned()),
-            (_, true) => Err("missing required option: \"device\"".to_owned()),
+            (true, _) => Err(Error::Missing("type")),
+            (_, true) => Err(Error::Missing("device")),
         }
     }
 }

@@ -125,7 +125,7 @@ impl Volumes {
     /// Where the content of a volume is: its own directory, or one of the node.
     pub(crate) fn content_path(&self, name: &str) -> Result<PathBuf> {
         let volume = self.find(name)?;
-        match VolumeSource::parse(&volume.options).map_err(Error::Invalid)? {
+        match VolumeSource::parse(&volume.options)? {
             VolumeSource::Directory(path) => Ok(path),
             _ => Ok(self.mountpoint(name)),
         }
@@ -232,7 +232,7 @@ impl Volumes {
             let driver = &new.driver;
             return Err(Error::NotFound { kind: "volume driver", name: format!("{driver} (use {DRIVER})") });
         }
-        VolumeSource::parse(&new.options).map_err(Error::Invalid)?;
+        VolumeSource::parse(&new.options)?;
         let mut table = self.table();
         if let Some(volume) = table.volumes.get(&new.name) {
             if !new.options.is_empty() && new.options != volume.options {
@@ -344,7 +344,7 @@ impl Volumes {
     /// Prepares a volume for a starting container. Returns the path of its content.
     pub(crate) fn open_for(&self, container: &str, name: &str) -> Result<PathBuf> {
         let volume = self.find(name)?;
-        let source = VolumeSource::parse(&volume.options).map_err(Error::Invalid)?;
+        let source = VolumeSource::parse(&volume.options)?;
         if let VolumeSource::Directory(path) = source {
             return Ok(path);
         }

@@ -58,7 +58,7 @@ pub enum Error {
     SeLinux(#[from] selinux::Error),
     /// SELinux labels are enabled, but the node does not support them.
     #[error("containers can't get SELinux labels: {0}; or remove `selinux = true` from the settings")]
-    NoSeLinux(String),
+    NoSeLinux(selinux::PolicyError),
     /// Cgroups.
     #[error(transparent)]
     Cgroup(#[from] cgroup::Error),

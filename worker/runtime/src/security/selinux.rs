@@ -41,6 +41,23 @@ pub enum Error {
     Unknown(String),
 }
 
+/// Why the node's policy has no labels for containers.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    /// The file system of SELinux is not mounted.
+    #[error("the kernel has no SELinux, or it is switched off")]
+    Disabled,
+    /// A file of the policy can't be read.
+    #[error("{0}: {1}")]
+    Unreadable(String, io::Error),
+    /// That file lacks the line with this beginning.
+    #[error("{0} has no line {1}")]
+    NoLine(String, String),
+    /// The policy with this name lacks a label that its own files name.
+    #[error("the policy {0:?} has no label {1:?}: install the policy module for containers")]
+    NoLabel(String, String),
+}
+
 /// The SELinux labels of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Labels {
@@ -67,25 +84,19 @@ pub enum Relabel {
 }
 
 /// Reads the policy's labels for containers.
-///
-/// # Errors
-/// SELinux is disabled, or the policy has no labels for containers. The text says what to do.
-pub(crate) fn policy() -> Result<Labels, String> {
+pub(crate) fn policy() -> Result<Labels, PolicyError> {
     if !Path::new(CHECK).exists() {
-        return Err("the kernel has no SELinux, or it is switched off".into());
+        return Err(PolicyError::Disabled);
     }
-    let settings = std::fs::read_to_string(SETTINGS).map_err(|error| format!("{SETTINGS}: {error}"))?;
-    let name = value(&settings, "SELINUXTYPE").ok_or_else(|| format!("{SETTINGS} has no line SELINUXTYPE="))?;
+    let read = |path: &str| std::fs::read_to_string(path).map_err(|error| PolicyError::Unreadable(path.into(), error));
+    let name = value(&read(SETTINGS)?, "SELINUXTYPE");
+    let name = name.ok_or_else(|| PolicyError::NoLine(SETTINGS.into(), "SELINUXTYPE=".into()))?;
     let path = format!("/etc/selinux/{name}/contexts/lxc_contexts");
-    let contexts = std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
-    let label = |key| value(&contexts, key).ok_or_else(|| format!("{path} has no line {key} ="));
+    let contexts = read(&path)?;
+    let label = |key| value(&contexts, key).ok_or_else(|| PolicyError::NoLine(path.clone(), format!("{key} =")));
     let labels = Labels { process: label("process")?, files: label("file")? };
-    for label in [&labels.process, &labels.files] {
-        if !is_known(label) {
-            return Err(format!(
-                "the policy {name:?} has no label {label:?}: install the policy module for containers"
-            ));
-        }
+    if let Some(label) = [&labels.process, &labels.files].into_iter().find(|label| !is_known(label)) {
+        return Err(PolicyError::NoLabel(name, label.clone()));
     }
     Ok(labels)
 }
