@@ -6,13 +6,14 @@
 
 mod blocking;
 mod error;
-mod pause;
+mod files;
+mod resources;
 mod shim_socket;
+mod streams;
 mod zygote;
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -20,25 +21,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_tree::user;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 
 use crate::cdi;
 use crate::cgroup::Cgroups;
-use crate::exec::{Exec, ExecSpec};
-use crate::log_reader::LogReader;
-use crate::rootfs::{make_skeleton, merge, plain_root};
+use crate::rootfs::make_skeleton;
 use crate::security::selinux::{self, Labels};
-use crate::shim::exec::ExecRequest;
-use crate::shim::protocol::{Attach, Request, ShimResponse, line};
-use crate::spec::{ContainerSpec, Device, Ids, Resources, valid_id};
-use crate::state::{AskedToStop, Exit, ProcessId, Record, read, write_atomic};
-use crate::usage::Usage;
+use crate::shim::protocol::{Request, ShimResponse, line};
+use crate::spec::{ContainerSpec, Device, Ids, valid_id};
+use crate::state::{AskedToStop, Exit, Record, read, write_atomic};
 use blocking::{Inner, Layer, Liveness, bounding_set, read_only_binary, subdirectories};
 pub use error::Error;
 use error::{Result, io_error};
-use shim_socket::{ask, attach, connect};
+use shim_socket::{ask, connect};
 
 /// The longest that creating or starting a container may take. This and the next deadlines are for busy processors.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
@@ -404,58 +399,6 @@ impl Runtime {
         self.blocking(move |inner| ids.iter().try_for_each(|id| inner.restore_network_mount(&inner.dirs(id)))).await
     }
 
-    /// The upper directory of a container's overlay. It must not be changed while the container runs; afterwards it may
-    /// be moved away before the container is removed.
-    pub fn writable_layer(&self, id: &str) -> Result<PathBuf> {
-        let upper = self.inner.checked_dirs(id)?.state.join("upper");
-        if upper.is_dir() { Ok(upper) } else { Err(Error::NotFound(id.into())) }
-    }
-
-    /// Opens the root directory of a container. `mounts`: with the mounts in it, which exist only while the container
-    /// runs.
-    pub async fn root(&self, id: &str, mounts: bool) -> Result<OwnedFd> {
-        let look = self.read_liveness(id).await?;
-        let dirs = self.inner.dirs(id);
-        let record = self.inspect(id).await?;
-        self.blocking(move |_| {
-            let init: Option<ProcessId> = read(&dirs.init_pid()).map_err(io_error("read", &dirs.init_pid()))?;
-            let opened = match (look, init) {
-                (Liveness::Missing, _) => return Err(Error::NotFound(record.spec.id)),
-                (Liveness::Exited(_), _) | (_, None) => {
-                    merge(&record.spec.filesystem.layers, &dirs.state.join("upper"), &dirs.state.join("work"))
-                }
-                (Liveness::Alive, Some(init)) if mounts => {
-                    fs::File::open(format!("/proc/{}/root", init.pid)).map(OwnedFd::from)
-                }
-                (Liveness::Alive, Some(init)) => plain_root(init.pid),
-            };
-            opened.map_err(io_error("open the files of", &dirs.state))
-        })
-        .await
-    }
-
-    /// The host's user and group ids of the container's root user, as the files of [`Runtime::root`] show them.
-    pub async fn first_ids(&self, id: &str) -> Result<(u32, u32)> {
-        let users = self.inspect(id).await?.spec.namespaces.users;
-        // The files of an ended container are opened without an id mapping.
-        let lives = matches!(self.read_liveness(id).await?, Liveness::Alive);
-        Ok(users.filter(|_| lives).map_or((0, 0), |ids| (ids.uid, ids.gid)))
-    }
-
-    /// User and group ids of a container's process; `None`: root.
-    pub async fn user(&self, id: &str) -> Result<Option<(u32, u32)>> {
-        let spec = self.inspect(id).await?.spec;
-        let root = self.root(id, true).await?;
-        self.blocking(move |_| {
-            let root = skep_tree::Root::new(root);
-            let read =
-                |path: &str| root.read(Path::new(path), user::MAX_FILE as u64).ok().flatten().unwrap_or_default();
-            let found = user::resolve(&spec.process.user, &[], &read("/etc/passwd"), &read("/etc/group"));
-            Ok(found.ok().map(|found| (found.uid, found.gid)).filter(|ids| *ids != (0, 0)))
-        })
-        .await
-    }
-
     /// Kills the container if it runs, and removes its processes, cgroups, mounts and files. Succeeds if the container
     /// doesn't exist.
     pub async fn remove(&self, id: &str) -> Result<()> {
@@ -467,86 +410,6 @@ impl Runtime {
             inner.remove(&id)
         })
         .await
-    }
-
-    /// The current resource usage of a running container.
-    pub async fn stats(&self, id: &str) -> Result<Usage> {
-        let group = self.group_of_running(id).await?;
-        self.blocking(move |inner| Ok(inner.cgroups.usage(&group))).await
-    }
-
-    /// The host's process ids of a running container.
-    pub async fn processes(&self, id: &str) -> Result<Vec<i32>> {
-        let group = self.group_of_running(id).await?;
-        self.blocking(move |inner| Ok(inner.cgroups.processes(&group))).await
-    }
-
-    /// Changes limits of a running container. Limits that `resources` doesn't set stay as they are.
-    pub async fn limit(&self, id: &str, resources: &Resources) -> Result<()> {
-        let (group, wanted) = (self.group_of_running(id).await?, resources.clone());
-        self.blocking(move |inner| {
-            let cgroups = &inner.cgroups;
-            let limits = crate::limits::settings(&wanted, cgroups.is_unified(), cgroups.counts_swap());
-            Ok(cgroups.limit(&group, &limits)?)
-        })
-        .await
-    }
-
-    async fn group_of_running(&self, id: &str) -> Result<PathBuf> {
-        match self.read_liveness(id).await? {
-            Liveness::Missing => Err(Error::NotFound(id.into())),
-            Liveness::Exited(_) => Err(Error::NotRunning(id.into())),
-            Liveness::Alive => Ok(self.inner.group(id)),
-        }
-    }
-
-    /// Sets the size of a container's terminal.
-    pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
-        match self.request(id, Request::Resize(rows, columns), self.inner.config.answer_timeout).await? {
-            ShimResponse::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
-            _ => Ok(()),
-        }
-    }
-
-    /// Connects to the standard streams of a created or running container. Reading returns the output from now on: raw
-    /// if the container has a terminal, otherwise in frames of stream (1 = stdout, 2 = stderr), three zero bytes,
-    /// length (big-endian) and content. Written bytes are the container's input. The container blocks while a client
-    /// does not read.
-    pub async fn attach(&self, id: &str, wanted: Attach) -> Result<UnixStream> {
-        let dirs = self.inner.checked_dirs(id)?;
-        self.group_of_running(id).await?;
-        let attached = tokio::time::timeout(self.inner.config.answer_timeout, attach(&dirs, wanted)).await;
-        attached.map_err(|_| Error::Unresponsive(id.into()))?.map_err(io_error("attach to", &dirs.run))
-    }
-
-    /// Runs another program in a running container, with the same limits, seccomp filter and capabilities. Returns once a
-    /// detached one is executed.
-    pub async fn exec(&self, id: &str, exec: &ExecSpec) -> Result<Exec> {
-        if !matches!(self.state(id).await?, State::Running { .. }) {
-            return Err(Error::NotRunning(id.into()));
-        }
-        let mut spec = self.inspect(id).await?.spec;
-        exec.apply(&mut spec);
-        spec.validate()?;
-        let dirs = self.inner.dirs(id);
-        let init = read(&dirs.init_pid()).map_err(io_error("read", &dirs.init_pid()))?;
-        let init = init.ok_or_else(|| Error::NotRunning(id.into()))?;
-        let exec_spec = spec.clone();
-        let security = self.blocking(move |inner| inner.security(&exec_spec)).await?;
-        let request = ExecRequest { init, cgroup: self.inner.group(id), spec, security, detached: exec.detached };
-        let failed = || io_error("run a program in", &dirs.run);
-        let mut started = Exec::start(&self.inner.exe, &request).await.map_err(failed())?;
-        if exec.detached
-            && let Some(reason) = started.failure().await.map_err(failed())?
-        {
-            return Err(Error::Failed { id: id.into(), reason });
-        }
-        Ok(started)
-    }
-
-    /// A reader of the container's log. The log exists until the container is removed.
-    pub fn logs(&self, id: &str) -> LogReader {
-        LogReader::new(self.inner.dirs(id))
     }
 
     fn reserve(&self, id: &str) -> Result<Reservation> {
