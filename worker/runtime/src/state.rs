@@ -35,6 +35,14 @@ pub struct Exit {
     pub error: Option<String>,
 }
 
+impl Exit {
+    /// The end of a container whose process left no exit status, detected now.
+    pub(crate) fn unknown(why: impl Into<String>) -> Self {
+        let (finished_at, error) = (Timestamp::now(), Some(why.into()));
+        Exit { code: 255, signal: None, oom_killed: false, started_at: None, finished_at, error }
+    }
+}
+
 /// The stored record of a container. It exists until the container is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {

@@ -201,15 +201,7 @@ impl Inner {
     /// status.
     fn record_failed_start(&self, id: &str, dirs: &Dirs, why: &str) -> Result<()> {
         self.end(id, dirs)?;
-        let exit = Exit {
-            code: 255,
-            signal: None,
-            oom_killed: false,
-            started_at: None,
-            finished_at: Timestamp::now(),
-            error: Some(why.to_owned()),
-        };
-        write_atomic(&dirs.exit(), &exit).map_err(io_error("write", &dirs.exit()))
+        write_atomic(&dirs.exit(), &Exit::unknown(why)).map_err(io_error("write", &dirs.exit()))
     }
 
     /// The capabilities, seccomp filter and labels of the container's processes.
@@ -352,14 +344,7 @@ impl Inner {
         } else {
             "the daemon stopped while the container was being created, or the host was restarted"
         };
-        let exit = Exit {
-            code: 255,
-            signal: None,
-            oom_killed,
-            started_at: None,
-            finished_at: Timestamp::now(),
-            error: Some(reason.into()),
-        };
+        let exit = Exit { oom_killed, ..Exit::unknown(reason) };
         write_atomic(&dirs.exit(), &exit).map_err(io_error("write", &dirs.exit()))?;
         Ok(exit)
     }
@@ -469,11 +454,9 @@ pub(super) fn read_exit(dirs: &Dirs) -> Result<Option<Exit>> {
     Ok(damaged.map(|(path, error)| {
         let written = fs::metadata(&path).and_then(|found| found.modified()).ok();
         let finished_at = written.and_then(|time| Timestamp::try_from(time).ok()).unwrap_or_else(Timestamp::now);
-        let error = Some(format!(
-            "it has ended, but its exit status is unknown, because {} is damaged: {error}",
-            path.display()
-        ));
-        Exit { code: 255, signal: None, oom_killed: false, started_at: None, finished_at, error }
+        let why =
+            format!("it has ended, but its exit status is unknown, because {} is damaged: {error}", path.display());
+        Exit { finished_at, ..Exit::unknown(why) }
     }))
 }
 

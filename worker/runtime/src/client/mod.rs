@@ -185,13 +185,8 @@ impl Runtime {
     /// After an error nothing is left. If the returned future is dropped, the creation continues, and the container can
     /// be removed afterwards.
     pub async fn create(&self, spec: &ContainerSpec) -> Result<()> {
-        let spec = self.resolve_spec(spec).await?;
-        let reservation = self.reserve(&spec.id)?;
-        self.blocking(move |inner| {
-            let _reservation = reservation;
-            inner.create(spec)
-        })
-        .await
+        let resolved = self.resolve_spec(spec).await?;
+        self.exclusively(&spec.id, |inner| inner.create(resolved)).await
     }
 
     /// Replaces the names of CDI devices, applies the node's defaults and validates the specification.
@@ -217,13 +212,8 @@ impl Runtime {
     ///
     /// After an error the container has exited with code 255 and the error as the reason; its log stays.
     pub async fn renew(&self, spec: &ContainerSpec) -> Result<()> {
-        let spec = self.resolve_spec(spec).await?;
-        let reservation = self.reserve(&spec.id)?;
-        self.blocking(move |inner| {
-            let _reservation = reservation;
-            inner.renew(spec, Layer::New)
-        })
-        .await
+        let resolved = self.resolve_spec(spec).await?;
+        self.exclusively(&spec.id, |inner| inner.renew(resolved, Layer::New)).await
     }
 
     /// Creates the process of an ended container again; its writable layer and log stay. The container then waits for
@@ -231,13 +221,8 @@ impl Runtime {
     ///
     /// After an error the container has exited with code 255 and the error as the reason.
     pub async fn recreate(&self, spec: &ContainerSpec) -> Result<()> {
-        let spec = self.resolve_spec(spec).await?;
-        let reservation = self.reserve(&spec.id)?;
-        self.blocking(move |inner| {
-            let _reservation = reservation;
-            inner.renew(spec, Layer::Kept)
-        })
-        .await
+        let resolved = self.resolve_spec(spec).await?;
+        self.exclusively(&spec.id, |inner| inner.renew(resolved, Layer::Kept)).await
     }
 
     /// Starts the process of a created container. Does nothing if the process already runs.
@@ -245,11 +230,10 @@ impl Runtime {
     /// An error says why the program can't be executed (not found, not executable, wrong architecture). The container
     /// has then exited with code 127 or 126 and the same reason.
     pub async fn start(&self, id: &str) -> Result<Started> {
-        match self.request(id, Request::Start, START_TIMEOUT).await {
-            Ok(ShimResponse::Running { pid, started_at }) => Ok(Started { pid, started_at }),
-            Ok(ShimResponse::Failed { reason }) => Err(Error::Failed { id: id.into(), reason }),
-            Ok(_) => Err(Error::Unresponsive(id.into())),
-            Err(error) => Err(error),
+        match self.request(id, Request::Start, START_TIMEOUT).await? {
+            ShimResponse::Running { pid, started_at } => Ok(Started { pid, started_at }),
+            ShimResponse::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
+            ShimResponse::Created | ShimResponse::Done => Err(Error::Unresponsive(id.into())),
         }
     }
 
@@ -257,11 +241,7 @@ impl Runtime {
     ///
     /// The kernel ignores signals to process 1 for which it has no handler, except SIGKILL and SIGSTOP.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<()> {
-        if let ShimResponse::Failed { reason } =
-            self.request(id, Request::Signal(signal), self.inner.config.answer_timeout).await?
-        {
-            return Err(Error::Failed { id: id.into(), reason });
-        }
+        self.command(id, Request::Signal(signal)).await?;
         if signal == libc::SIGKILL { self.unpause_killed(id).await } else { Ok(()) }
     }
 
@@ -361,8 +341,7 @@ impl Runtime {
             Ok(ShimResponse::Running { pid, started_at }) => Ok(State::Running { pid, started_at }),
             Ok(ShimResponse::Created) => Ok(State::Created),
             // The start failed, and the shim is about to exit.
-            Ok(_) => Ok(State::Exited(self.wait(id).await?)),
-            Err(Error::NotRunning(_)) => Ok(State::Exited(self.wait(id).await?)),
+            Ok(_) | Err(Error::NotRunning(_)) => Ok(State::Exited(self.wait(id).await?)),
             Err(Error::NotFound(_)) => Ok(State::Missing),
             Err(error) => Err(error),
         }
@@ -403,13 +382,8 @@ impl Runtime {
     /// doesn't exist.
     pub async fn remove(&self, id: &str) -> Result<()> {
         self.inner.checked_dirs(id)?;
-        let reservation = self.reserve(id)?;
-        let id = id.to_owned();
-        self.blocking(move |inner| {
-            let _reservation = reservation;
-            inner.remove(&id)
-        })
-        .await
+        let owned = id.to_owned();
+        self.exclusively(id, move |inner| inner.remove(&owned)).await
     }
 
     fn reserve(&self, id: &str) -> Result<Reservation> {
@@ -418,6 +392,16 @@ impl Runtime {
             return Err(Error::Busy(id.into()));
         }
         Ok(Reservation { inner: Arc::clone(&self.inner), id: id.into() })
+    }
+
+    /// Runs blocking work that holds the container's reservation until it ends, also if the future is dropped.
+    async fn exclusively(&self, id: &str, work: impl FnOnce(&Inner) -> Result<()> + Send + 'static) -> Result<()> {
+        let reservation = self.reserve(id)?;
+        self.blocking(move |inner| {
+            let _reservation = reservation;
+            work(inner)
+        })
+        .await
     }
 
     /// Runs blocking work on a separate thread.
@@ -443,6 +427,14 @@ impl Runtime {
             None => runtime.reserve(&id).and_then(|_reservation| inner.read_liveness(&id, &dirs)),
         };
         self.blocking(look).await
+    }
+
+    /// Sends a request whose answer is only a success or a failure.
+    async fn command(&self, id: &str, request: Request) -> Result<()> {
+        match self.request(id, request, self.inner.config.answer_timeout).await? {
+            ShimResponse::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
+            _ => Ok(()),
+        }
     }
 
     /// Sends one request to the shim. Repeats it until the shim answers, the container has ended, or the deadline has

@@ -4,11 +4,14 @@ use std::io;
 use std::os::fd::AsRawFd;
 
 use rustix::fs::{Mode, OFlags, open};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 use crate::shim::protocol::{Attach, MAX_LINE, Request, ShimResponse, line};
 use crate::state::Dirs;
+
+/// The longest answer in bytes. The reason of a failed start can fill a line, and grows when it is escaped.
+const MAX_ANSWER: u64 = 5 * MAX_LINE as u64;
 
 /// Connects through a descriptor of the directory, because the path may be longer than a socket address allows.
 pub(super) async fn connect(dirs: &Dirs) -> io::Result<UnixStream> {
@@ -20,18 +23,9 @@ pub(super) async fn connect(dirs: &Dirs) -> io::Result<UnixStream> {
 pub(super) async fn ask(dirs: &Dirs, request: Request) -> io::Result<ShimResponse> {
     let mut stream = connect(dirs).await?;
     stream.write_all(&line(&request)).await?;
-    let mut out = Vec::new();
-    loop {
-        let mut buffer = [0u8; 1024];
-        let count = stream.read(&mut buffer).await?;
-        out.extend_from_slice(&buffer[..count]);
-        if let Some(end) = out.iter().position(|byte| *byte == b'\n') {
-            return Ok(serde_json::from_slice(&out[..end])?);
-        }
-        if count == 0 || out.len() > 4 * MAX_LINE {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
+    let mut answer = Vec::new();
+    BufReader::new(stream.take(MAX_ANSWER)).read_until(b'\n', &mut answer).await?;
+    Ok(serde_json::from_slice(&answer)?)
 }
 
 /// Opens a connection that carries the container's standard streams.

@@ -8,16 +8,13 @@ use super::{Runtime, State};
 use crate::exec::{Exec, ExecSpec};
 use crate::log_reader::LogReader;
 use crate::shim::exec::ExecRequest;
-use crate::shim::protocol::{Attach, Request, ShimResponse};
+use crate::shim::protocol::{Attach, Request};
 use crate::state::read;
 
 impl Runtime {
     /// Sets the size of a container's terminal.
     pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
-        match self.request(id, Request::Resize(rows, columns), self.inner.config.answer_timeout).await? {
-            ShimResponse::Failed { reason } => Err(Error::Failed { id: id.into(), reason }),
-            _ => Ok(()),
-        }
+        self.command(id, Request::Resize(rows, columns)).await
     }
 
     /// Connects to the standard streams of a created or running container. Reading returns the output from now on: raw
