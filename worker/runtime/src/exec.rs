@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
 use crate::shim::exec::ExecRequest;
+use crate::shim::protocol::framed;
 use crate::shim::terminal;
 use crate::spec::ContainerSpec;
 
@@ -100,7 +101,7 @@ impl ExecProcess {
 
 impl Exec {
     pub(crate) async fn start(exe: &OwnedFd, request: &ExecRequest) -> io::Result<Self> {
-        let (tty, detached, request) = (request.spec.streams.tty, request.detached, request.to_bytes()?);
+        let (tty, detached, request) = (request.spec.streams.tty, request.detached, framed(request)?);
         let (ours, theirs) = UnixStream::pair()?;
         let output = |piped: bool| if piped { Stdio::piped() } else { Stdio::null() };
         let mut helper = Command::new(format!("/proc/self/fd/{}", exe.as_raw_fd()))

@@ -23,37 +23,18 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space}
 /// Why the root file system could not be prepared.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// A failed system call.
     #[error("{what} {path}: {source}")]
-    Io {
-        /// The operation.
-        what: &'static str,
-        /// The file or directory that it was for.
-        path: PathBuf,
-        /// The reason.
-        source: io::Error,
-    },
+    Io { what: &'static str, path: PathBuf, source: io::Error },
     /// The image has a file of the wrong type, or a dangerous symbolic link.
     #[error("the image's {path} {problem}; use another image")]
-    Hostile {
-        /// Path in the image.
-        path: PathBuf,
-        /// The problem.
-        problem: &'static str,
-    },
-    /// The image has a file that is larger than the limit.
+    Hostile { path: PathBuf, problem: &'static str },
     #[error("the image's {path} is larger than {limit} bytes")]
-    TooLarge {
-        /// Path in the image.
-        path: PathBuf,
-        /// The limit in bytes.
-        limit: usize,
-    },
+    TooLarge { path: PathBuf, limit: usize },
 }
 
-fn io_error(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(Errno) -> Error {
+fn io_error<E: Into<io::Error>>(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(E) -> Error {
     let path = path.into();
-    move |errno| Error::Io { what, path, source: errno.into() }
+    move |source| Error::Io { what, path, source: source.into() }
 }
 
 /// The most symbolic links to missing directories in one path: the kernel's limit for links.
@@ -140,17 +121,14 @@ pub(crate) fn mount_overlay(
 /// # Errors
 /// The overlay can't be mounted.
 pub fn merge(layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedFd> {
-    std::thread::scope(|scope| {
-        let mounted = std::thread::Builder::new().name("merge".into()).spawn_scoped(scope, || {
-            // SAFETY: the thread ends here, and the other threads keep their directories and mounts.
-            unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS) }?;
-            mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-            mount_overlay(layers, upper, work, work, false, None, None).map_err(io::Error::other)?;
-            let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-            let tree = open_tree(rustix::fs::CWD, work, flags)?;
-            Ok(openat(&tree, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
-        })?;
-        mounted.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts layers panicked")))
+    on_own_thread("merge", || {
+        // SAFETY: the thread ends here, and the other threads keep their directories and mounts.
+        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS | UnshareFlags::NEWNS) }?;
+        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+        mount_overlay(layers, upper, work, work, false, None, None).map_err(io::Error::other)?;
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+        let tree = open_tree(rustix::fs::CWD, work, flags)?;
+        Ok(openat(&tree, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
     })
 }
 
@@ -158,18 +136,14 @@ pub fn merge(layers: &[PathBuf], upper: &Path, work: &Path) -> io::Result<OwnedF
 pub(crate) fn plain_root(pid: i32) -> io::Result<OwnedFd> {
     let namespace = open(format!("/proc/{pid}/ns/mnt"), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let root = open(format!("/proc/{pid}/root"), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    std::thread::scope(|scope| {
-        let cloned = std::thread::Builder::new().name("root".into()).spawn_scoped(scope, || {
-            // SAFETY: the thread ends here, and the other threads keep their directories.
-            unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
-            // A mount can only be cloned in its own mount namespace.
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
-            let flags =
-                OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-            let tree = open_tree(&root, "", flags)?;
-            Ok(openat(&tree, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
-        })?;
-        cloned.join().unwrap_or_else(|_| Err(io::Error::other("the thread that opens a container panicked")))
+    on_own_thread("root", || {
+        // SAFETY: the thread ends here, and the other threads keep their directories.
+        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
+        // A mount can only be cloned in its own mount namespace.
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        let tree = open_tree(&root, "", flags)?;
+        Ok(openat(&tree, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
     })
 }
 
@@ -183,22 +157,27 @@ pub fn renew_file_mount(pid: i32, source: &Path, target: &Path, read_only: bool)
     let tree = detached(source, if read_only { libc::MOUNT_ATTR_RDONLY } else { 0 })?;
     let wanted = rustix::fs::fstat(&tree)?;
     let find = || open(target, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+    on_own_thread("mount", || {
+        // SAFETY: the thread ends here, and the other threads keep their directories.
+        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
+        // From here on, paths start at the container's root.
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+        let shown = rustix::fs::fstat(find()?)?;
+        if (shown.st_dev, shown.st_ino) == (wanted.st_dev, wanted.st_ino) {
+            return Ok(false);
+        }
+        // Fails if the container has unmounted it.
+        let _ = unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
+        attach(&tree, &find()?, target).map_err(io::Error::other)?;
+        Ok(true)
+    })
+}
+
+/// Runs work that changes the namespaces or the ids of its thread, so that the daemon's other threads keep theirs.
+pub(crate) fn on_own_thread<T: Send>(name: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
-        let mounted = std::thread::Builder::new().name("mount".into()).spawn_scoped(scope, || {
-            // SAFETY: the thread ends here, and the other threads keep their directories.
-            unsafe { rustix::thread::unshare_unsafe(UnshareFlags::FS) }?;
-            // From here on, paths start at the container's root.
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
-            let shown = rustix::fs::fstat(find()?)?;
-            if (shown.st_dev, shown.st_ino) == (wanted.st_dev, wanted.st_ino) {
-                return Ok(false);
-            }
-            // Fails if the container has unmounted it.
-            let _ = unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-            attach(&tree, &find()?, target).map_err(io::Error::other)?;
-            Ok(true)
-        })?;
-        mounted.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts a file panicked")))
+        let thread = std::thread::Builder::new().name(name.into()).spawn_scoped(scope, work)?;
+        thread.join().unwrap_or_else(|_| Err(io::Error::other(format!("the thread {name:?} panicked"))))
     })
 }
 
@@ -246,11 +225,7 @@ impl Root {
             return Err(Error::Hostile { path: path.into(), problem: "is not a regular file" });
         }
         let mut bytes = Vec::new();
-        file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(|source| Error::Io {
-            what: "read in the image",
-            path: path.into(),
-            source,
-        })?;
+        file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(io_error("read in the image", path))?;
         if bytes.len() > limit {
             return Err(Error::TooLarge { path: path.into(), limit });
         }
@@ -261,7 +236,7 @@ impl Root {
     pub(crate) fn real_path(&self, path: &Path) -> Result<PathBuf, Error> {
         let place = self.resolve(path, OFlags::PATH).map_err(io_error("open in the layers", path))?;
         let link = format!("/proc/self/fd/{}", place.as_raw_fd());
-        fs::read_link(link).map_err(|source| Error::Io { what: "look at", path: path.to_owned(), source })
+        fs::read_link(link).map_err(io_error("look at", path))
     }
 
     /// Creates a directory and its missing parents. Follows symbolic links to missing directories, because images
@@ -383,11 +358,8 @@ impl Root {
 
     /// Fails if a symbolic link leads to /proc, /sys or /dev.
     fn check_inside(&self, directory: &OwnedFd, shown: &Path) -> Result<(), Error> {
-        let real = fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd())).map_err(|source| Error::Io {
-            what: "look at",
-            path: shown.to_owned(),
-            source,
-        })?;
+        let real =
+            fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd())).map_err(io_error("look at", shown))?;
         let inner = real.strip_prefix(&self.path).unwrap_or(Path::new(""));
         let direct = shown.strip_prefix("/").unwrap_or(shown);
         // A direct path is allowed, for example a secret in /dev/shm. A symbolic link could be an attack.

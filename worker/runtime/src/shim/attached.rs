@@ -2,6 +2,7 @@
 //!
 //! The container blocks while a client doesn't read, as it would with a terminal or a pipe.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -85,7 +86,7 @@ impl Attached {
 
 /// The standard input of a container.
 pub(super) struct Input {
-    pub(super) writer: Option<OwnedFd>,
+    pub(super) writer: Option<File>,
     pending: Vec<u8>,
     /// Whether the input is closed after the pending bytes are written.
     ends: bool,
@@ -93,7 +94,7 @@ pub(super) struct Input {
 
 impl Input {
     pub(super) fn new(writer: Option<OwnedFd>) -> Self {
-        Self { writer, pending: Vec::new(), ends: false }
+        Self { writer: writer.map(File::from), pending: Vec::new(), ends: false }
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -119,23 +120,11 @@ impl Input {
 
     /// Writes as much as possible without blocking.
     pub(super) fn send(&mut self) {
-        let Some(writer) = &self.writer else { return };
-        let written = send(&mut Descriptor(writer), &mut self.pending);
+        let Some(writer) = &mut self.writer else { return };
+        let written = send(writer, &mut self.pending);
         if written.is_err() || (self.ends && self.pending.is_empty()) {
             (self.writer, self.pending) = (None, Vec::new());
         }
-    }
-}
-
-struct Descriptor<'a>(&'a OwnedFd);
-
-impl Write for Descriptor<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Ok(rustix::io::write(self.0, bytes)?)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

@@ -20,7 +20,7 @@ use super::fork::clone;
 use super::init::{self, InitProcess};
 use super::protocol::CreateRequest;
 use super::user_namespace::UserNamespace;
-use super::{Error, failed, nonblocking, terminal};
+use super::{Error, failed, terminal};
 use crate::cgroup::Cgroups;
 use crate::isolation::{NODES, has_own_dev};
 use crate::limits;
@@ -108,7 +108,7 @@ pub(super) fn create(request: CreateRequest, cgroups: &Cgroups) -> Result<Create
     }
     let stdout = ours.stdout.ok_or_else(|| Error::Container("process 1 sent no terminal".into()))?;
     for stream in [Some(&stdout), ours.stderr.as_ref(), ours.stdin.as_ref(), Some(&exec_error)].into_iter().flatten() {
-        nonblocking(stream).map_err(failed("set up a stream"))?;
+        rustix::io::ioctl_fionbio(stream, true).map_err(failed("set up a stream"))?;
     }
     let id = ProcessId::of(pid).map_err(failed("read the start time of process 1"))?;
     write_atomic(&request.run.join("init.json"), &id).map_err(failed("write init.json"))?;

@@ -6,12 +6,13 @@ use std::os::fd::RawFd;
 
 use rustix::pipe::{PipeFlags, pipe_with};
 use skep_common::phrases::{NO_SUCH_FILE, NOT_IN_PATH, PERMISSION_DENIED};
-use skep_tree::user::Identity;
+use skep_tree::user::{self, Identity};
 
 use super::security::SecurityContext;
 use super::user_namespace::UserNamespace;
-use super::{Error, failed, memory};
+use super::{Error, exit_code, failed, memory};
 use crate::isolation;
+use crate::rootfs::Root;
 use crate::spec::ContainerSpec;
 
 /// Exit code if the container could not be entered, as `docker exec` uses it.
@@ -45,6 +46,12 @@ impl Entrypoint {
             self.exec_program(program)
         }
     }
+}
+
+/// Looks up the program's user and groups in the container's own files.
+pub(super) fn identity(root: &Root, spec: &ContainerSpec) -> Result<Identity, Error> {
+    let read = |path| root.read(path, user::MAX_FILE).map(Option::unwrap_or_default);
+    Ok(user::resolve(&spec.process.user, &spec.process.groups, &read("etc/passwd")?, &read("etc/group")?)?)
 }
 
 /// Changes to the program's working directory, which must be in the container.
@@ -232,9 +239,8 @@ fn reap_until(main: i32) {
             return;
         }
         if pid == main {
-            let code = if libc::WIFSIGNALED(status) { 128 + libc::WTERMSIG(status) } else { libc::WEXITSTATUS(status) };
             // SAFETY: ends process 1, and with it the container.
-            unsafe { libc::_exit(code) };
+            unsafe { libc::_exit(exit_code(status)) };
         }
     }
 }

@@ -16,13 +16,14 @@ use rustix::fs::{Mode, OFlags, open};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 use serde::{Deserialize, Serialize};
-use skep_tree::user::{self, Identity};
+use skep_tree::user::Identity;
 
-use super::entrypoint::{EXIT_CANNOT_ENTER, Program, change_directory, reset_signals};
+use super::entrypoint::{EXIT_CANNOT_ENTER, Program, change_directory, identity, reset_signals};
 use super::init::set_limits;
+use super::protocol::read_framed;
 use super::security::SecurityContext;
 use super::terminal::{self, Terminal};
-use super::{Error, check_binary, close_inherited, close_on_exec, failed};
+use super::{Error, check_binary, close_inherited, close_on_exec, exit_code, failed};
 use crate::cgroup::Cgroups;
 use crate::rootfs::Root;
 use crate::spec::ContainerSpec;
@@ -46,26 +47,6 @@ pub(crate) struct ExecRequest {
     pub(crate) detached: bool,
 }
 
-impl ExecRequest {
-    /// Encodes the request for the helper's standard input.
-    pub(crate) fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        let json = serde_json::to_vec(self)?;
-        Ok([&(json.len() as u64).to_le_bytes()[..], &json].concat())
-    }
-
-    fn read(mut input: impl Read) -> io::Result<Self> {
-        let mut len = [0u8; 8];
-        input.read_exact(&mut len)?;
-        let len = u64::from_le_bytes(len);
-        if len > MAX_REQUEST {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too large"));
-        }
-        let mut json = Vec::new();
-        input.take(len).read_to_end(&mut json)?;
-        Ok(serde_json::from_slice(&json)?)
-    }
-}
-
 /// The entry point of the helper. Returns its exit code.
 pub(super) fn main() -> i32 {
     match enter_and_run() {
@@ -82,7 +63,7 @@ fn enter_and_run() -> Result<i32, Error> {
     close_inherited();
     // SAFETY: descriptor 0 is open for the whole life of the process; an owned file would close it.
     let stdin = unsafe { BorrowedFd::borrow_raw(0) };
-    let request = ExecRequest::read(Unbuffered(stdin)).map_err(failed("read the request"))?;
+    let request: ExecRequest = read_framed(Unbuffered(stdin), MAX_REQUEST).map_err(failed("read the request"))?;
     let _ = rustix::thread::set_name(c"skep-exec");
     // The container's processes must not access this process while it enters the container.
     rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)
@@ -92,15 +73,7 @@ fn enter_and_run() -> Result<i32, Error> {
     // privileges.
     let null = open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(failed("open /dev/null"))?;
     let init = enter(&request, &cgroups)?;
-    let root = Root::open(Path::new("/"))?;
-    let account = |path| root.read(path, user::MAX_FILE).map(Option::unwrap_or_default);
-    let identity = user::resolve(
-        &request.spec.process.user,
-        &request.spec.process.groups,
-        &account("etc/passwd")?,
-        &account("etc/group")?,
-    )?;
-    drop(root);
+    let identity = identity(&Root::open(Path::new("/"))?, &request.spec)?;
     let slave = if request.spec.streams.tty { Some(make_terminal(&request.spec, &identity)?) } else { None };
     set_limits(&request.spec)?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
@@ -230,7 +203,7 @@ fn wait(child: i32, null: &OwnedFd) -> i32 {
         // SAFETY: waits for the one child.
         let pid = unsafe { libc::waitpid(child, &mut status, 0) };
         if pid == child {
-            return if libc::WIFSIGNALED(status) { 128 + libc::WTERMSIG(status) } else { libc::WEXITSTATUS(status) };
+            return exit_code(status);
         }
         if pid < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
             return EXIT_CANNOT_ENTER;
@@ -267,12 +240,12 @@ mod tests {
             security: SecurityContext::default(),
             detached: false,
         };
-        let mut bytes = request.to_bytes().unwrap();
+        let mut bytes = super::super::protocol::framed(&request).unwrap();
         bytes.extend(b"input");
         let mut rest = bytes.as_slice();
-        assert_eq!(ExecRequest::read(&mut rest).unwrap(), request);
+        assert_eq!(read_framed::<ExecRequest>(&mut rest, MAX_REQUEST).unwrap(), request);
         assert_eq!(rest, b"input");
-        assert!(ExecRequest::read(&[255u8; 32][..]).is_err());
-        assert!(ExecRequest::read(&b"abc"[..]).is_err());
+        assert!(read_framed::<ExecRequest>(&[255u8; 32][..], MAX_REQUEST).is_err());
+        assert!(read_framed::<ExecRequest>(&b"abc"[..], MAX_REQUEST).is_err());
     }
 }

@@ -19,13 +19,13 @@ use rustix::mount::{
 use rustix::process::{Resource, Rlimit, fchdir, pivot_root, setrlimit};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 use skep_common::container::{NodeNamespaces, ulimit};
-use skep_tree::user::{self, Identity};
+use skep_tree::user::Identity;
 
 use super::devices::DeviceNode;
-use super::entrypoint::{Entrypoint, Program, change_directory};
+use super::entrypoint::{Entrypoint, Program, change_directory, identity};
 use super::protocol::CreateRequest;
 use super::terminal::{self, Terminal};
-use super::user_namespace::UserNamespace;
+use super::user_namespace::{UserNamespace, set_owner_of_new_files};
 use super::{Error, devices, failed, files, hooks, verify};
 use crate::cgroup::Cgroups;
 use crate::isolation::{self, MountKind, PlannedMount};
@@ -105,7 +105,7 @@ impl InitProcess<'_> {
                 fs::create_dir(directory).map_err(failed("make a directory"))?;
             }
         }
-        spec.namespaces.users.map_or(Ok(()), UserNamespace::set_owner_of_new_files)?;
+        spec.namespaces.users.map_or(Ok(()), |ids| set_owner_of_new_files(ids.uid, ids.gid))?;
         let trees = std::mem::take(&mut spec.filesystem.trees);
         for (number, tree) in trees.iter().enumerate() {
             let mount = self.mount_tree(number, tree)?;
@@ -129,9 +129,7 @@ impl InitProcess<'_> {
         )?;
         let root = Root::open(&rootfs)?;
         root.check_kernel_directories()?;
-        let account = |path| root.read(path, user::MAX_FILE).map(Option::unwrap_or_default);
-        let identity =
-            user::resolve(&spec.process.user, &spec.process.groups, &account("etc/passwd")?, &account("etc/group")?)?;
+        let identity = identity(&root, &spec)?;
         self.mount_all(&spec, &root, &sources, shared_memory.as_ref())?;
         self.set_parameters(&spec, &root, shared)?;
         if isolation::has_own_dev(&spec) {

@@ -29,7 +29,7 @@ pub(crate) mod zygote;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags, fstatvfs, open};
 
@@ -43,24 +43,14 @@ enum Error {
     /// A container could write to the binary.
     #[error("the shim's binary is on a writable mount; only `skep daemon` can start this process")]
     WritableBinary,
-    /// A system call.
     #[error("{what}: {source}")]
-    Io {
-        /// The operation.
-        what: &'static str,
-        /// The reason.
-        source: io::Error,
-    },
-    /// Cgroups.
+    Io { what: &'static str, source: io::Error },
     #[error(transparent)]
     Cgroup(#[from] crate::cgroup::Error),
-    /// The root file system.
     #[error(transparent)]
     Rootfs(#[from] crate::rootfs::Error),
-    /// The user of the container's program.
     #[error(transparent)]
     User(#[from] skep_tree::user::Error),
-    /// Another reason.
     #[error("{0}")]
     Container(String),
 }
@@ -146,6 +136,11 @@ fn redirect_to(file: &OwnedFd, fds: &[i32]) -> io::Result<()> {
     Ok(())
 }
 
+/// The exit code of a child with this status of waitpid(2); 128 + signal if a signal ended it.
+fn exit_code(status: i32) -> i32 {
+    if libc::WIFSIGNALED(status) { 128 + libc::WTERMSIG(status) } else { libc::WEXITSTATUS(status) }
+}
+
 /// Writes the shim's answer to its standard output.
 fn answer(answer: &ShimResponse) {
     // SAFETY: descriptor 1 is open for the whole life of the process.
@@ -153,9 +148,4 @@ fn answer(answer: &ShimResponse) {
     if let Ok(fd) = rustix::io::fcntl_dupfd_cloexec(stdout, 3) {
         let _ = File::from(fd).write_all(&line(answer));
     }
-}
-
-fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
-    let flags = rustix::fs::fcntl_getfl(fd.as_fd())?;
-    Ok(rustix::fs::fcntl_setfl(fd.as_fd(), flags | OFlags::NONBLOCK)?)
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use jiff::Timestamp;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::security::SecurityContext;
@@ -24,15 +25,11 @@ const MAX_REQUEST: u64 = MAX_FILES_BYTES as u64 + (16 << 20);
 /// A request to create a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CreateRequest {
-    /// Run directory of the container.
     pub(crate) run: PathBuf,
-    /// State directory of the container.
     pub(crate) state: PathBuf,
     /// Path of the parent cgroup.
     pub(crate) cgroup_parent: PathBuf,
-    /// Specification of the container.
     pub(crate) spec: ContainerSpec,
-    /// Security settings of its program.
     pub(crate) security: SecurityContext,
     /// Whether cgroups can limit access to devices. If not, only the device nodes that the shim creates are usable.
     pub(crate) filters_devices: bool,
@@ -61,10 +58,8 @@ impl CreateRequest {
     /// Writes the request to a sealed memory file.
     pub(crate) fn to_memfd(&self) -> io::Result<OwnedFd> {
         let fd = memfd_create("skep-request", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        let json = serde_json::to_vec(self)?;
         let mut file = File::from(fd);
-        file.write_all(&(json.len() as u64).to_le_bytes())?;
-        file.write_all(&json)?;
+        file.write_all(&framed(self)?)?;
         for injected in &self.spec.filesystem.files {
             file.write_all(&injected.bytes)?;
         }
@@ -76,16 +71,8 @@ impl CreateRequest {
     /// Reads the content of a file that [`CreateRequest::to_memfd`] wrote.
     pub(crate) fn read(input: impl Read) -> io::Result<Self> {
         let mut input = input.take(MAX_REQUEST);
-        let mut len = [0u8; 8];
-        input.read_exact(&mut len)?;
+        let mut request: CreateRequest = read_framed(&mut input, MAX_REQUEST)?;
         let broken = || io::Error::new(io::ErrorKind::InvalidData, "the request to the shim is malformed");
-        let len = u64::from_le_bytes(len);
-        if len > MAX_REQUEST {
-            return Err(broken());
-        }
-        let mut json = vec![0; usize::try_from(len).map_err(|_| broken())?];
-        input.read_exact(&mut json)?;
-        let mut request: CreateRequest = serde_json::from_slice(&json)?;
         if request.files.len() != request.spec.filesystem.files.len()
             || request.files.iter().sum::<u64>() > MAX_FILES_BYTES as u64
         {
@@ -145,10 +132,26 @@ pub(crate) enum ShimResponse {
     /// The request succeeded.
     Done,
     /// The request failed.
-    Failed {
-        /// The error.
-        reason: String,
-    },
+    Failed { reason: String },
+}
+
+/// Serialises a message as JSON after its length, so that other data can follow it.
+pub(crate) fn framed<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(value)?;
+    Ok([&(json.len() as u64).to_le_bytes()[..], &json].concat())
+}
+
+/// Reads a message of [`framed`] with at most `limit` bytes, and no byte after it.
+pub(super) fn read_framed<T: DeserializeOwned>(mut input: impl Read, limit: u64) -> io::Result<T> {
+    let mut length = [0u8; 8];
+    input.read_exact(&mut length)?;
+    let length = u64::from_le_bytes(length);
+    if length > limit {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the request is too large"));
+    }
+    let mut json = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+    input.read_exact(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
 }
 
 /// Serialises a message as one line of JSON.

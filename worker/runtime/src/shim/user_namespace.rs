@@ -13,6 +13,7 @@ use rustix::thread::{LinkNameSpaceType, capabilities, move_into_link_name_space,
 
 use super::fork::clone;
 use super::{Error, failed};
+use crate::rootfs::on_own_thread;
 use crate::spec::Ids;
 
 /// A user namespace with an id mapping.
@@ -41,11 +42,6 @@ impl UserNamespace {
         Ok(Self { namespace: opened.map_err(failed("set up a user namespace"))? })
     }
 
-    /// Lets the container's root user own the files that this thread creates from now on.
-    pub(super) fn set_owner_of_new_files(ids: Ids) -> Result<(), Error> {
-        set_owner_of_new_files(ids.uid, ids.gid)
-    }
-
     /// Enters the user namespace.
     pub(super) fn enter(&self) -> Result<(), Error> {
         move_into_link_name_space(std::os::fd::AsFd::as_fd(&self.namespace), Some(LinkNameSpaceType::User))
@@ -53,7 +49,8 @@ impl UserNamespace {
     }
 }
 
-fn set_owner_of_new_files(uid: u32, gid: u32) -> Result<(), Error> {
+/// Lets this user and group own the files that this thread creates from now on.
+pub(super) fn set_owner_of_new_files(uid: u32, gid: u32) -> Result<(), Error> {
     // SAFETY: plain calls, which return the former ids.
     unsafe {
         libc::syscall(libc::SYS_setfsgid, gid);
@@ -71,13 +68,9 @@ fn set_owner_of_new_files(uid: u32, gid: u32) -> Result<(), Error> {
 /// # Errors
 /// The thread can't be created, or the kernel refuses the ids.
 pub fn creating_as<T: Send>(uid: u32, gid: u32, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        // The ids only apply to this thread.
-        let done = std::thread::Builder::new().name("files".into()).spawn_scoped(scope, || {
-            set_owner_of_new_files(uid, gid).map_err(|error| io::Error::other(error.to_string()))?;
-            Ok(work())
-        })?;
-        done.join().unwrap_or_else(|_| Err(io::Error::other("the thread that writes files panicked")))
+    on_own_thread("files", || {
+        set_owner_of_new_files(uid, gid).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(work())
     })
 }
 

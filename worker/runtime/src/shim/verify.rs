@@ -23,27 +23,14 @@ const PROC_ROOT: u64 = 1;
 /// A path that is not protected as it must be.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    /// A failed system call.
     #[error("look at {path} in the container: {source}")]
     Io { path: PathBuf, source: io::Error },
-    /// Another file system is mounted there.
     #[error("{path} in the container is hidden by a mount or a symbolic link; choose other mount targets")]
-    Covered {
-        /// Where.
-        path: PathBuf,
-    },
-    /// The path is visible.
+    Covered { path: PathBuf },
     #[error("{path} in the container is not masked; choose other mount targets")]
-    Bare {
-        /// Where.
-        path: PathBuf,
-    },
-    /// The path is writable.
+    Bare { path: PathBuf },
     #[error("{path} in the container is not read-only; choose other mount targets")]
-    Writable {
-        /// Where.
-        path: PathBuf,
-    },
+    Writable { path: PathBuf },
 }
 
 /// Checks the kernel's file systems, and all paths that must be masked or read-only.
