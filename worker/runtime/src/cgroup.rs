@@ -465,11 +465,13 @@ fn fill_cpuset(mount: &Path, path: &Path) -> io::Result<()> {
 fn list_processes(group: &Path, found: &mut Vec<i32>) {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
-    for entry in fs::read_dir(group).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            list_processes(&entry.path(), found);
-        }
-    }
+    children(group).for_each(|child| list_processes(&child, found));
+}
+
+/// The cgroups directly below a cgroup; none if it can't be read.
+fn children(group: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
 /// The directory of a cgroup. `path` is absolute in the hierarchy.
@@ -484,10 +486,8 @@ pub(crate) fn keyed(text: &str, key: &str) -> Option<u64> {
 /// Sends SIGKILL to all processes. Returns whether there were any.
 fn kill_once(group: &Path) -> bool {
     let mut any = false;
-    if let Ok(entries) = fs::read_dir(group) {
-        for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-            any |= kill_once(&entry.path());
-        }
+    for child in children(group) {
+        any |= kill_once(&child);
     }
     let procs = group.join("cgroup.procs");
     let listed = || fs::read_to_string(&procs).unwrap_or_default();
@@ -503,14 +503,7 @@ fn kill_once(group: &Path) -> bool {
 }
 
 fn remove_tree(group: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(group) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        remove_tree(&entry.path())?;
-    }
+    children(group).try_for_each(|child| remove_tree(&child))?;
     match fs::remove_dir(group) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -204,11 +204,7 @@ impl Cursor {
     /// Opens the log at its oldest line, or at the last `tail` records; `None`: there is no log yet. Unless `follow` is
     /// set, reading ends at the current end of the log.
     fn open(dirs: &Dirs, tail: Option<usize>, follow: bool) -> io::Result<Option<Self>> {
-        let found = match numbers(&dirs.logs()) {
-            Ok(found) => found,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let found = existing(numbers(&dirs.logs()))?.unwrap_or_default();
         let Some((mut number, mut skip)) = found.first().map(|first| (*first, 0)) else { return Ok(None) };
         let end = match found.last() {
             Some(last) if !follow => {
@@ -231,8 +227,7 @@ impl Cursor {
         }
         let path = dirs.logs().join(file_name(number));
         let Some(mut file) = existing(File::open(path))? else { return Ok(None) };
-        skip_lines(&mut file, skip)?;
-        let at = file.stream_position()?;
+        let at = skip_lines(&mut file, skip)?;
         Ok(Some(Cursor { dirs: dirs.clone(), number, file, rest: Vec::new(), end, at }))
     }
 
@@ -244,12 +239,8 @@ impl Cursor {
         if self.end.is_some_and(|(last, _)| self.number >= last) {
             return Ok(false);
         }
-        let next = match numbers(&self.dirs.logs()) {
-            Ok(found) => found.into_iter().find(|number| *number > self.number),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error),
-        };
-        let Some(next) = next else { return Ok(false) };
+        let found = existing(numbers(&self.dirs.logs()))?.unwrap_or_default();
+        let Some(next) = found.into_iter().find(|number| *number > self.number) else { return Ok(false) };
         // The shim creates the next file after the last write to this one, so all its records can be read now.
         if self.read_piece(out)? {
             return Ok(true);
@@ -311,23 +302,13 @@ fn count_lines(dirs: &Dirs, number: u64, size: u64) -> io::Result<Option<usize>>
     }
 }
 
-fn skip_lines(file: &mut File, mut lines: usize) -> io::Result<()> {
-    let mut buffer = vec![0; CHUNK];
-    while lines > 0 {
-        let count = file.read(&mut buffer)?;
-        if count == 0 {
-            break;
-        }
-        let Some((at, _)) = buffer[..count].iter().enumerate().filter(|(_, byte)| **byte == b'\n').nth(lines - 1)
-        else {
-            lines -= buffer[..count].iter().filter(|byte| **byte == b'\n').count();
-            continue;
-        };
-        let back = i64::try_from(count - at - 1).unwrap_or(0);
-        file.seek(SeekFrom::Current(-back))?;
-        break;
+/// Moves to the position after this many lines, and returns it.
+fn skip_lines(file: &mut File, lines: usize) -> io::Result<u64> {
+    let (mut reader, mut at) = (BufReader::with_capacity(CHUNK, &*file), 0);
+    for _ in 0..lines {
+        at += reader.skip_until(b'\n')? as u64;
     }
-    Ok(())
+    file.seek(SeekFrom::Start(at))
 }
 
 /// Parses a record; `None` if it is damaged, for example after a crash.

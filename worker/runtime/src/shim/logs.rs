@@ -29,11 +29,7 @@ pub(crate) fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let mut out = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
-        if let Some(number) =
-            name.to_str().and_then(|name| name.strip_suffix(".log")).and_then(|digits| digits.parse().ok())
-        {
-            out.push(number);
-        }
+        out.extend(name.to_str().and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok()));
     }
     out.sort_unstable();
     Ok(out)
