@@ -332,6 +332,7 @@ impl Inner {
 
     /// Kills a container whose shim died, and stores that as its exit status.
     fn reap_lost_container(&self, id: &str, dirs: &Dirs) -> Result<Exit> {
+        debug_assert!(self.reserved.lock().contains(id), "container {id} counts as lost, but may be being created");
         let had_shim = read_shim_pid(dirs)?.is_some();
         tracing::warn!(container.id = id, "the container's shim process has died; killing the container");
         let cgroup = self.group(id);
@@ -368,6 +369,7 @@ impl Inner {
 
     /// Kills all processes of a container, and removes its cgroups and mounts.
     fn end(&self, id: &str, dirs: &Dirs) -> Result<()> {
+        debug_assert!(self.reserved.lock().contains(id), "container {id} is killed by a call that has not reserved it");
         let cgroup = self.group(id);
         let deadline = Instant::now() + KILL_TIMEOUT;
         // Process 1 first: with it, the kernel kills its PID namespace, and the shim then cleans up by itself.

@@ -404,11 +404,12 @@ impl Runtime {
         .await
     }
 
-    /// Runs blocking work on a separate thread.
+    /// Runs blocking work on a separate thread, in the span of the caller.
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
         let inner = Arc::clone(&self.inner);
         let run_dir = self.inner.config.run_dir.clone();
-        match tokio::task::spawn_blocking(move || work(&inner)).await {
+        let span = tracing::Span::current();
+        match tokio::task::spawn_blocking(move || span.in_scope(|| work(&inner))).await {
             Ok(result) => result,
             Err(error) => Err(io_error("run a blocking operation on", &run_dir)(io::Error::other(error))),
         }

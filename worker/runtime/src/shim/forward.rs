@@ -92,6 +92,7 @@ impl Connection {
                 LogFormat::Journal | LogFormat::Local | LogFormat::Rfc3164 | LogFormat::Rfc5424 => b"\n",
             });
         }
+        debug_assert!(self.pending.len() <= MAX_PENDING, "the lines for a slow log server have a limit");
         self.flush()
     }
 

@@ -84,6 +84,14 @@ fn run_shim(cgroups: Cgroups) -> Result<(), Error> {
         .and_then(|made| serve::Shim::new(dirs, cgroup.clone(), cgroups.clone(), stdin_once, made));
     match shim {
         Ok(shim) => {
+            debug_assert!(
+                !rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some()),
+                "containers outlive the daemon, but this shim would be killed with the zygote"
+            );
+            debug_assert!(
+                !rustix::process::getsid(None).is_ok_and(|session| session != rustix::process::getpid()),
+                "containers outlive the daemon, but this shim would get the signals of another session"
+            );
             answer(&ShimResponse::Created);
             redirect(&[1, 2]).map_err(failed("open /dev/null"))?;
             memory::release_memory();

@@ -170,6 +170,7 @@ impl Shim {
 
     /// Waits for events.
     fn wait(&self) -> Vec<(PollEvent, PollFlags)> {
+        debug_assert!(self.clients.len().max(self.attached.len()) <= MAX_CLIENTS, "the clients of a shim have a limit");
         let mut events = vec![PollEvent::End, PollEvent::Connection];
         let mut fds = vec![PollFd::new(&self.program.pidfd, PollFlags::IN), PollFd::new(&self.listener, PollFlags::IN)];
         if matches!(self.program.phase, Phase::Starting) {
