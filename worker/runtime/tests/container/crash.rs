@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use skep_net_testkit::until;
 use skep_runtime::{Config, Runtime, State};
 
-use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, init_pid, shim_pid, zygotes};
+use crate::fixture::{BINARY, Fixture, TIMEOUT, alive, cgroups, init_pid, shim_pid, zygotes};
 
 fn kill(pid: i32) {
     // SAFETY: a signal to a process (or group) that this test started.
@@ -96,10 +96,7 @@ async fn a_killed_zygote_is_replaced() -> Result<()> {
     let fixture = Fixture::new()?;
     let parent = format!("{}-own", fixture.config.cgroup_parent);
     let runtime = Runtime::new(Config { cgroup_parent: parent.clone(), ..fixture.config.clone() })?;
-    let groups = || -> Vec<_> {
-        let roots = std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|entry| entry.path());
-        roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(&parent)).filter(|path| path.exists()).collect()
-    };
+    let groups = || cgroups(&parent);
     let zygotes = || zygotes(&parent);
     for id in ["first", "second"] {
         runtime.create(&fixture.spec(id, &["sleep", "1000"])).await?;
@@ -143,8 +140,7 @@ async fn a_zygote_that_hangs_is_replaced() -> Result<()> {
 #[tokio::test]
 async fn a_stopped_shim_does_not_block_the_client() -> Result<()> {
     let fixture = Fixture::with_answer_timeout(Duration::from_secs(5))?;
-    fixture.runtime.create(&fixture.spec("hung", &["sleep", "1000"])).await?;
-    fixture.runtime.start("hung").await?;
+    fixture.start(&fixture.spec("hung", &["sleep", "1000"])).await?;
     let shim = shim_pid(&fixture.config, "hung")?;
     // SAFETY: a signal to the shim that this test started.
     unsafe { libc::kill(shim, libc::SIGSTOP) };
@@ -159,8 +155,7 @@ async fn a_stopped_shim_does_not_block_the_client() -> Result<()> {
 #[tokio::test]
 async fn containers_have_exited_after_a_host_restart() -> Result<()> {
     let fixture = Fixture::new()?;
-    fixture.runtime.create(&fixture.spec("old", &["sleep", "1000"])).await?;
-    fixture.runtime.start("old").await?;
+    fixture.start(&fixture.spec("old", &["sleep", "1000"])).await?;
     // After a restart of the host, the processes and the run directory are gone, but the state directory remains.
     kill(shim_pid(&fixture.config, "old")?);
     let init = init_pid(&fixture.config, "old")?;
@@ -191,12 +186,8 @@ async fn a_container_without_a_state_directory_does_not_exist() -> Result<()> {
 async fn orphaned_cgroups_are_removed() -> Result<()> {
     let fixture = Fixture::new()?;
     fixture.runtime.create(&fixture.spec("made", &["/bin/true"])).await?;
-    let hierarchies = fs::read_dir("/sys/fs/cgroup")?.flatten().map(|entry| entry.path());
-    let parents: Vec<PathBuf> = hierarchies
-        .chain(["/sys/fs/cgroup".into()])
-        .map(|hierarchy| hierarchy.join(&fixture.config.cgroup_parent))
-        .filter(|parent| parent.join("made").is_dir())
-        .collect();
+    let mut parents = cgroups(&fixture.config.cgroup_parent);
+    parents.retain(|parent| parent.join("made").is_dir());
     assert!(!parents.is_empty(), "the container has no group");
     let mut sleeper = Command::new("sleep").arg("60").spawn()?;
     for parent in &parents {

@@ -97,8 +97,7 @@ async fn exec_has_the_restrictions_of_the_container() -> Result<()> {
 #[tokio::test]
 async fn exec_reads_input_and_ends_with_the_container() -> Result<()> {
     let fixture = Fixture::new()?;
-    fixture.runtime.create(&fixture.spec("host", &["sleep", "1000"])).await?;
-    let pid = fixture.runtime.start("host").await?.pid;
+    let pid = fixture.start(&fixture.spec("host", &["sleep", "1000"])).await?;
     let mut exec = fixture.runtime.exec("host", &words(&["cat"])).await?;
     exec.stdin.as_mut().context("stdin")?.write_all(b"hello").await?;
     assert_eq!(finish(exec).await?, (0, "hello".into()));
@@ -127,8 +126,7 @@ async fn exec_reads_input_and_ends_with_the_container() -> Result<()> {
 #[tokio::test]
 async fn a_paused_container_does_not_block_other_calls() -> Result<()> {
     let fixture = Fixture::new()?;
-    fixture.runtime.create(&fixture.spec("ice", &["sleep", "1000"])).await?;
-    fixture.runtime.start("ice").await?;
+    fixture.start(&fixture.spec("ice", &["sleep", "1000"])).await?;
     let group = fixture.config.cgroup_parent.as_str();
     let (directory, file, frozen) = if unified() {
         (Path::new("/sys/fs/cgroup").join(group).join("ice"), "cgroup.freeze", "1")

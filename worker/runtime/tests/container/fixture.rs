@@ -81,11 +81,22 @@ impl Fixture {
         spec
     }
 
+    /// Creates a container and starts it. Returns the id of its process 1.
+    pub(crate) async fn start(&self, spec: &ContainerSpec) -> Result<i32> {
+        self.runtime.create(spec).await?;
+        Ok(self.runtime.start(&spec.id).await?.pid)
+    }
+
+    /// Waits for the end of a container, with a deadline.
+    pub(crate) async fn wait(&self, id: &str) -> Result<Exit> {
+        Ok(tokio::time::timeout(TIMEOUT, self.runtime.wait(id)).await.context("wait")??)
+    }
+
     /// Runs a container until it has ended, and removes it. Returns its exit status and output.
     pub(crate) async fn run(&self, spec: &ContainerSpec) -> Result<(Exit, Vec<String>)> {
         self.runtime.create(spec).await?;
         let started = self.runtime.start(&spec.id).await;
-        let exit = tokio::time::timeout(TIMEOUT, self.runtime.wait(&spec.id)).await.context("wait")??;
+        let exit = self.wait(&spec.id).await?;
         let lines = self.lines(&spec.id).await?;
         self.runtime.remove(&spec.id).await?;
         started?;
@@ -119,10 +130,7 @@ impl Fixture {
     pub(crate) fn traces(&self) -> Vec<String> {
         let mut out = Vec::new();
         let parent = &self.config.cgroup_parent;
-        for hierarchy in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
-            out.extend(groups_of_containers(&hierarchy.path().join(parent)));
-        }
-        out.extend(groups_of_containers(&Path::new("/sys/fs/cgroup").join(parent)));
+        out.extend(cgroups(parent).iter().flat_map(|group| groups_of_containers(group)));
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         // Compares the end of the path, because another fixture's name may have the same beginning.
         let ours = |line: &&str| [' ', '/'].iter().any(|end| line.contains(&format!("{parent}{end}")));
@@ -178,17 +186,19 @@ struct End(String);
 
 impl Drop for End {
     fn drop(&mut self) {
-        let left = || {
-            let roots = fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|entry| entry.path());
-            let groups = roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(&self.0));
-            (zygotes(&self.0), groups.filter(|path| path.exists()).collect::<Vec<_>>())
-        };
+        let left = || (zygotes(&self.0), cgroups(&self.0));
         let start = Instant::now();
         while !std::thread::panicking() && left() != (vec![], vec![]) {
             assert!(start.elapsed() < TIMEOUT, "left behind by the runtime: {:?}", left());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
+}
+
+/// The directories of a top-level cgroup, in all hierarchies that have it.
+pub(crate) fn cgroups(name: &str) -> Vec<PathBuf> {
+    let roots = fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|entry| entry.path());
+    roots.chain(["/sys/fs/cgroup".into()]).map(|root| root.join(name)).filter(|path| path.exists()).collect()
 }
 
 /// The cgroups below `parent`, except the shims' cgroup.

@@ -38,14 +38,13 @@ async fn exec_protects_its_binary() -> Result<()> {
     spec.process.args = ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
     spec.security.cap_add = vec!["ALL".into()];
     spec.security.seccomp = skep_runtime::Seccomp::Unconfined;
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("trap").await?;
+    fixture.start(&spec).await?;
     // The helper waits for its request until its input ends.
     let mut exec = fixture.runtime.exec("trap", &words(&["/proc/self/exe", "shim", "exec"])).await?;
     fixture.printed("trap", "caught").await?;
     drop(exec.stdin.take());
     tokio::time::timeout(TIMEOUT, exec.wait()).await??;
-    tokio::time::timeout(TIMEOUT, fixture.runtime.wait("trap")).await??;
+    fixture.wait("trap").await?;
     let lines = fixture.lines("trap").await?;
     assert_eq!(lines.last().map(String::as_str), Some("over"), "{lines:?}");
     assert_eq!(lines.iter().filter(|line| line.contains("can't create")).count(), 2, "{lines:?}");
@@ -67,8 +66,7 @@ async fn exec_never_has_more_privileges_than_the_container() -> Result<()> {
                 done 2>/dev/null < $p/status
             done
         done";
-    fixture.runtime.create(&fixture.shell("watched", script)).await?;
-    fixture.runtime.start("watched").await?;
+    fixture.start(&fixture.shell("watched", script)).await?;
     fixture.printed("watched", "set").await?;
     for _ in 0..50 {
         let mut exec = fixture.runtime.exec("watched", &words(&["true"])).await?;
@@ -84,8 +82,7 @@ async fn exec_never_has_more_privileges_than_the_container() -> Result<()> {
 async fn exec_opens_no_file_of_the_container() -> Result<()> {
     let fixture = Fixture::new()?;
     let script = "touch /trap; rm /dev/null; ln -s /trap /dev/null; echo set; while :; do sleep 1; done";
-    fixture.runtime.create(&fixture.shell("trap", script)).await?;
-    fixture.runtime.start("trap").await?;
+    fixture.start(&fixture.shell("trap", script)).await?;
     fixture.printed("trap", "set").await?;
     let mut exec = fixture.runtime.exec("trap", &words(&["sh", "-c", "echo in; exec sleep 1000"])).await?;
     let helper = || {
@@ -120,8 +117,7 @@ async fn exec_opens_no_file_of_the_container() -> Result<()> {
 #[tokio::test]
 async fn exec_reads_changed_user_files_safely() -> Result<()> {
     let fixture = Fixture::new()?;
-    fixture.runtime.create(&fixture.spec("host", &["sleep", "1000"])).await?;
-    let pid = fixture.runtime.start("host").await?.pid;
+    let pid = fixture.start(&fixture.spec("host", &["sleep", "1000"])).await?;
     let run = async |wish: ExecSpec| finish(fixture.runtime.exec("host", &wish).await?).await;
     let app = || ExecSpec { user: Some("app".into()), ..words(&["id", "-u"]) };
     assert_eq!(run(app()).await?, (0, "1001\n".into()));

@@ -155,8 +155,7 @@ async fn containers_have_separate_namespaces() -> Result<()> {
     if limits("pids") {
         first.resources.pids = Some(100);
     }
-    fixture.runtime.create(&first).await?;
-    let pid = fixture.runtime.start("first").await?.pid;
+    let pid = fixture.start(&first).await?;
     let path = format!("/proc/{pid}/ns/net");
     let expected = std::fs::read_link(&path)?;
     let mut second =
@@ -207,8 +206,7 @@ async fn secrets_are_only_in_memory() -> Result<()> {
         gid: 0,
         mode: 0o400,
     }];
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("secret").await?;
+    fixture.start(&spec).await?;
     fixture.printed("secret", "read").await?;
     let mut queue = vec![fixture.config.run_dir.clone(), fixture.config.state_dir.clone()];
     let mut files = 0;
@@ -235,8 +233,7 @@ async fn secrets_are_only_in_memory() -> Result<()> {
 
 /// Checks that a program that is exec'd in a container has this text in `file`.
 async fn assert_exec_finds(fixture: &Fixture, spec: &ContainerSpec, text: &str, file: &str) -> Result<()> {
-    fixture.runtime.create(spec).await?;
-    fixture.runtime.start(&spec.id).await?;
+    fixture.start(spec).await?;
     let args = ["grep", "-q", text, file].map(str::to_owned).to_vec();
     let wanted = skep_runtime::ExecSpec { args, ..skep_runtime::ExecSpec::default() };
     assert_eq!(fixture.runtime.exec(&spec.id, &wanted).await?.wait().await?, 0);

@@ -23,7 +23,7 @@ async fn a_container_is_created_started_and_removed() -> Result<()> {
     assert!(matches!(runtime.create(&spec).await, Err(Error::Exists(_))));
     let pid = runtime.start("one").await?.pid;
     assert!(pid > 1);
-    let exit = tokio::time::timeout(TIMEOUT, runtime.wait("one")).await??;
+    let exit = fixture.wait("one").await?;
     assert_eq!((exit.code, exit.signal, exit.oom_killed, exit.error), (3, None, false, None));
     assert!(exit.started_at.is_some_and(|started| started <= exit.finished_at));
     assert!(matches!(runtime.state("one").await?, State::Exited(exit) if exit.code == 3));
@@ -49,8 +49,7 @@ async fn a_container_is_created_started_and_removed() -> Result<()> {
 async fn containers_being_removed_are_busy() -> Result<()> {
     let fixture = Fixture::new()?;
     for _ in 0..20 {
-        fixture.runtime.create(&fixture.shell("watched", "sleep 100")).await?;
-        fixture.runtime.start("watched").await?;
+        fixture.start(&fixture.shell("watched", "sleep 100")).await?;
         let watchers: Vec<_> = (0..4)
             .map(|_| {
                 let runtime = fixture.runtime.clone();
@@ -84,7 +83,7 @@ async fn an_ended_container_is_created_again_and_keeps_its_log() -> Result<()> {
     let created = runtime.inspect("again").await?.created_at;
     for restarts in 1..=2 {
         runtime.start("again").await?;
-        assert_eq!(tokio::time::timeout(TIMEOUT, runtime.wait("again")).await??.code, 5);
+        assert_eq!(fixture.wait("again").await?.code, 5);
         runtime.renew(&spec).await?;
         assert_eq!(runtime.state("again").await?, State::Created);
         let record = runtime.inspect("again").await?;
@@ -92,7 +91,7 @@ async fn an_ended_container_is_created_again_and_keeps_its_log() -> Result<()> {
     }
     assert_eq!(fixture.lines("again").await?, ["run", "run"], "every run's lines, and a fresh layer each");
     runtime.start("again").await?;
-    tokio::time::timeout(TIMEOUT, runtime.wait("again")).await??;
+    fixture.wait("again").await?;
     // If the creation fails, the container has ended and its log remains.
     let mut broken = spec.clone();
     broken.filesystem.layers = vec!["/nonexistent".into()];
@@ -140,23 +139,20 @@ async fn stop_signals_and_grace_periods() -> Result<()> {
     let fixture = Fixture::new()?;
     let runtime = &fixture.runtime;
     // This container has a signal handler, so it ends by itself.
-    runtime
-        .create(&fixture.shell("polite", "trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.1; done"))
+    fixture
+        .start(&fixture.shell("polite", "trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.1; done"))
         .await?;
-    runtime.start("polite").await?;
     fixture.printed("polite", "ready").await?;
     assert_eq!(runtime.stop("polite", TIMEOUT).await?.code, 7);
     assert_eq!(fixture.lines("polite").await?, ["ready", "bye"]);
     // This one has no handler, so process 1 ignores the signal and is killed.
-    runtime.create(&fixture.spec("stubborn", &["sleep", "1000"])).await?;
-    runtime.start("stubborn").await?;
+    fixture.start(&fixture.spec("stubborn", &["sleep", "1000"])).await?;
     let exit = runtime.stop("stubborn", Duration::from_millis(50)).await?;
     assert_eq!((exit.code, exit.signal, exit.oom_killed), (137, Some(9), false));
     // The image defines another stop signal.
     let mut spec = fixture.shell("quit", "trap 'exit 9' QUIT; echo ready; while :; do sleep 0.1; done");
     spec.process.stop_signal = "SIGQUIT".into();
-    runtime.create(&spec).await?;
-    runtime.start("quit").await?;
+    fixture.start(&spec).await?;
     fixture.printed("quit", "ready").await?;
     assert_eq!(runtime.stop("quit", TIMEOUT).await?.code, 9);
     // This container is never started.
@@ -171,8 +167,7 @@ async fn an_init_reaps_and_forwards() -> Result<()> {
     let fixture = Fixture::new()?;
     let mut spec = fixture.spec("init", &["sleep", "1000"]);
     spec.process.init = true;
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("init").await?;
+    fixture.start(&spec).await?;
     // The program is not process 1, so the default action of SIGTERM applies.
     let exit = fixture.runtime.stop("init", TIMEOUT).await?;
     assert_eq!((exit.code, exit.signal), (143, None));
@@ -314,8 +309,7 @@ async fn logs_are_followed_and_limited() -> Result<()> {
     let fixture = Fixture::new()?;
     let mut spec = fixture.shell("flood", "yes 0123456789 | head -n 200000; echo done; sleep 1000");
     spec.log = LogOptions { max_size: 64 << 10, max_files: 3, ..LogOptions::default() };
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("flood").await?;
+    fixture.start(&spec).await?;
     fixture.printed("flood", "done").await?;
     let directory = fixture.config.state_dir.join("flood/log");
     let sizes: Vec<u64> = std::fs::read_dir(directory)?
@@ -325,8 +319,7 @@ async fn logs_are_followed_and_limited() -> Result<()> {
     // The shim answers quickly while it reads much output.
     let mut spec = fixture.shell("endless", "yes");
     spec.log = LogOptions { max_size: 64 << 10, max_files: 1, ..LogOptions::default() };
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("endless").await?;
+    fixture.start(&spec).await?;
     fixture.printed("endless", "y").await?;
     assert!(matches!(fixture.runtime.state("endless").await?, State::Running { .. }));
     assert_eq!(fixture.runtime.stop("endless", Duration::from_millis(10)).await?.signal, Some(9));
@@ -382,8 +375,7 @@ async fn containers_are_created_concurrently() -> Result<()> {
 #[tokio::test]
 async fn a_running_container_is_removed() -> Result<()> {
     let fixture = Fixture::new()?;
-    fixture.runtime.create(&fixture.shell("busy", "sleep 1000 & sleep 1000 & wait")).await?;
-    fixture.runtime.start("busy").await?;
+    fixture.start(&fixture.shell("busy", "sleep 1000 & sleep 1000 & wait")).await?;
     let pids = [init_pid(&fixture.config, "busy")?, shim_pid(&fixture.config, "busy")?];
     let waiting = tokio::spawn({
         let runtime = fixture.runtime.clone();
@@ -402,8 +394,7 @@ async fn a_repeated_stop_sends_one_signal() -> Result<()> {
     let fixture = Fixture::new()?;
     let runtime = &fixture.runtime;
     let spec = fixture.shell("slow", "trap 'echo asked' TERM; echo ready; while :; do sleep 0.1; done");
-    runtime.create(&spec).await?;
-    runtime.start("slow").await?;
+    fixture.start(&spec).await?;
     let lines = async || {
         let (mut reader, mut lines) = (runtime.logs("slow"), Vec::new());
         while let Some(Ok(line)) = reader.next().await {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use skep_runtime::State;
 
-use crate::fixture::{Fixture, TIMEOUT, limits, unified};
+use crate::fixture::{Fixture, limits, unified};
 
 #[tokio::test]
 async fn out_of_memory_sets_a_flag() -> Result<()> {
@@ -26,10 +26,9 @@ async fn out_of_memory_sets_a_flag() -> Result<()> {
     let (exit, _) = fixture.run(&spec).await?;
     assert_eq!((exit.code, exit.signal, exit.oom_killed), (4, None, true));
     // SIGKILL by a user doesn't set the flag.
-    fixture.runtime.create(&fixture.spec("killed", &["sleep", "1000"])).await?;
-    fixture.runtime.start("killed").await?;
+    fixture.start(&fixture.spec("killed", &["sleep", "1000"])).await?;
     fixture.runtime.signal("killed", 9).await?;
-    let exit = tokio::time::timeout(TIMEOUT, fixture.runtime.wait("killed")).await??;
+    let exit = fixture.wait("killed").await?;
     assert_eq!((exit.code, exit.oom_killed), (137, false));
     Ok(())
 }
@@ -56,8 +55,7 @@ async fn processor_time_is_limited_and_measured() -> Result<()> {
     let mut spec = fixture.shell("cpu", "while :; do :; done");
     spec.resources.nano_cpus = Some(100_000_000);
     spec.resources.memory_bytes = Some(64 << 20);
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("cpu").await?;
+    fixture.start(&spec).await?;
     let before = fixture.runtime.stats("cpu").await?;
     let start = std::time::Instant::now();
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -29,8 +29,7 @@ async fn container_root_is_unprivileged_on_the_host() -> Result<()> {
     if let Mount::Bind { of_the_node, .. } = &mut spec.filesystem.mounts[1] {
         *of_the_node = true;
     }
-    fixture.runtime.create(&spec).await?;
-    fixture.runtime.start("users").await?;
+    fixture.start(&spec).await?;
     fixture.printed("users", "done").await?;
     let lines = fixture.lines("users").await?;
     let expected =
