@@ -107,7 +107,7 @@ struct Busy(Backups, String);
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.busy().remove(&self.1);
+        self.0.0.busy.lock().remove(&self.1);
     }
 }
 
@@ -189,7 +189,7 @@ impl Backups {
         let is_tmpfs = |kind: &String| ["tmpfs", "ramfs"].contains(&kind.as_str());
         if self.0.engine.volumes().find(volume).is_ok_and(|known| known.options.get("type").is_some_and(is_tmpfs)) {
             let message = format!("volume {volume} is in memory, and loses its content when no container uses it");
-            return Err(Error::Conflict(Hinted::new(message, "restore into another volume").into()));
+            return Err(Error::conflict(message, "restore into another volume"));
         }
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
@@ -269,7 +269,7 @@ impl Backups {
                 continue;
             }
             let is_busy = |busy: &BTreeSet<String>| busy.len() >= MAX_PARALLEL || busy.contains(&volume.name);
-            if is_busy(&self.busy()) {
+            if is_busy(&self.0.busy.lock()) {
                 // The schedules are checked again after each backup.
                 continue;
             }
@@ -343,12 +343,8 @@ impl Backups {
         })
     }
 
-    fn busy(&self) -> parking_lot::MutexGuard<'_, BTreeSet<String>> {
-        self.0.busy.lock()
-    }
-
     fn start(&self, volume: &str) -> Result<Busy> {
-        if !self.busy().insert(volume.to_owned()) {
+        if !self.0.busy.lock().insert(volume.to_owned()) {
             return Err(Error::Conflict(format!("volume {volume} is being backed up or restored; wait for its end")));
         }
         Ok(Busy(self.clone(), volume.to_owned()))

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
+use skep_common::frames::{self, Output};
 use skep_lifecycle::Request;
 use skep_proto::v1::LocalContainer;
 use skep_runtime::{Exec, ExecProcess, ExecSpec, resize_terminal};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::net::unix::pipe;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -80,24 +80,31 @@ struct ExecEntry {
     process: Mutex<Option<ExecProcess>>,
 }
 
+impl ExecEntry {
+    /// Records the end of the program. Returns the id of the exec instance.
+    fn ended(&self, exit_code: i32) -> String {
+        *self.terminal.lock() = None;
+        *self.process.lock() = None;
+        let mut info = self.info.lock();
+        (info.running, info.exit_code) = (false, Some(exit_code));
+        info.id.clone()
+    }
+}
+
 /// The exec instances of this node, by id.
 #[derive(Debug, Default)]
 pub(crate) struct Execs(Mutex<BTreeMap<String, Arc<ExecEntry>>>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl Execs {
     fn find(&self, id: &str) -> Result<Arc<ExecEntry>> {
-        lock(&self.0).get(id).cloned().ok_or_else(|| Error::NotFound { kind: "exec instance", name: id.to_owned() })
+        self.0.lock().get(id).cloned().ok_or_else(|| Error::NotFound { kind: "exec instance", name: id.to_owned() })
     }
 
     fn add(&self, entry: ExecEntry) -> Result<()> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() >= MAX_EXECS {
-            let over = |entry: &Arc<ExecEntry>| lock(&entry.info).exit_code.is_some();
-            let idle = |entry: &Arc<ExecEntry>| !lock(&entry.info).running;
+            let over = |entry: &Arc<ExecEntry>| entry.info.lock().exit_code.is_some();
+            let idle = |entry: &Arc<ExecEntry>| !entry.info.lock().running;
             // Instances that were never started are evicted last.
             let old = all.iter().find(|(_, entry)| over(entry)).or_else(|| all.iter().find(|(_, entry)| idle(entry)));
             let old = old.map(|(id, _)| id.clone());
@@ -106,21 +113,14 @@ impl Execs {
             })?;
             all.remove(&old);
         }
-        let id = lock(&entry.info).id.clone();
+        let id = entry.info.lock().id.clone();
         all.insert(id, Arc::new(entry));
         Ok(())
     }
 
     /// Removes the exec instances of a container.
     pub(crate) fn forget(&self, container: &str) {
-        lock(&self.0).retain(|_, entry| entry.container.id != container || lock(&entry.info).running);
-    }
-
-    /// The exec instances of a container, for `inspect`.
-    fn of_container(&self, id: &str) -> Vec<String> {
-        let all = lock(&self.0);
-        let runs = |entry: &Arc<ExecEntry>| entry.container.id == id && lock(&entry.info).running;
-        all.iter().filter(|(_, entry)| runs(entry)).map(|(id, _)| id.clone()).collect()
+        self.0.lock().retain(|_, entry| entry.container.id != container || entry.info.lock().running);
     }
 }
 
@@ -169,7 +169,7 @@ impl Containers {
         let entry = self.0.execs.find(id)?;
         let until = Instant::now() + PROCESS_START_TIMEOUT;
         loop {
-            let (info, process) = (lock(&entry.info).clone(), lock(&entry.process).clone());
+            let (info, process) = (entry.info.lock().clone(), entry.process.lock().clone());
             let pid = process.and_then(|process| process.pid()).unwrap_or(0);
             // It has just been started, and has no process yet.
             if info.running && pid == 0 && Instant::now() < until {
@@ -182,7 +182,8 @@ impl Containers {
 
     /// The programs that run in a container.
     pub fn execs_of(&self, container: &str) -> Vec<String> {
-        self.0.execs.of_container(container)
+        let runs = |entry: &Arc<ExecEntry>| entry.container.id == container && entry.info.lock().running;
+        self.0.execs.0.lock().iter().filter(|(_, entry)| runs(entry)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Starts a program. Its streams are those of [`crate::Attachment::stream`]; none if it is detached. `raw`: its output comes
@@ -200,7 +201,7 @@ impl Containers {
     ) -> Result<Option<UnixStream>> {
         let entry = self.0.execs.find(id)?;
         let wanted = {
-            let mut info = lock(&entry.info);
+            let mut info = entry.info.lock();
             let state = if info.running { "is already running" } else { "has already run" };
             if info.running || info.exit_code.is_some() {
                 Err(format!("Error: Exec command {id} {state}"))
@@ -220,7 +221,7 @@ impl Containers {
         };
         let started = self.0.runtime.exec(&entry.container.id, &wanted).await;
         let mut exec = started.map_err(|error| {
-            (lock(&entry.info).running, lock(&entry.info).exit_code) = (false, Some(126));
+            entry.ended(126);
             Error::Conflict(match error {
                 skep_runtime::Error::Failed { reason, .. } => reason,
                 other => other.to_string(),
@@ -229,18 +230,13 @@ impl Containers {
         let late = CancellationToken::new();
         let streams = self.connect_exec(&entry, &mut exec, detached, raw, late.clone());
         let (client, output) = streams.map_err(|error| Error::failed("the program's streams can't be read", &error))?;
-        *lock(&entry.process) = exec.process();
+        *entry.process.lock() = exec.process();
         self.emit(&entry.container, Action::ExecStart { exec_id: id.to_owned(), command: shown(&wanted.args) });
         let containers = self.clone();
         self.0.jobs.tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(async move {
             let (exit_code, ours) = finish(async { exec.wait().await.unwrap_or(255) }, output, late).await;
-            let id = {
-                let mut info = lock(&entry.info);
-                (info.running, info.exit_code) = (false, Some(exit_code));
-                info.id.clone()
-            };
-            (*lock(&entry.terminal), *lock(&entry.process)) = (None, None);
-            containers.emit(&entry.container, Action::ExecDie { exec_id: id, exit_code });
+            let exec_id = entry.ended(exit_code);
+            containers.emit(&entry.container, Action::ExecDie { exec_id, exit_code });
             // The client asks for the exit code once its connection ends.
             drop(ours);
         }));
@@ -259,12 +255,12 @@ impl Containers {
     ) -> io::Result<(Option<UnixStream>, OutputCopy)> {
         let terminal = exec.terminal.take();
         if let Some(terminal) = &terminal {
-            *lock(&entry.terminal) = Some(terminal.try_clone()?);
+            *entry.terminal.lock() = Some(terminal.try_clone()?);
         }
         let (client, ours) = UnixStream::pair()?;
         let (from, to) = ours.into_split();
         let mut work: OutputCopy = Box::pin(std::future::ready(None));
-        let config = lock(&entry.info).config.clone();
+        let config = entry.info.lock().config.clone();
         let tasks = &self.0.jobs.tasks;
         let run = |work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>| {
             drop(tasks.spawn(self.0.jobs.stop.clone().run_until_cancelled_owned(work)))
@@ -292,7 +288,7 @@ impl Containers {
     /// `Conflict` if the process does not run, or has no terminal.
     pub fn resize_exec(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
         let entry = self.0.execs.find(id)?;
-        let terminal = lock(&entry.terminal);
+        let terminal = entry.terminal.lock();
         let terminal = terminal.as_ref();
         let terminal = terminal.ok_or_else(|| Error::Conflict(format!("exec {id} does not run in a terminal")))?;
         resize_terminal(terminal, rows, columns).map_err(|error| Error::failed("the terminal can't be resized", &error))
@@ -352,8 +348,8 @@ async fn output(
     while (stdout.is_some() || stderr.is_some()) && late_bytes < MAX_LATE_BYTES {
         let next = async {
             tokio::select! {
-                count = read(&mut stdout, &mut buffers.0) => (1, count),
-                count = read(&mut stderr, &mut buffers.1) => (2, count),
+                count = read(&mut stdout, &mut buffers.0) => (Output::Stdout, count),
+                count = read(&mut stderr, &mut buffers.1) => (Output::Stderr, count),
             }
         };
         let given_up = async {
@@ -369,12 +365,11 @@ async fn output(
         if late.is_cancelled() {
             late_bytes += count;
         }
-        let bytes = if stream == 1 { &buffers.0[..count] } else { &buffers.1[..count] };
+        let bytes = if stream == Output::Stdout { &buffers.0[..count] } else { &buffers.1[..count] };
         if bytes.is_empty() || !is_connected {
             continue;
         }
-        let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
-        let header = [stream, 0, 0, 0, length[0], length[1], length[2], length[3]];
+        let header = frames::header(stream, bytes.len());
         is_connected = (raw || client.write_all(&header).await.is_ok()) && client.write_all(bytes).await.is_ok();
     }
     Some(client)

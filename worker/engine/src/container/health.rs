@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_lifecycle::{Check, Health, HealthStatus, Probe};
 use skep_proto::time::unix_ns;
 use skep_runtime::{ExecSpec, Runtime};
@@ -30,17 +30,9 @@ struct RunningCheck {
 }
 
 impl Checks {
-    fn all(&self) -> MutexGuard<'_, HashMap<String, RunningCheck>> {
-        self.running.lock()
-    }
-
-    fn ended(&self) -> MutexGuard<'_, HashMap<String, Health>> {
-        self.ended.lock()
-    }
-
     /// The health of a container that has a check and runs.
     pub(crate) fn health(&self, container: &str) -> Option<watch::Receiver<Health>> {
-        self.all().get(container).map(|running| running.health.clone())
+        self.running.lock().get(container).map(|running| running.health.clone())
     }
 
     /// Starts the health check of a container. `changed` is called with each new status.
@@ -55,28 +47,28 @@ impl Checks {
         let (runtime, id) = (Arc::clone(runtime), container.to_owned());
         let work = tokio::spawn(async move { run(&runtime, &id, &check, &sender, changed).await });
         let running = RunningCheck { health, _work: AbortOnDropHandle::new(work) };
-        self.all().insert(container.to_owned(), running);
-        self.ended().remove(container);
+        self.running.lock().insert(container.to_owned(), running);
+        self.ended.lock().remove(container);
     }
 
     /// Stops the health check of a container, and keeps the last result until [`Checks::forget`].
     pub(crate) fn end(&self, container: &str) {
-        let running = self.all().remove(container);
+        let running = self.running.lock().remove(container);
         if let Some(running) = running {
             let health = Health { status: HealthStatus::Unhealthy, ..running.health.borrow().clone() };
-            self.ended().insert(container.to_owned(), health);
+            self.ended.lock().insert(container.to_owned(), health);
         }
     }
 
     /// The last health of a container that has exited.
     pub(crate) fn last(&self, container: &str) -> Option<Health> {
-        self.ended().get(container).cloned()
+        self.ended.lock().get(container).cloned()
     }
 
     /// Discards the check and the last result of a container.
     pub(crate) fn forget(&self, container: &str) {
-        self.all().remove(container);
-        self.ended().remove(container);
+        self.running.lock().remove(container);
+        self.ended.lock().remove(container);
     }
 }
 
@@ -111,16 +103,16 @@ async fn probe(runtime: &Runtime, id: &str, check: &Check) -> Probe {
     let started_ns = unix_ns(SystemTime::now());
     let run = async {
         let wanted = ExecSpec { args: check.args.clone(), ..ExecSpec::default() };
-        let mut exec = runtime.exec(id, &wanted).await.map_err(|error| error.to_string())?;
+        let mut exec = runtime.exec(id, &wanted).await?;
         drop(exec.stdin.take());
         let (stdout, stderr) = (exec.stdout.take(), exec.stderr.take());
         let (out, err) = tokio::join!(output(stdout), output(stderr));
-        let code = exec.wait().await.map_err(|error| error.to_string())?;
-        Ok::<_, String>((code, out + &err))
+        let code = exec.wait().await?;
+        Ok::<_, Box<dyn std::error::Error + Send + Sync>>((code, out + &err))
     };
     let (exit_code, output) = match tokio::time::timeout(check.timeout, run).await {
         Ok(Ok(done)) => done,
-        Ok(Err(error)) => (-1, error),
+        Ok(Err(error)) => (-1, error.to_string()),
         Err(_) => (-1, format!("Health check exceeded timeout ({} s)", check.timeout.as_secs_f32())),
     };
     Probe { started_ns, ended_ns: unix_ns(SystemTime::now()), exit_code, output }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_common::Hinted;
 use skep_lifecycle::{Check, Exit, Owner, Phase, Process, Request};
 use skep_proto::v1::LocalContainer;
@@ -91,10 +91,6 @@ impl ContainerEntry {
         }
     }
 
-    fn supervisor_inputs(&self) -> MutexGuard<'_, SupervisorInputs> {
-        self.supervisor_inputs.lock()
-    }
-
     /// Waits until no other request or change has the container's lock.
     pub(crate) async fn lock(&self) -> ContainerLock {
         Arc::clone(&self.lock).lock_owned().await
@@ -122,30 +118,30 @@ impl ContainerEntry {
 
     /// The requests for the container's one supervisor.
     pub(crate) fn take_requests(&self) -> mpsc::Receiver<Box<UserRequest>> {
-        let requests = self.supervisor_inputs().requests.take();
+        let requests = self.supervisor_inputs.lock().requests.take();
         debug_assert!(requests.is_some(), "container {} has two supervisors", self.record().id);
         requests.unwrap_or_else(|| mpsc::channel(1).1)
     }
 
     pub(crate) fn add_waiting_client(&self, client: WaitingClient) {
-        let clients = &mut self.supervisor_inputs().clients;
+        let clients = &mut self.supervisor_inputs.lock().clients;
         clients.retain(WaitingClient::is_connected);
         clients.push(client);
     }
 
     /// The clients that wait for the next run.
     pub(crate) fn take_waiting_clients(&self) -> Vec<WaitingClient> {
-        std::mem::take(&mut self.supervisor_inputs().clients)
+        std::mem::take(&mut self.supervisor_inputs.lock().clients)
     }
 
     /// Reads the health check from the labels of the runtime's record.
     pub(crate) fn set_health_check(&self, labels: &[(String, String)]) {
-        self.supervisor_inputs().health_check =
+        self.supervisor_inputs.lock().health_check =
             spec::label(labels, HEALTH_LABEL).and_then(|text| serde_json::from_str(text).ok());
     }
 
     pub(crate) fn health_check(&self) -> Option<Check> {
-        self.supervisor_inputs().health_check.clone()
+        self.supervisor_inputs.lock().health_check.clone()
     }
 
     pub(crate) fn record(&self) -> Arc<LocalContainer> {

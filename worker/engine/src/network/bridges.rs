@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_common::{Ipv6Range, Subnet};
 use skep_net_plan::{Bridge, Direct, Ipv4Net, Ipv6Net, IpvlanMode, MacvlanMode, Network, Sharing};
 use skep_proto::time::unix_ns;
@@ -66,17 +66,13 @@ impl LocalNetworks {
         Ok(all)
     }
 
-    fn table(&self) -> MutexGuard<'_, NetworkTable> {
-        self.table.lock()
-    }
-
     pub(crate) fn list(&self) -> Vec<Arc<LocalNetwork>> {
-        self.table().networks.values().cloned().collect()
+        self.table.lock().networks.values().cloned().collect()
     }
 
     /// Finds a network by id, name or unique id prefix.
     pub(crate) fn find(&self, reference: &str) -> Result<Arc<LocalNetwork>> {
-        let table = self.table();
+        let table = self.table.lock();
         let by_name = || table.networks.values().find(|network| network.name == reference);
         if let Some(network) = table.networks.get(reference).or_else(by_name) {
             return Ok(Arc::clone(network));
@@ -107,7 +103,7 @@ impl LocalNetworks {
         if !new.config_from.is_empty() {
             self.configure(&mut new)?;
         }
-        let mut table = self.table();
+        let mut table = self.table.lock();
         if table.networks.values().any(|network| network.name == new.name) {
             return Err(Error::Conflict(format!("network with name {} already exists", new.name)));
         }
@@ -204,7 +200,7 @@ impl LocalNetworks {
 
     /// Applies changed settings to the default network. Fails if `in_use` says that a container runs on it.
     pub(crate) fn renew_default(&self, in_use: impl Fn(&str) -> bool) -> Result<()> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let Some(old) = table.networks.values().find(|network| network.name == DEFAULT_NETWORK).cloned() else {
             return Ok(());
         };
@@ -254,7 +250,7 @@ impl LocalNetworks {
     }
 
     pub(crate) fn remove(&self, id: &str) -> Result<()> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         self.records.remove(id)?;
         table.networks.remove(id);
         table.last.remove(id);
@@ -289,7 +285,7 @@ impl LocalNetworks {
         if let Ok(range) = network.range.parse::<Ipv4Net>() {
             return free_in_range(&gateway, &range, taken);
         }
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let newest = table.last.get(&network.id).copied().unwrap_or(gateway.host());
         let address = free_address(&gateway, taken, newest)?;
         table.last.insert(network.id.clone(), address);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use sha2::{Digest as _, Sha256};
 use skep_proto::time::unix_ns;
@@ -107,10 +107,6 @@ impl Volumes {
         self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() }).map(drop)
     }
 
-    fn table(&self) -> MutexGuard<'_, VolumeTable> {
-        self.0.table.lock()
-    }
-
     /// The directory where a volume's content is found.
     pub fn mountpoint(&self, name: &str) -> PathBuf {
         self.0.dir.join(name).join("_data")
@@ -138,7 +134,7 @@ impl Volumes {
 
     /// All volumes, by name.
     pub fn list(&self) -> Vec<Arc<LocalVolume>> {
-        self.table().volumes.values().cloned().collect()
+        self.0.table.lock().volumes.values().cloned().collect()
     }
 
     /// The volume of that name.
@@ -146,12 +142,12 @@ impl Volumes {
     /// # Errors
     /// The volume does not exist.
     pub fn find(&self, name: &str) -> Result<Arc<LocalVolume>> {
-        self.table().volumes.get(name).cloned().ok_or_else(|| missing(name))
+        self.0.table.lock().volumes.get(name).cloned().ok_or_else(|| missing(name))
     }
 
     /// The ids of the containers that have a volume.
     pub fn users(&self, name: &str) -> Vec<String> {
-        let table = self.table();
+        let table = self.0.table.lock();
         table.users.iter().filter(|(_, volumes)| volumes.contains(name)).map(|(id, _)| id.clone()).collect()
     }
 
@@ -233,7 +229,7 @@ impl Volumes {
             return Err(Error::NotFound { kind: "volume driver", name: format!("{driver} (use {DRIVER})") });
         }
         VolumeSource::parse(&new.options)?;
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         if let Some(volume) = table.volumes.get(&new.name) {
             if !new.options.is_empty() && new.options != volume.options {
                 let name = &new.name;
@@ -259,7 +255,7 @@ impl Volumes {
 
     /// Changes the record of a volume.
     fn change(&self, name: &str, change: impl FnOnce(&mut LocalVolume)) -> Result<()> {
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         let volume = table.volumes.get_mut(name).ok_or_else(|| missing(name))?;
         let mut changed = volume.as_ref().clone();
         change(&mut changed);
@@ -271,7 +267,7 @@ impl Volumes {
     /// Exchanges the content of a volume with another directory, unless somebody else has opened it. Without `force`, the volume
     /// must still be empty: a container may have written to it while the replacement was prepared.
     fn exchange(&self, name: &str, user: &str, replacement: &Path, force: bool) -> Result<()> {
-        let table = self.table();
+        let table = self.0.table.lock();
         if let Some((other, _)) = table.running.iter().find(|(id, volumes)| *id != user && volumes.contains(name)) {
             return Err(Error::Conflict(format!("volume {name} is in use by {other}, which is running")));
         }
@@ -284,13 +280,13 @@ impl Volumes {
 
     /// Removes a volume that no container has.
     fn delete(&self, name: &str) -> Result<()> {
-        self.delete_locked(&mut self.table(), name)
+        self.delete_locked(&mut self.0.table.lock(), name)
     }
 
     /// Removes a volume only if it has no files. Returns whether it was removed.
     fn delete_if_empty(&self, name: &str) -> Result<bool> {
         // No container can get the volume while the table is locked.
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         let is_plain = table.volumes.get(name).is_some_and(|volume| volume.options.is_empty());
         let is_empty =
             is_plain && std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_none());
@@ -326,19 +322,19 @@ impl Volumes {
     pub(crate) fn register_use(&self, container: &str, volumes: impl IntoIterator<Item = String>) {
         let volumes: BTreeSet<String> = volumes.into_iter().collect();
         if !volumes.is_empty() {
-            self.table().users.insert(container.to_owned(), volumes);
+            self.0.table.lock().users.insert(container.to_owned(), volumes);
         }
     }
 
     /// Notes that a container of an earlier daemon runs with these volumes.
     pub(crate) fn register_running(&self, container: &str, volumes: BTreeSet<String>) {
-        self.table().running.insert(container.to_owned(), volumes);
+        self.0.table.lock().running.insert(container.to_owned(), volumes);
     }
 
     /// Releases the volumes of a removed container, and returns them.
     pub(crate) fn forget(&self, container: &str) -> BTreeSet<String> {
         self.ended(container);
-        self.table().users.remove(container).unwrap_or_default()
+        self.0.table.lock().users.remove(container).unwrap_or_default()
     }
 
     /// Prepares a volume for a starting container. Returns the path of its content.
@@ -349,7 +345,7 @@ impl Volumes {
             return Ok(path);
         }
         let path = self.mountpoint(name);
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         // Recreates the directory if an administrator has removed it.
         let mounted = std::fs::create_dir_all(&path).and_then(|()| mount_volume(&source, &path));
         mounted.map_err(|error| Error::failed(&format!("volume {name} can't be mounted"), &error))?;
@@ -359,7 +355,7 @@ impl Volumes {
 
     /// Unmounts the volumes of a stopped container, unless other containers use them.
     pub(crate) fn ended(&self, container: &str) {
-        let mut table = self.table();
+        let mut table = self.0.table.lock();
         for name in table.running.remove(container).unwrap_or_default() {
             let in_use = table.running.values().any(|volumes| volumes.contains(&name));
             let plain = table.volumes.get(&name).is_none_or(|volume| volume.options.is_empty());
