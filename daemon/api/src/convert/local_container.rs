@@ -64,7 +64,7 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
     let exposed: BTreeSet<&String> = exposed.iter().collect();
     let exposed_ports = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
     let labels = map_in(body.labels.clone());
-    check_labels(&labels, host.network_mode.as_deref())?;
+    check_labels(&labels, network_mode)?;
     super::endpoint::apply_allow_from(&mut ports, &labels)?;
     let container = LocalContainer {
         name: name.trim_start_matches('/').to_owned(),
@@ -466,13 +466,13 @@ pub(crate) fn attachment(network: String, settings: models::EndpointSettings) ->
 }
 
 /// Refuses labels that are unknown or invalid, and those that would not limit the access to a container as they are meant to.
-fn check_labels(labels: &Labels, network_mode: Option<&str>) -> Result<(), Error> {
+fn check_labels(labels: &Labels, network_mode: LocalNetworkMode) -> Result<(), Error> {
     if let Some(label) = labels.keys().find(|label| labels::ports::is_address_label(label)) {
         let why = format!("label {label} is for services: give the address with the port, as in -p 127.0.0.1:80:80");
         return Err(Error::value("Labels", why));
     }
     labels::check(Object::Container, labels, &[]).map_err(|error| Error::value("Labels", error.to_string()))?;
-    match labels.keys().find(|label| network_mode == Some("host") && labels::limits_access(label)) {
+    match labels.keys().find(|label| network_mode == LocalNetworkMode::Host && labels::limits_access(label)) {
         Some(label) => {
             Err(Error::value("Labels", format!("label {label} has no effect on the network host: remove it")))
         }
@@ -603,6 +603,20 @@ mod tests {
                 (Err(error), Err(part)) => assert!(error.contains(part), "{given}: {error}"),
                 other => panic!("{given}: {other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_label_that_limits_access_is_refused_on_the_host_network() {
+        for (mode, is_refused) in [("host", true), ("bridge", false)] {
+            let labels = json!({"skep.allow-from": "10.0.0.0/8"});
+            let host = json!({"NetworkMode": mode, "PortBindings": {"80/tcp": [{"HostPort": "8080"}]}});
+            let error = convert(json!({"Image": "whoami", "Labels": labels, "HostConfig": host})).err();
+            assert_eq!(
+                error.is_some_and(|error| error.contains("no effect on the network host")),
+                is_refused,
+                "{mode}"
+            );
         }
     }
 
