@@ -12,11 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::Bytes;
-use http::{HeaderMap, header};
+use http::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_build::{Dockerfile, Event, Plan, PlannedStep, Progress};
@@ -32,6 +31,7 @@ use super::images::SharedBody;
 use super::{ApiError, EventKind};
 use crate::protocol::clock;
 use crate::protocol::params::Params;
+use crate::protocol::stream::{error_line, json_stream};
 use builder::Builder;
 use client::{BuildClient, StoredCredentials};
 use transcript::Transcript;
@@ -166,9 +166,9 @@ pub(crate) async fn build(
         // The closure owns the build: a closed connection drops the closure, which cancels the build.
         let _ = &build;
         unread.fetch_sub(line.len(), Ordering::Relaxed);
-        Ok::<_, std::io::Error>(line)
+        line
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(output)).into_response())
+    Ok(json_stream(output))
 }
 
 /// The build's client: over its BuildKit session if it has one, else the credentials in the request.
@@ -189,10 +189,7 @@ fn error_message(error: &skep_build::Error) -> Value {
             let message = format!("The command '{command}' returned a non-zero code: {code}");
             json!({ "errorDetail": { "code": code, "message": message }, "error": message })
         }
-        other => {
-            let message = other.to_string();
-            json!({ "errorDetail": { "message": message }, "error": message })
-        }
+        other => error_line(&other.to_string()),
     }
 }
 

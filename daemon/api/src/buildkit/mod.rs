@@ -21,10 +21,9 @@ mod state;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bollard_buildkit_proto::moby::buildkit::v1::control_server::ControlServer;
 use bollard_buildkit_proto::moby::buildkit::v1::frontend::llb_bridge_server::LlbBridgeServer;
-use http::{HeaderValue, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
@@ -32,21 +31,18 @@ use hyper_util::service::TowerToHyperService;
 use crate::ApiError;
 use crate::build::builder::Builder;
 use crate::protocol::body;
+use crate::protocol::stream::upgraded;
 use active::MAX_ACTIVE;
 use session::{MAX_MESSAGE, SESSION_HEADER};
 
-/// HTTP/2 without TLS, the protocol that clients request.
-const H2C: HeaderValue = HeaderValue::from_static("h2c");
-
-/// Upgrades the connection. After the returned response the client speaks HTTP/2.
+/// Upgrades the connection. After the returned response the client speaks HTTP/2 without TLS.
 async fn upgrade(mut request: Request) -> Result<(OnUpgrade, Response), ApiError> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     body::discard(request.into_body()).await;
     let upgrade = upgrade.ok_or_else(|| {
         ApiError::bad_request("this path needs a connection that can be upgraded: send \"Upgrade: h2c\"")
     })?;
-    let headers = [(header::CONNECTION, HeaderValue::from_static("Upgrade")), (header::UPGRADE, H2C)];
-    Ok((upgrade, (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()))
+    Ok((upgrade, upgraded("h2c")))
 }
 
 pub(crate) async fn grpc(State(builder): State<Builder>, request: Request) -> Result<Response, ApiError> {

@@ -2,17 +2,16 @@
 //! request's body provides the files, and the response includes the progress.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::HttpBody as _;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard_buildkit_proto::moby::buildkit::v1::{Exporter, StatusResponse};
 use futures::StreamExt;
-use http::{StatusCode, header};
+use http::StatusCode;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -29,6 +28,7 @@ use crate::facilities::Upload;
 use crate::images::SharedBody;
 use crate::protocol::body;
 use crate::protocol::params::Params;
+use crate::protocol::stream::{error_line, json_stream};
 
 /// Prefix of `buildid` in a second request that uploads the build context.
 pub(crate) const UPLOAD_PREFIX: &str = "upload-request";
@@ -71,8 +71,7 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
     let last = async move { result(building.await.unwrap_or_else(|error| Err(failed(&error))), quiet) };
     let traces = messages.filter_map(move |message| std::future::ready((!quiet).then(|| trace(&message))));
     let lines = traces.chain(futures::stream::once(last));
-    let lines = lines.map(|line| Ok::<_, io::Error>(format!("{line}\r\n")));
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+    Ok(json_stream(lines.map(|line| format!("{line}\r\n"))))
 }
 
 /// `POST /build/cancel`. Succeeds also when the build has already ended.
@@ -169,7 +168,7 @@ fn result(built: Result<String, Status>, quiet: bool) -> Value {
     match built {
         Ok(id) if quiet => json!({ "stream": format!("{id}\n") }),
         Ok(id) => json!({ "id": "moby.image.id", "aux": { "ID": id } }),
-        Err(status) => json!({ "errorDetail": { "message": status.message() }, "error": status.message() }),
+        Err(status) => error_line(status.message()),
     }
 }
 

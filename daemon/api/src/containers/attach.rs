@@ -8,7 +8,7 @@ use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes, BytesMut};
 use futures::StreamExt;
-use http::{HeaderValue, StatusCode, header};
+use http::header;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use skep_engine::{Attachment, Engine};
@@ -23,6 +23,7 @@ use super::detach::DetachKeys;
 use super::logs;
 use crate::protocol::body;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::upgraded;
 use crate::{ApiError, ApiVersion};
 
 /// How long a client may keep writing after the process has ended. Closing earlier could cut off the last output.
@@ -115,14 +116,6 @@ async fn history(engine: &Engine, container: &LocalContainer, params: &Params) -
     Ok(all.freeze())
 }
 
-/// The media type of the output. Before version 1.42 it is always `raw-stream`.
-fn media_type(version: ApiVersion, tty: bool) -> &'static str {
-    match tty || version < logs::MEDIA_TYPES_SINCE {
-        true => "application/vnd.docker.raw-stream",
-        false => "application/vnd.docker.multiplexed-stream",
-    }
-}
-
 /// Connects the client to the process: in both directions after an upgrade, else the response body is the output.
 pub(crate) fn connect_client(
     ending: CancellationToken,
@@ -133,7 +126,7 @@ pub(crate) fn connect_client(
     keys: Option<DetachKeys>,
     history: Bytes,
 ) -> Response {
-    let media = HeaderValue::from_static(media_type(version, tty));
+    let media = logs::media_type(version, tty);
     let Some(upgrade) = upgrade else {
         let output = async move {
             let (stream, guard) = source.open().await;
@@ -168,12 +161,7 @@ pub(crate) fn connect_client(
             let _ = client.shutdown().await;
         }
     }));
-    let headers = [
-        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
-        (header::UPGRADE, HeaderValue::from_static("tcp")),
-        (header::CONTENT_TYPE, media),
-    ];
-    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+    ([(header::CONTENT_TYPE, media)], upgraded("tcp")).into_response()
 }
 
 /// Copies in both directions until the process closes its output or the client disconnects. Drops `guard` after the last

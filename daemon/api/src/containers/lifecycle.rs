@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesBlkioWeightDevice};
-use http::{StatusCode, header};
+use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::{ContainerInfo, Engine, WaitCondition};
 use skep_proto::v1::{LocalAttachment, MountType};
@@ -19,6 +18,7 @@ use crate::convert::{container_update, inspect, local_container, refusals};
 use crate::protocol::body::{self, JsonBody};
 use crate::protocol::json::UnknownFields;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::json_stream;
 use crate::{ApiError, EventHub, EventKind, Images};
 
 /// Default signal of `docker kill`.
@@ -294,8 +294,7 @@ pub(crate) async fn wait(State(engine): State<Engine>, Path(name): Path, params:
             Ok((code, _)) => (code, Value::Null),
             Err(failure) => (255, json!({ "Message": failure.to_string() })),
         };
-        Ok::<_, std::io::Error>(format!("{}\n", json!({ "StatusCode": code, "Error": error })))
+        format!("{}\n", json!({ "StatusCode": code, "Error": error }))
     };
-    let body = Body::from_stream(futures::stream::once(ended));
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json_stream(futures::stream::once(ended)))
 }

@@ -24,7 +24,7 @@ use crate::protocol::params::{Params, Path, RESERVED};
 use crate::{ApiError, ApiVersion, Swarm};
 
 /// Since this version, multiplexed and raw logs have different media types.
-pub(crate) const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
+const MEDIA_TYPES_SINCE: ApiVersion = ApiVersion(1, 42);
 
 /// How lines are formatted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,6 +190,14 @@ pub(crate) fn read(
     })))
 }
 
+/// The media type of the output. Before version 1.42 it is always `raw-stream`.
+pub(super) fn media_type(version: ApiVersion, tty: bool) -> &'static str {
+    match tty || version < MEDIA_TYPES_SINCE {
+        true => "application/vnd.docker.raw-stream",
+        false => "application/vnd.docker.multiplexed-stream",
+    }
+}
+
 fn answer(
     ending: CancellationToken,
     version: ApiVersion,
@@ -197,11 +205,6 @@ fn answer(
     batches: BoxStream<Result<LogBatch, ApiError>>,
     origin: impl Fn(&LogLine) -> String + Send + 'static,
 ) -> Response {
-    let media = match format.raw {
-        true => "application/vnd.docker.raw-stream",
-        false if version >= MEDIA_TYPES_SINCE => "application/vnd.docker.multiplexed-stream",
-        false => "application/vnd.docker.raw-stream",
-    };
     let failures = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&failures);
     let frames = batches.map(move |batch| {
@@ -213,7 +216,7 @@ fn answer(
     let summary = futures::stream::once(async move { summary(&failures.lock(), format) });
     let frames = frames.take_until(ending.cancelled_owned()).chain(summary);
     let body = Body::from_stream(frames.filter(|b| std::future::ready(!b.is_empty())).map(Ok::<_, std::io::Error>));
-    ([(header::CONTENT_TYPE, media)], body).into_response()
+    ([(header::CONTENT_TYPE, media_type(version, format.raw))], body).into_response()
 }
 
 /// Formats a batch without timestamps and origins.

@@ -3,8 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
-use http::{HeaderValue, StatusCode, header};
+use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use skep_model::container::PortForwardQuery;
@@ -15,6 +14,7 @@ use super::attach::copy_streams;
 use crate::ApiError;
 use crate::containers::Containers;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::upgraded;
 
 /// Connects to a TCP port inside of a container.
 ///
@@ -41,13 +41,11 @@ pub(crate) async fn connect(
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect();
     let server = containers.engine.containers().connect_to_port(&container.record.id, addresses, port).await?;
     let server = server.set_nonblocking(true).and_then(|()| TcpStream::from_std(server));
-    let server = server.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let server = server.map_err(|error| ApiError::internal(error.to_string()))?;
     tokio::spawn(ending.run_until_cancelled_owned(async move {
         if let Ok(client) = upgrade.await {
             copy_streams(TokioIo::new(client), server, ()).await;
         }
     }));
-    let headers =
-        [(header::CONNECTION, HeaderValue::from_static("Upgrade")), (header::UPGRADE, HeaderValue::from_static("tcp"))];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    Ok(upgraded("tcp"))
 }

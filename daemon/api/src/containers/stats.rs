@@ -5,12 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
 use futures::StreamExt;
-use http::header;
 use procfs::net::DeviceStatus;
 use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats};
@@ -23,6 +20,7 @@ use crate::ApiError;
 use crate::facilities::NodeInfo;
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::json_stream;
 
 /// Interval between two messages of the statistics stream.
 const STATS_PERIOD: Duration = Duration::from_secs(1);
@@ -95,14 +93,12 @@ pub(crate) async fn stats(
     }
     let lines = futures::stream::unfold(Some((engine, node, container, first)), |state| async move {
         let (engine, node, container, (before, line)) = state?;
-        let text = Bytes::from(format!("{line}\n"));
         tokio::time::sleep(STATS_PERIOD).await;
         let next =
             reading(&engine, &*node, &container, Some(before)).await.ok().map(|next| (engine, node, container, next));
-        Some((Ok::<_, std::io::Error>(text), next))
+        Some((format!("{line}\n"), next))
     });
-    let body = Body::from_stream(lines.take_until(ending.cancelled_owned()));
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json_stream(lines.take_until(ending.cancelled_owned())))
 }
 
 /// Current statistics together with the previous ones: clients compute percentages from the difference.

@@ -6,12 +6,9 @@ pub(crate) mod hub;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
+use axum::response::Response;
 use futures::StreamExt;
-use http::header;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +17,7 @@ use super::{ApiError, Event, EventHub, EventKind, Scope, images};
 use crate::protocol::clock;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::Params;
+use crate::protocol::stream::json_stream;
 
 /// Supported filters. A filter that is named after an object type matches the object's id or name.
 const FILTERS: [&str; 16] = [
@@ -70,27 +68,14 @@ pub(crate) async fn events(
         let in_time = event.at_ns >= from && (until == 0 || event.at_ns <= until);
         std::future::ready(in_time && matches_filters(event, &filters))
     });
-    let remaining = if until == 0 { None } else { Some(Duration::from_nanos(u64::try_from(until - now).unwrap_or(0))) };
-    let end = async move {
-        match remaining {
-            // With `until` in the past, only the history is sent. Else the stream ends at `until`.
-            Some(remaining) => {
-                tokio::select! { () = tokio::time::sleep(remaining) => {}, () = ending.cancelled() => {} }
-            }
-            None => ending.cancelled().await,
-        }
+    let lines = chosen.map(|event| format!("{}\n", out(&event)));
+    let remaining = match until {
+        0 => Duration::MAX,
+        // Only the history is sent.
+        _ if until <= now => return Ok(json_stream(lines)),
+        _ => skep_proto::time::duration(until - now),
     };
-    let lines = chosen.map(|event| {
-        let mut line = out(&event).to_string();
-        line.push('\n');
-        Ok::<_, std::io::Error>(Bytes::from(line))
-    });
-    let body = if remaining == Some(Duration::ZERO) {
-        Body::from_stream(lines)
-    } else {
-        Body::from_stream(lines.take_until(Box::pin(end)))
-    };
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json_stream(lines.take_until(tokio::time::timeout(remaining, ending.cancelled_owned()))))
 }
 
 fn matches_filters(event: &Event, filters: &Filters) -> bool {
@@ -138,11 +123,10 @@ pub(super) fn out(event: &Event) -> Value {
         "scope": scope_name(event.scope), "time": event.at_ns / 1_000_000_000, "timeNano": event.at_ns,
     });
     // Older clients read these members.
-    if let (Some(members), EventKind::Container | EventKind::Image) = (value.as_object_mut(), event.kind) {
-        members.insert("status".to_owned(), json!(event.action));
-        members.insert("id".to_owned(), json!(event.id));
+    if matches!(event.kind, EventKind::Container | EventKind::Image) {
+        (value["status"], value["id"]) = (json!(event.action), json!(event.id));
         if let Some(image) = event.attributes.get("image") {
-            members.insert("from".to_owned(), json!(image));
+            value["from"] = json!(image);
         }
     }
     value

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, SelectAll, StreamExt};
-use http::{Uri, header};
+use http::Uri;
 use serde_json::json;
 use tokio::time::{Instant, Interval};
 use tokio_util::codec::{FramedRead, LinesCodec};
@@ -24,6 +24,7 @@ use super::lists::{NODE_LABEL, failure};
 use crate::facilities::{BoxStream, EngineNode};
 use crate::protocol::clock;
 use crate::protocol::query::{change_filters, has_parameter, parameter, set_parameter, take_filter};
+use crate::protocol::stream::json_stream;
 use crate::protocol::warning::with_warning;
 use crate::{ApiError, ApiVersion, EventKind};
 
@@ -63,7 +64,7 @@ pub(super) async fn events(
         filters.insert("type".to_owned(), json!([EventKind::Container.name()]));
     });
     let (true, Some(uri)) = (with_containers, local) else {
-        return Ok(stream_of(Body::from_stream(swarm.map(Ok::<_, io::Error>))));
+        return Ok(json_stream(swarm));
     };
     let since_ns = clock::now_ns();
     let nodes = forwarder.others.nodes();
@@ -96,9 +97,9 @@ pub(super) async fn events(
     let known = nodes.into_iter().map(|node| node.id).collect();
     let look_for_nodes = tokio::time::interval(NODES_INTERVAL);
     let all = AllEvents { forwarder: forwarder.clone(), version, uri, since_ns, known, look_for_nodes, sources };
-    let all = stream::unfold(all, |mut all| async move { Some((Ok::<_, io::Error>(all.next().await?), all)) });
+    let all = stream::unfold(all, |mut all| async move { Some((all.next().await?, all)) });
     let warning = format!("events are missing: {}", missing.join("; "));
-    Ok(with_warning(stream_of(Body::from_stream(all)), (!missing.is_empty()).then_some(&warning)))
+    Ok(with_warning(json_stream(all), (!missing.is_empty()).then_some(&warning)))
 }
 
 /// Requests the events of a node's containers.
@@ -130,10 +131,6 @@ fn until_end(events: BoxStream<Bytes>, uri: &Uri) -> BoxStream<Bytes> {
         let late = late + usize::from(Instant::now() > end);
         (late <= MAX_LATE_EVENTS).then_some((event, (events, late)))
     }))
-}
-
-fn stream_of(body: Body) -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// The events of a response, one JSON text each.

@@ -29,8 +29,7 @@ pub(crate) async fn commit(
     let body = axum::body::to_bytes(request.into_body(), MAX_CONFIG).await.map_err(|error| invalid(&error))?;
     let config =
         if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).map_err(|error| invalid(&error))? };
-    let (repository, tag) = (params.text("repo"), params.text("tag"));
-    let reference = if tag.is_empty() { repository.to_owned() } else { format!("{repository}:{tag}") };
+    let reference = super::with_tag(params.text("repo"), &params);
     let reference = (!reference.is_empty()).then(|| Reference::parse(&reference)).transpose();
     let reference = reference.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let name = params.text("container");

@@ -30,6 +30,7 @@ use super::facilities::Upload;
 use super::{ApiError, ApiVersion, EventKind};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::error_line;
 use crate::protocol::{body, clock, pipe};
 pub use store::Images;
 
@@ -106,6 +107,14 @@ pub(super) fn repository(reference: &str) -> &str {
     skep_image::reference::Parts::of(reference).repository
 }
 
+/// A name with the parameter `tag`, if there is one.
+fn with_tag(name: &str, params: &Params) -> String {
+    match params.text("tag") {
+        "" => name.to_owned(),
+        tag => format!("{name}:{tag}"),
+    }
+}
+
 /// Whether a reference matches a pattern. `*` does not match a slash. A pattern without a tag matches all tags.
 fn matches(pattern: &str, reference: &str) -> bool {
     let name = repository(reference);
@@ -167,10 +176,7 @@ pub(crate) async fn load(State(images): State<Images>, request: Request) -> Resu
     let loaded = match body.drain_on_error(result).await {
         Ok(loaded) => loaded,
         // Clients expect the error in the stream.
-        Err(error) => {
-            let line = json!({ "errorDetail": { "message": error.message }, "error": error.message });
-            return Ok(json_lines([line]));
-        }
+        Err(error) => return Ok(json_lines([error_line(&error.message)])),
     };
     let lines = loaded.iter().map(|name| {
         let word = if name.starts_with("sha256:") { "Loaded image ID" } else { "Loaded image" };
@@ -196,8 +202,7 @@ pub(crate) async fn create(
             return Err(ApiError::unsupported(text));
         }
     }
-    let (repository, tag) = (params.text("repo"), params.text("tag"));
-    let reference = if tag.is_empty() { repository.to_owned() } else { format!("{repository}:{tag}") };
+    let reference = with_tag(params.text("repo"), &params);
     let body = SharedBody::new(request);
     let root = pipe::reader(body.upload());
     let imported = images.blocking(move |store| {

@@ -1,17 +1,17 @@
 //! Requests that use registries: pull, push, login, search and the digest of an image name.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures::StreamExt;
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 use skep_registry::{Credentials, Update};
 
 use crate::facilities::BoxStream;
 use crate::protocol::body::JsonBody;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::{error_line, json_stream};
 use crate::{ApiError, Images};
 
 /// Default number of search results.
@@ -55,23 +55,15 @@ pub(crate) async fn push(
     params: &Params,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
-    let name = match params.text("tag") {
-        "" => name.to_owned(),
-        tag => format!("{name}:{tag}"),
-    };
-    Ok(messages(images.push(name, credentials(headers)?).await?))
+    Ok(messages(images.push(super::with_tag(name, params), credentials(headers)?).await?))
 }
 
 /// Streams progress as JSON lines, in the form that clients show. An error is the last line.
 fn messages(updates: BoxStream<Result<Update, ApiError>>) -> Response {
-    let lines = updates.map(|update| {
-        let message = update.map_or_else(
-            |error| json!({ "errorDetail": { "message": error.message }, "error": error.message }),
-            |update| message(&update),
-        );
-        Ok::<_, std::convert::Infallible>(format!("{message}\r\n"))
-    });
-    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
+    json_stream(updates.map(|update| {
+        let message = update.map_or_else(|error| error_line(&error.message), |update| message(&update));
+        format!("{message}\r\n")
+    }))
 }
 
 fn message(update: &Update) -> Value {

@@ -11,4 +11,5 @@ pub(crate) mod params;
 pub(crate) mod pipe;
 pub(crate) mod query;
 pub(crate) mod request_line;
+pub(crate) mod stream;
 pub(crate) mod warning;

@@ -6,12 +6,10 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use axum::RequestPartsExt as _;
-use axum::body::Body;
 use axum::extract::{FromRef, FromRequest, Request, State};
-use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
+use axum::response::Response;
 use futures::{FutureExt as _, future, stream};
-use http::{StatusCode, header};
+use http::StatusCode;
 use serde::Serialize;
 use skep_backup::{Backups, Choice, Run, Secrets, Work};
 use skep_common::labels::{self, BackupPlan, Timetable};
@@ -26,6 +24,7 @@ use crate::convert::write;
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
+use crate::protocol::stream::json_stream;
 
 /// Time between two messages about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -192,9 +191,9 @@ fn respond<T: Send + 'static, R: Serialize + 'static>(
                 (BackupMessage::Progress { progress }, Some((work, measure)))
             }
         };
-        Some((Ok::<_, std::io::Error>(Bytes::from(format!("{}\n", write(&line)))), next))
+        Some((format!("{}\n", write(&line)), next))
     });
-    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
+    json_stream(lines)
 }
 
 fn snapshot_out(snapshot: &skep_backup::Snapshot) -> Snapshot {
