@@ -19,6 +19,7 @@ use super::session::MAX_MESSAGE;
 use super::state::Build;
 use crate::build::builder::Builder;
 use crate::facilities::Upload;
+use crate::protocol::file_mode;
 
 /// Maximum bytes of an archive in one message; clients accept less than 4 MiB.
 const ARCHIVE_CHUNK: usize = 1 << 20;
@@ -159,19 +160,11 @@ fn serve(mut files: Outgoing, mut requested: mpsc::Receiver<Packet>, packets: &m
     Ok(())
 }
 
-/// Converts a file's metadata. Clients use Go's mode bits.
 fn stat(entry: Entry, size: u64) -> Stat {
-    let kind = match entry.mode & 0o170_000 {
-        0o040_000 => 1 << 31,
-        0o120_000 => 1 << 27,
-        _ => 0,
-    };
-    let special = [(0o4000, 23), (0o2000, 22), (0o1000, 20)].iter().filter(|(mode, _)| entry.mode & mode != 0);
-    let special = special.map(|(_, bit)| 1_u32 << bit).sum::<u32>();
     Stat {
         path: entry.path,
-        mode: kind | special | (entry.mode & 0o777),
-        size: if kind == 0 { i64::try_from(size).unwrap_or(i64::MAX) } else { 0 },
+        mode: file_mode::to_go(entry.mode),
+        size: if file_mode::is_regular(entry.mode) { i64::try_from(size).unwrap_or(i64::MAX) } else { 0 },
         mod_time: entry.modified_ns,
         linkname: entry.link,
         ..Stat::default()

@@ -21,6 +21,7 @@ use tonic::{Request, Status};
 
 use super::session::{MAX_MESSAGE, Session};
 use crate::facilities::Upload;
+use crate::protocol::file_mode;
 use crate::protocol::params::RESERVED;
 
 /// Number of received messages that are buffered.
@@ -117,29 +118,8 @@ fn write(
     if ended { incoming.finish() } else { Err(other("the client ended before it had sent all files")) }
 }
 
-/// Converts a file's metadata. Clients use Go's mode bits.
 fn entry(stat: Stat) -> Entry {
-    let has = |bit: u32| stat.mode & (1 << bit) != 0;
-    let kind = match () {
-        () if has(31) => 0o040_000,
-        () if has(27) => 0o120_000,
-        () if has(25) => 0o010_000,
-        () if has(24) => 0o140_000,
-        () if has(21) => 0o020_000,
-        () if has(26) => 0o060_000,
-        () => 0o100_000,
-    };
-    let special = [(23, 0o4000), (22, 0o2000), (20, 0o1000)]
-        .iter()
-        .filter(|(bit, _)| has(*bit))
-        .map(|(_, mode)| mode)
-        .sum::<u32>();
-    Entry {
-        path: stat.path,
-        mode: kind | special | (stat.mode & 0o777),
-        modified_ns: stat.mod_time,
-        link: stat.linkname,
-    }
+    Entry { path: stat.path, mode: file_mode::from_go(stat.mode), modified_ns: stat.mod_time, link: stat.linkname }
 }
 
 /// Downloads a build context that the client reads from its standard input.
@@ -160,23 +140,4 @@ pub(super) async fn upload(session: &Session, url: &str) -> Result<Upload, Statu
             .map_err(|status| std::io::Error::other(status.message().to_owned()))
     });
     Ok(Box::pin(stream))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_modes_are_converted_from_go_s() {
-        for (theirs, ours) in [
-            (0o644, 0o100_644),
-            (1 << 31 | 0o755, 0o040_755),
-            (1 << 27 | 0o777, 0o120_777),
-            (1 << 23 | 0o755, 0o104_755),
-            (1 << 31 | 1 << 20 | 0o777, 0o041_777),
-            (1 << 26 | 1 << 21 | 0o600, 0o020_600),
-        ] {
-            assert_eq!(entry(Stat { mode: theirs, ..Stat::default() }).mode, ours, "{theirs:o}");
-        }
-    }
 }

@@ -15,7 +15,7 @@ use skep_engine::{Engine, FileChange, PathStat};
 
 use crate::ApiError;
 use crate::protocol::params::{Params, Path};
-use crate::protocol::{clock, pipe};
+use crate::protocol::{clock, file_mode, pipe};
 
 /// Bytes of an unwanted upload that are read and dropped before the error is sent.
 const DISCARD_MAX: usize = 16 << 20;
@@ -94,43 +94,8 @@ pub(crate) async fn changes(State(engine): State<Engine>, Path(name): Path) -> R
 
 fn encode_stat(stat: &PathStat) -> String {
     let document = json!({
-        "name": stat.name, "size": stat.size, "mode": go_mode(stat.mode),
+        "name": stat.name, "size": stat.size, "mode": file_mode::to_go(stat.mode),
         "mtime": clock::rfc3339(stat.modified.saturating_mul(1_000_000_000)), "linkTarget": stat.link,
     });
     STANDARD.encode(document.to_string())
-}
-
-/// Converts `st_mode` to Go's `os.FileMode`, which clients expect.
-fn go_mode(mode: u32) -> u32 {
-    let kind = match mode & 0o170_000 {
-        0o040_000 => 1 << 31,
-        0o120_000 => 1 << 27,
-        0o060_000 => 1 << 26,
-        0o020_000 => (1 << 26) | (1 << 21),
-        0o010_000 => 1 << 25,
-        0o140_000 => 1 << 24,
-        _ => 0,
-    };
-    let special = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    let special = special.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, flag)| flag).sum::<u32>();
-    kind | special | (mode & 0o777)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_modes_are_converted_to_go_s() {
-        for (mode, expected) in [
-            (0o100_644, 0o644),
-            (0o040_755, (1 << 31) | 0o755),
-            (0o120_777, (1 << 27) | 0o777),
-            (0o104_755, (1 << 23) | 0o755),
-            (0o041_777, (1 << 31) | (1 << 20) | 0o777),
-            (0o020_666, (1 << 26) | (1 << 21) | 0o666),
-        ] {
-            assert_eq!(go_mode(mode), expected, "{mode:o}");
-        }
-    }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod body;
 pub(crate) mod caller;
 pub(crate) mod clock;
+pub(crate) mod file_mode;
 pub(crate) mod filters;
 pub(crate) mod json;
 pub(crate) mod limits;
