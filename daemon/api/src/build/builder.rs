@@ -18,13 +18,22 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::client::BuildClient;
-use super::context::BuildContext;
 use super::download::download;
 use super::git;
 use crate::buildkit::active::ActiveBuilds;
 use crate::facilities::Upload;
 use crate::protocol::pipe;
 use crate::{ApiError, Images};
+
+/// A received build context.
+#[derive(Clone, Debug)]
+pub(crate) struct BuildContext {
+    /// Owns the files; they are deleted when it is dropped.
+    pub(crate) workspace: Arc<Workspace>,
+    pub(crate) directory: PathBuf,
+    /// Content of the Dockerfile.
+    pub(crate) dockerfile: String,
+}
 
 /// Prepares a build context whose files are in a directory.
 fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, ApiError> {

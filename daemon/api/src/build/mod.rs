@@ -2,7 +2,6 @@
 
 pub(crate) mod builder;
 pub(crate) mod client;
-pub(crate) mod context;
 mod download;
 mod git;
 pub(super) mod options;

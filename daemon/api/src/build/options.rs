@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_build::{CacheOptions, Limits, Options, StepNetwork, Ulimit};
+use serde::de::DeserializeOwned;
+use skep_build::{CacheOptions, Limits, Options, StepNetwork};
 use skep_image::{Platform, Reference};
 
 use crate::ApiError;
@@ -61,16 +62,9 @@ fn limits(params: &Params) -> Result<Limits, ApiError> {
         cpu_shares: positive("cpushares")?,
         cpuset_cpus: params.text("cpusetcpus").to_owned(),
         cpuset_mems: params.text("cpusetmems").to_owned(),
-        ulimits: ulimits(params.get("ulimits"))?,
+        ulimits: list("ulimits", params.get("ulimits"))?,
         shm_size: positive("shmsize")?,
     })
-}
-
-/// Parses a JSON list of ulimits. Old clients send `null`.
-fn ulimits(text: Option<&str>) -> Result<Vec<Ulimit>, ApiError> {
-    let limits = text.filter(|text| !text.is_empty()).map(serde_json::from_str::<Option<Vec<Ulimit>>>).transpose();
-    let limits = limits.map_err(|error| ApiError::bad_request(format!("invalid ulimits: {error}")))?;
-    Ok(limits.flatten().unwrap_or_default())
 }
 
 /// Parses the network mode of `RUN` commands.
@@ -128,8 +122,8 @@ pub(crate) fn platform(text: &str) -> Result<String, ApiError> {
     Platform::parse(text).map(|platform| platform.to_string()).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
-/// Parses a parameter that is a JSON list of strings.
-pub(crate) fn list(name: &str, text: Option<&str>) -> Result<Vec<String>, ApiError> {
+/// Parses a parameter that is a JSON list. Old clients send `null`.
+pub(crate) fn list<T: DeserializeOwned>(name: &str, text: Option<&str>) -> Result<Vec<T>, ApiError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Vec::new()) };
     let list: Option<_> =
         serde_json::from_str(text).map_err(|error| ApiError::bad_request(format!("invalid {name}: {error}")))?;

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::control_server::Control;
 use bollard_buildkit_proto::moby::buildkit::v1::types::WorkerRecord;
 use bollard_buildkit_proto::moby::buildkit::v1::{
@@ -19,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::active::{BuildRegistration, HistoryEntry, MAX_ACTIVE};
 use super::export;
+use super::progress::timestamp;
 use super::session::SESSION_HEADER;
 use super::state::Build;
 use crate::build::builder::Builder;
@@ -49,12 +49,11 @@ pub(super) fn worker() -> WorkerRecord {
 }
 
 fn record(item: &skep_image::CacheItem) -> UsageRecord {
-    let time = |time: jiff::Timestamp| Some(Timestamp { seconds: time.as_second(), nanos: time.subsec_nanosecond() });
     UsageRecord {
         id: item.key.hex()[..25].to_owned(),
         size: i64::try_from(item.size).unwrap_or(i64::MAX),
-        created_at: time(item.created),
-        last_used_at: time(item.last_used),
+        created_at: Some(timestamp(item.created)),
+        last_used_at: Some(timestamp(item.last_used)),
         usage_count: 1,
         description: item.description.clone(),
         record_type: "regular".to_owned(),

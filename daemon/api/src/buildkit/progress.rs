@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::SystemTime;
 
 use bollard_buildkit_proto::google::protobuf::Timestamp;
 use bollard_buildkit_proto::moby::buildkit::v1::{StatusResponse, Vertex, VertexLog};
@@ -115,11 +114,11 @@ fn vertex_message(vertex: Vertex) -> StatusResponse {
 }
 
 pub(super) fn now() -> Timestamp {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp {
-        seconds: i64::try_from(now.as_secs()).unwrap_or(0),
-        nanos: i32::try_from(now.subsec_nanos()).unwrap_or(0),
-    }
+    timestamp(jiff::Timestamp::now())
+}
+
+pub(super) fn timestamp(time: jiff::Timestamp) -> Timestamp {
+    Timestamp { seconds: time.as_second(), nanos: time.subsec_nanosecond() }
 }
 
 /// A running task that is not a step of the Dockerfile.

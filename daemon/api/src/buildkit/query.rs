@@ -124,7 +124,7 @@ fn attributes(params: &Params) -> Result<HashMap<String, String>, ApiError> {
         flag("no-cache", "nocache", ""),
         flag("image-resolve-mode", "pull", "pull"),
         context.map(|context| ("context".to_owned(), context)),
-        Some(("cache-from".to_owned(), list("cachefrom", params.get("cachefrom"))?.join(","))),
+        Some(("cache-from".to_owned(), list::<String>("cachefrom", params.get("cachefrom"))?.join(","))),
     ];
     let lists = [pairs("build-arg", "buildargs")?, pairs("label", "labels")?];
     Ok(single.into_iter().flatten().chain(lists.into_iter().flatten()).collect())
@@ -139,10 +139,7 @@ fn exporters(params: &Params) -> Result<Vec<Exporter>, ApiError> {
         #[serde(default)]
         attrs: Option<HashMap<String, String>>,
     }
-    let text = params.get("outputs").filter(|text| !text.is_empty()).unwrap_or("null");
-    let outputs: Option<Vec<OutputOption>> =
-        serde_json::from_str(text).map_err(|error| ApiError::bad_request(format!("invalid outputs: {error}")))?;
-    let outputs = outputs.unwrap_or_default().into_iter();
+    let outputs = list::<OutputOption>("outputs", params.get("outputs"))?.into_iter();
     let mut exporters: Vec<Exporter> =
         outputs.map(|output| Exporter { r#type: output.r#type, attrs: output.attrs.unwrap_or_default() }).collect();
     if exporters.is_empty() {

@@ -14,8 +14,7 @@ use super::options::{self, BuildRequest};
 use super::progress::StepProgress;
 use super::session::Session;
 use super::state::Build;
-use crate::build::builder::{Builder, fetch_files};
-use crate::build::context::BuildContext;
+use crate::build::builder::{BuildContext, Builder, fetch_files};
 
 impl Build {
     /// Builds the image.

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::progress::ProgressSender;
-use crate::build::context::BuildContext;
+use crate::build::builder::BuildContext;
 
 /// A registered build.
 pub(super) struct Build {
