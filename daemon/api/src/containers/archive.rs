@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use skep_engine::{Engine, FileChange, PathStat};
 
 use crate::ApiError;
+use crate::convert::inspect;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::{clock, file_mode, pipe};
 
@@ -88,8 +89,7 @@ pub(crate) async fn changes(State(engine): State<Engine>, Path(name): Path) -> R
         };
         json!({ "Path": path.to_string_lossy(), "Kind": kind })
     };
-    let changes: Vec<Value> = changes.iter().map(entry).collect();
-    Ok(Json(if changes.is_empty() { Value::Null } else { Value::Array(changes) }))
+    Ok(Json(inspect::list(&changes.iter().map(entry).collect::<Vec<_>>())))
 }
 
 fn encode_stat(stat: &PathStat) -> String {

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
 use skep_image::reference::Parts;
@@ -164,7 +164,7 @@ fn has_port(container: &Container, wanted: &str, number: fn(&v1::PortConfig) -> 
     let (numbers, kind) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
     let (Ok(first), Ok(last)) = (first.parse::<u32>(), last.parse::<u32>()) else { return false };
-    container.ports.iter().any(|port| protocol(port) == kind && (first..=last).contains(&number(port)))
+    container.ports.iter().any(|port| port.protocol().word() == kind && (first..=last).contains(&number(port)))
 }
 
 fn state_name(state: ContainerState) -> &'static str {
@@ -230,14 +230,6 @@ fn short_host_config(container: &Container) -> Value {
     config
 }
 
-fn protocol(port: &v1::PortConfig) -> &'static str {
-    match port.protocol() {
-        v1::Protocol::Tcp => "tcp",
-        v1::Protocol::Udp => "udp",
-        v1::Protocol::Sctp => "sctp",
-    }
-}
-
 /// Formats a command line; arguments with spaces are quoted.
 fn command_line(words: &[String]) -> String {
     let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
@@ -253,10 +245,10 @@ fn port_list(ports: &[v1::PortConfig]) -> Vec<Value> {
     ports
         .iter()
         .map(|port| match port.published_port {
-            0 => json!({ "PrivatePort": port.target_port, "Type": protocol(port) }),
+            0 => json!({ "PrivatePort": port.target_port, "Type": port.protocol().word() }),
             published => json!({
                 "IP": host_address(port), "PrivatePort": port.target_port, "PublicPort": published,
-                "Type": protocol(port),
+                "Type": port.protocol().word(),
             }),
         })
         .collect()
@@ -264,18 +256,17 @@ fn port_list(ports: &[v1::PortConfig]) -> Vec<Value> {
 
 fn networks(container: &Container) -> Value {
     let entry = |network: &ContainerNetwork| {
-        let mut wanted = Map::new();
-        if !network.wanted_address.is_empty() {
-            wanted.insert("IPv4Address".to_owned(), json!(network.wanted_address));
-        }
-        if !network.wanted_ipv6_address.is_empty() {
-            wanted.insert("IPv6Address".to_owned(), json!(network.wanted_ipv6_address));
+        // Stays `null` without a member.
+        let mut wanted = Value::Null;
+        for (name, address) in [("IPv4Address", &network.wanted_address), ("IPv6Address", &network.wanted_ipv6_address)]
+        {
+            if !address.is_empty() {
+                wanted[name] = json!(address);
+            }
         }
         if !network.link_local_addresses.is_empty() {
-            wanted.insert("LinkLocalIPs".to_owned(), json!(network.link_local_addresses));
+            wanted["LinkLocalIPs"] = json!(network.link_local_addresses);
         }
-        let wanted = if wanted.is_empty() { Value::Null } else { Value::Object(wanted) };
-        let links = if network.links.is_empty() { Value::Null } else { json!(network.links) };
         let options = if network.driver_options.is_empty() { Value::Null } else { json!(network.driver_options) };
         // A container has one endpoint on a network, so its own id identifies the endpoint.
         let endpoint =
@@ -290,7 +281,7 @@ fn networks(container: &Container) -> Value {
         }
         let (ipv6, ipv6_length) = network.ipv6_address.split_once('/').unwrap_or_default();
         json!({
-            "IPAMConfig": wanted, "Links": links, "Aliases": (!network.aliases.is_empty()).then_some(&network.aliases),
+            "IPAMConfig": wanted, "Links": inspect::list(&network.links), "Aliases": inspect::list(&network.aliases),
             "NetworkID": network.id, "EndpointID": endpoint, "Gateway": network.gateway, "IPAddress": network.address,
             "IPPrefixLen": network.prefix_len, "IPv6Gateway": network.ipv6_gateway, "GlobalIPv6Address": ipv6,
             "GlobalIPv6PrefixLen": ipv6_length.parse::<u8>().unwrap_or(0),
@@ -373,7 +364,7 @@ fn full(container: &Container, image: &ImageConfig) -> Value {
     let first = container.networks.first().cloned().unwrap_or_default();
     let paused = container.status.state == ContainerState::Paused;
     let restarting = container.status.state == ContainerState::Restarting;
-    let execs = if container.status.execs.is_empty() { Value::Null } else { json!(container.status.execs) };
+    let execs = inspect::list(&container.status.execs);
     let mut found = json!({
         "Id": container.record.id, "Created": clock::rfc3339(container.record.created_ns), "Path": path, "Args": args,
         "State": {
@@ -405,13 +396,12 @@ fn full(container: &Container, image: &ImageConfig) -> Value {
 fn bindings(ports: &[v1::PortConfig]) -> Value {
     let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for port in ports {
-        let list = bindings.entry(format!("{}/{}", port.target_port, protocol(port))).or_default();
+        let list = bindings.entry(inspect::port_key(port)).or_default();
         if port.published_port != 0 {
             list.push(json!({ "HostIp": host_address(port), "HostPort": port.published_port.to_string() }));
         }
     }
-    let filled = |list: Vec<Value>| if list.is_empty() { Value::Null } else { Value::Array(list) };
-    Value::Object(bindings.into_iter().map(|(port, list)| (port, filled(list))).collect::<Map<_, _>>())
+    bindings.into_iter().map(|(port, list)| (port, inspect::list(&list))).collect()
 }
 
 #[cfg(test)]

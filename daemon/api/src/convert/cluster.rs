@@ -10,8 +10,8 @@ use skep_proto::v1;
 use crate::swarm::unlock_key;
 
 use super::{
-    Error, annotations, created, lossless, map_in, map_out, name_of, signed, some_map, some_number, some_text,
-    unsigned, updated, version, write,
+    Error, annotations, created, lossless, map_in, map_out, name_of, signed, some_each, some_map, some_number,
+    some_text, unsigned, updated, version, write,
 };
 
 /// Name of the cluster object; clients expect this one.
@@ -25,10 +25,7 @@ const LOG_ENTRIES_FOR_SLOW_FOLLOWERS: u64 = 500;
 const MAX_TASK_HISTORY: i64 = 1000;
 
 /// Converts the swarm's settings. Fields that the client leaves out are zero, or `None` where zero has a meaning.
-///
-/// # Errors
-/// An invalid value, or a field that Skep does not support.
-pub fn spec_in(mut model: models::SwarmSpec) -> Result<v1::ClusterSpec, Error> {
+pub(crate) fn spec_in(mut model: models::SwarmSpec) -> Result<v1::ClusterSpec, Error> {
     let limit = model.orchestration.as_mut().and_then(|settings| settings.task_history_retention_limit.as_mut());
     if let Some(limit) = limit.filter(|limit| !(0..=MAX_TASK_HISTORY).contains(*limit)) {
         *limit = MAX_TASK_HISTORY;
@@ -96,8 +93,7 @@ fn to_model(spec: &v1::ClusterSpec) -> models::SwarmSpec {
         dispatcher: Some(models::SwarmSpecDispatcher { heartbeat_period: some_number(spec.heartbeat_ns) }),
         ca_config: Some(models::SwarmSpecCaConfig {
             node_cert_expiry: some_number(spec.certificate_expiry_ns),
-            external_cas: (!spec.external_cas.is_empty())
-                .then(|| spec.external_cas.iter().map(external_ca_out).collect()),
+            external_cas: some_each(&spec.external_cas, external_ca_out),
             force_rotate: (spec.force_rotate != 0).then_some(spec.force_rotate),
             ..Default::default()
         }),
@@ -107,7 +103,7 @@ fn to_model(spec: &v1::ClusterSpec) -> models::SwarmSpec {
 }
 
 /// The swarm as in `GET /swarm` and `GET /info`. `tokens`: whether to include the join tokens.
-pub fn cluster_out(cluster: &v1::Cluster, tokens: bool) -> Value {
+pub(crate) fn cluster_out(cluster: &v1::Cluster, tokens: bool) -> Value {
     let meta = cluster.meta.as_ref();
     let mut spec = cluster.spec.as_ref().map(to_model).unwrap_or_default();
     if spec.name.as_deref() == Some("") {
@@ -152,7 +148,7 @@ pub(super) fn tls_out(root_pem: &str, issuer_pem: &str) -> models::TlsInfo {
 ///
 /// # Errors
 /// There is a key without a certificate.
-pub fn new_root_in(model: &mut models::SwarmSpec) -> Result<Option<v1::RootCa>, Error> {
+pub(crate) fn new_root_in(model: &mut models::SwarmSpec) -> Result<Option<v1::RootCa>, Error> {
     let Some(ca) = &mut model.ca_config else { return Ok(None) };
     let (certificate_pem, key_pem) = (ca.signing_ca_cert.take(), ca.signing_ca_key.take().unwrap_or_default());
     match certificate_pem.filter(|pem| !pem.is_empty()) {
@@ -163,10 +159,7 @@ pub fn new_root_in(model: &mut models::SwarmSpec) -> Result<Option<v1::RootCa>, 
 }
 
 /// Parses the availability in requests that create or join a swarm.
-///
-/// # Errors
-/// An unknown value.
-pub fn availability_in(word: &str) -> Result<v1::Availability, Error> {
+pub(crate) fn availability_in(word: &str) -> Result<v1::Availability, Error> {
     match word {
         "" | "active" => Ok(v1::Availability::Active),
         "pause" => Ok(v1::Availability::Pause),
@@ -178,6 +171,6 @@ pub fn availability_in(word: &str) -> Result<v1::Availability, Error> {
 }
 
 /// The unlock key of managers; empty if they are not locked.
-pub fn unlock_key_out(cluster: &v1::Cluster) -> UnlockKey {
+pub(crate) fn unlock_key_out(cluster: &v1::Cluster) -> UnlockKey {
     UnlockKey { unlock_key: unlock_key::text(&cluster.unlock_key) }
 }

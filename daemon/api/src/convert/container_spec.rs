@@ -6,7 +6,7 @@ use bollard_stubs::models;
 use skep_common::container::{selinux_option, tmpfs_option};
 use skep_proto::v1;
 
-use super::{Error, map_in, some_list, some_map, some_number, some_text};
+use super::{Error, map_in, some_each, some_list, some_map, some_number, some_text};
 
 pub(super) fn from_model(model: models::TaskSpecContainerSpec) -> Result<v1::ContainerSpec, Error> {
     let image = model.image.unwrap_or_default();
@@ -77,21 +77,21 @@ pub(super) fn to_model(spec: &v1::ContainerSpec) -> models::TaskSpecContainerSpe
         tty: spec.tty.then_some(true),
         open_stdin: spec.open_stdin.then_some(true),
         read_only: spec.read_only.then_some(true),
-        mounts: (!spec.mounts.is_empty()).then(|| spec.mounts.iter().map(mount_out).collect()),
+        mounts: some_each(&spec.mounts, mount_out),
         stop_signal: some_text(&spec.stop_signal),
         stop_grace_period: spec.stop_grace_period_ns,
         health_check: spec.healthcheck.as_ref().map(health_out),
         hosts: some_list(&spec.hosts),
         dns_config: spec.dns.as_ref().map(dns_out),
-        secrets: (!spec.secrets.is_empty()).then(|| spec.secrets.iter().map(secret_out).collect()),
+        secrets: some_each(&spec.secrets, secret_out),
         oom_score_adj: some_number(spec.oom_score_adj),
-        configs: (!spec.configs.is_empty()).then(|| spec.configs.iter().map(config_out).collect()),
+        configs: some_each(&spec.configs, config_out),
         isolation: Some(models::TaskSpecContainerSpecIsolationEnum::DEFAULT),
         init: spec.init,
         sysctls: some_map(&spec.sysctls),
         capability_add: some_list(&spec.capability_add),
         capability_drop: some_list(&spec.capability_drop),
-        ulimits: (!spec.ulimits.is_empty()).then(|| spec.ulimits.iter().map(ulimit_out).collect()),
+        ulimits: some_each(&spec.ulimits, ulimit_out),
     }
 }
 
@@ -101,10 +101,7 @@ fn check_isolation(isolation: Option<models::TaskSpecContainerSpecIsolationEnum>
     use models::TaskSpecContainerSpecIsolationEnum as Isolation;
     match isolation {
         None | Some(Isolation::EMPTY | Isolation::DEFAULT) => Ok(()),
-        Some(other) => Err(Error::Unsupported {
-            field: "TaskTemplate.ContainerSpec.Isolation".to_owned(),
-            value: other.to_string(),
-        }),
+        Some(other) => Err(Error::unsupported("TaskTemplate.ContainerSpec.Isolation", other)),
     }
 }
 
@@ -117,7 +114,7 @@ pub(super) fn mount_in(model: models::Mount) -> Result<v1::Mount, Error> {
         Some(models::MountType::VOLUME) => v1::MountType::Volume,
         Some(models::MountType::TMPFS) => v1::MountType::Tmpfs,
         Some(models::MountType::IMAGE) => v1::MountType::Image,
-        Some(other) => return Err(Error::Unsupported { field: FIELD.to_owned(), value: other.to_string() }),
+        Some(other) => return Err(Error::unsupported(FIELD, other)),
         None => return Err(Error::value(FIELD, "give bind, volume, tmpfs or image")),
     };
     let target = model.target.unwrap_or_default();
@@ -283,7 +280,7 @@ fn config_out(config: &v1::ConfigReference) -> models::TaskSpecContainerSpecConf
     }
 }
 
-fn ulimit_in(model: models::ResourcesUlimits) -> v1::Ulimit {
+pub(super) fn ulimit_in(model: models::ResourcesUlimits) -> v1::Ulimit {
     v1::Ulimit { name: model.name.unwrap_or_default(), soft: model.soft.unwrap_or(0), hard: model.hard.unwrap_or(0) }
 }
 
@@ -320,13 +317,9 @@ fn privileges_in(model: models::TaskSpecContainerSpecPrivileges) -> Result<v1::P
         (Some(Mode::CUSTOM), Some(profile)) => profile_in(&profile)?,
         _ => String::new(),
     };
-    let seccomp_unconfined = match mode {
-        None | Some(Mode::EMPTY | Mode::DEFAULT | Mode::CUSTOM) => false,
-        Some(Mode::UNCONFINED) => true,
-    };
     Ok(v1::Privileges {
         no_new_privileges: model.no_new_privileges.unwrap_or(false),
-        seccomp_unconfined,
+        seccomp_unconfined: mode == Some(Mode::UNCONFINED),
         selinux: model.se_linux_context.map_or_else(|| Ok(Vec::new()), selinux_in)?,
         seccomp_profile,
         apparmor: match model.app_armor.and_then(|apparmor| apparmor.mode) {

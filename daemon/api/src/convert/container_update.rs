@@ -6,10 +6,7 @@ use super::local_container::{fine_limits_in, resources_in, restart_in, unused};
 use super::{Error, lossless, refusals, write};
 
 /// Converts an update request. `before` is the container's current `HostConfig` as JSON.
-///
-/// # Errors
-/// An invalid value, or a field that can't be changed.
-pub fn update_from_model(before: &str, body: models::ContainerUpdateBody) -> Result<skep_engine::Update, Error> {
+pub(crate) fn update_from_model(before: &str, body: models::ContainerUpdateBody) -> Result<skep_engine::Update, Error> {
     // `ContainerUpdateBody` and `HostConfig` use the same field names.
     let given = write(&body);
     let mut host: models::HostConfig = serde_json::from_value(given.clone()).unwrap_or_default();

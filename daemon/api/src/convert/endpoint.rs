@@ -6,7 +6,7 @@ use skep_model::service::{Endpoint, Port};
 use skep_proto::v1;
 
 use super::network::{self, Networks};
-use super::{Error, some_text};
+use super::{Error, some_each, some_text};
 
 /// Converts the requested ports and the resolution mode.
 pub(super) fn spec_in(model: models::EndpointSpec) -> Result<v1::EndpointSpec, Error> {
@@ -30,7 +30,7 @@ pub(super) fn spec_out(spec: &v1::EndpointSpec) -> models::EndpointSpec {
             v1::ResolutionMode::Vip => models::EndpointSpecModeEnum::VIP,
             v1::ResolutionMode::Dnsrr => models::EndpointSpecModeEnum::DNSRR,
         }),
-        ports: (!spec.ports.is_empty()).then(|| spec.ports.iter().map(port_out).collect()),
+        ports: some_each(&spec.ports, port_out),
     }
 }
 

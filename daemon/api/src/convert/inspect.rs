@@ -9,7 +9,7 @@ use skep_image::{Healthcheck, ImageConfig};
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode};
 
 use super::container_spec::{health_out, mount_out, ulimit_out};
-use super::{some_list, some_map, some_number, some_text, write};
+use super::{some_each, some_list, some_map, some_number, some_text, write};
 
 /// Size of `/dev/shm` if the user sets none, in bytes.
 const SHM_SIZE: u64 = 64 << 20;
@@ -32,13 +32,18 @@ const MASKED_PATHS: [&str; 10] = [
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// `null` for an empty list, as in Docker.
-fn list<T: serde::Serialize>(items: &[T]) -> Value {
+pub(crate) fn list<T: serde::Serialize>(items: &[T]) -> Value {
     if items.is_empty() { Value::Null } else { json!(items) }
 }
 
 /// A set as Docker writes it: an object with empty members; `null` if it is empty.
-fn set(items: BTreeSet<String>) -> Value {
-    if items.is_empty() { Value::Null } else { items.into_iter().map(|item| (item, json!({}))).collect() }
+pub(crate) fn set(items: &BTreeSet<String>) -> Value {
+    if items.is_empty() { Value::Null } else { items.iter().map(|item| (item.clone(), json!({}))).collect() }
+}
+
+/// A port as the key of a map: `80/tcp`.
+pub(crate) fn port_key(port: &v1::PortConfig) -> String {
+    format!("{}/{}", port.target_port, port.protocol().word())
 }
 
 fn first<'a>(own: &'a str, of_image: &'a str) -> &'a str {
@@ -59,11 +64,7 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
     let env: Vec<&String> =
         spec.env.iter().chain(image.env.iter().filter(|entry| !own.contains(&name(entry)))).collect();
     let labels: BTreeMap<_, _> = image.labels.iter().chain(&spec.labels).collect();
-    let port = |port: &v1::PortConfig| {
-        let protocol = port.protocol().as_str_name().trim_start_matches("PROTOCOL_").to_lowercase();
-        format!("{}/{protocol}", port.target_port)
-    };
-    let exposed = record.exposed_ports.iter().map(port).chain(image.exposed_ports.iter().cloned()).collect();
+    let exposed = record.exposed_ports.iter().map(port_key).chain(image.exposed_ports.iter().cloned()).collect();
     let volumes = given.get("Volumes").and_then(Value::as_object).into_iter().flat_map(Map::keys);
     let volumes = volumes.chain(&image.volumes).cloned().collect();
     let mut config = json!({
@@ -80,7 +81,7 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
     let stop_signal = first(&spec.stop_signal, image.stop_signal.as_deref().unwrap_or_default());
     let stop_timeout = spec.stop_grace_period_ns.map(|grace| grace / 1_000_000_000);
     let members = [
-        ("ExposedPorts", set(exposed)),
+        ("ExposedPorts", set(&exposed)),
         ("Healthcheck", health(spec.healthcheck.as_ref(), image.healthcheck.as_ref())),
         ("StopSignal", some_text(stop_signal).map_or(Value::Null, Value::String)),
         ("StopTimeout", stop_timeout.map_or(Value::Null, Value::from)),
@@ -91,7 +92,7 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
         config.extend(
             members.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.into(), value)),
         );
-        config.insert("Volumes".to_owned(), set(volumes));
+        config.insert("Volumes".to_owned(), set(&volumes));
     }
     config
 }
@@ -243,7 +244,7 @@ fn of_task(record: &LocalContainer) -> models::HostConfig {
         }),
         network_mode: (record.network_mode() == LocalNetworkMode::Host).then(|| "host".to_owned()),
         port_bindings: (!record.ports.is_empty()).then(|| bindings(&record.ports)),
-        mounts: (!spec.mounts.is_empty()).then(|| spec.mounts.iter().map(mount_out).collect()),
+        mounts: some_each(&spec.mounts, mount_out),
         cap_add: some_list(&spec.capability_add),
         cap_drop: some_list(&spec.capability_drop),
         dns: some_list(&dns.nameservers),
@@ -257,7 +258,7 @@ fn of_task(record: &LocalContainer) -> models::HostConfig {
         security_opt: some_list(&security),
         shm_size: some_number(spec.shm_size_bytes),
         sysctls: some_map(&spec.sysctls),
-        ulimits: (!spec.ulimits.is_empty()).then(|| spec.ulimits.iter().map(ulimit_out).collect()),
+        ulimits: some_each(&spec.ulimits, ulimit_out),
         init: spec.init,
         ..models::HostConfig::default()
     }
@@ -266,8 +267,7 @@ fn of_task(record: &LocalContainer) -> models::HostConfig {
 fn bindings(ports: &[v1::PortConfig]) -> models::PortMap {
     let mut bindings: models::PortMap = HashMap::new();
     for port in ports {
-        let protocol = port.protocol().as_str_name().trim_start_matches("PROTOCOL_").to_lowercase();
-        let list = bindings.entry(format!("{}/{protocol}", port.target_port)).or_default();
+        let list = bindings.entry(port_key(port)).or_default();
         list.get_or_insert_default().push(models::PortBinding {
             host_ip: Some(port.host_address.clone()),
             host_port: Some(port.published_port.to_string()),

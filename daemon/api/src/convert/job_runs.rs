@@ -27,7 +27,7 @@ pub(super) fn status(service: &v1::Service) -> models::ServiceJobStatus {
 }
 
 /// The schedule of a service with its runs, the newest first.
-pub fn out(service: &v1::Service) -> JobRuns {
+pub(crate) fn out(service: &v1::Service) -> JobRuns {
     let runs = service.runs().runs.iter().map(|run| JobRun {
         number: run.number,
         state: state_out(run.state()),

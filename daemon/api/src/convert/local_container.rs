@@ -24,8 +24,7 @@ const MAX_PATHS: usize = 1024;
 ///
 /// # Errors
 /// An invalid value, or a field that Skep does not support.
-pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<LocalContainer, Error> {
-    let mut body = body;
+pub fn from_model(name: &str, mut body: models::ContainerCreateBody) -> Result<LocalContainer, Error> {
     let mut host = body.host_config.take().unwrap_or_default();
     let mode = host.network_mode.clone().unwrap_or_default();
     let links: Vec<String> = host.links.iter().flatten().map(|link| link_in(link)).collect();
@@ -59,10 +58,10 @@ pub fn from_model(name: &str, body: models::ContainerCreateBody) -> Result<Local
         Some([rows, columns]) => (small(*rows), small(*columns)),
         _ => (0, 0),
     };
-    let exposed = body.exposed_ports.take().unwrap_or_default();
-    let mut ports = ports_in(host.port_bindings.take(), &exposed, host.publish_all_ports.take() == Some(true))?;
-    let exposed: BTreeSet<&String> = exposed.iter().collect();
-    let exposed_ports = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
+    let exposed: BTreeSet<String> = body.exposed_ports.take().into_iter().flatten().collect();
+    let exposed_ports: Vec<_> = exposed.iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
+    let unbound = if host.publish_all_ports.take() == Some(true) { exposed_ports.as_slice() } else { &[] };
+    let mut ports = ports_in(host.port_bindings.take(), unbound)?;
     let labels = map_in(body.labels.clone());
     check_labels(&labels, network_mode)?;
     super::endpoint::apply_allow_from(&mut ports, &labels)?;
@@ -223,7 +222,7 @@ fn spec_in(body: &mut models::ContainerCreateBody, host: &mut models::HostConfig
         capability_add: host.cap_add.take().unwrap_or_default(),
         capability_drop: host.cap_drop.take().unwrap_or_default(),
         sysctls: map_in(host.sysctls.take()),
-        ulimits: host.ulimits.take().unwrap_or_default().into_iter().map(ulimit_in).collect(),
+        ulimits: host.ulimits.take().unwrap_or_default().into_iter().map(container_spec::ulimit_in).collect(),
         oom_score_adj: host.oom_score_adj.take().unwrap_or(0),
         cgroup_parent: host.cgroup_parent.take().unwrap_or_default(),
         privileges: privileges_in(host.security_opt.take().unwrap_or_default())?,
@@ -342,30 +341,15 @@ fn small(number: usize) -> u32 {
 fn privileges_in(options: Vec<String>) -> Result<Option<v1::Privileges>, Error> {
     let mut privileges = v1::Privileges::default();
     for option in &options {
-        match option.as_str() {
-            "seccomp=unconfined" | "seccomp:unconfined" => privileges.seccomp_unconfined = true,
-            "seccomp=builtin" => {}
-            "no-new-privileges" | "no-new-privileges:true" | "no-new-privileges=true" => {
-                privileges.no_new_privileges = true;
-            }
-            "no-new-privileges:false" | "no-new-privileges=false" => {}
-            other => {
-                if let Some(profile) = other.strip_prefix("seccomp=").or_else(|| other.strip_prefix("seccomp:")) {
-                    // The client has replaced the file's path with its content.
-                    profile.clone_into(&mut privileges.seccomp_profile);
-                    continue;
-                }
-                if let Some(profile) = other.strip_prefix("apparmor=").or_else(|| other.strip_prefix("apparmor:")) {
-                    profile.clone_into(&mut privileges.apparmor);
-                    continue;
-                }
-                if let Some(label) = other.strip_prefix("label=").or_else(|| other.strip_prefix("label:")) {
-                    privileges.selinux.push(selinux_in(label)?);
-                    continue;
-                }
-                let field = "HostConfig.SecurityOpt".to_owned();
-                return Err(Error::Unsupported { field, value: other.to_owned() });
-            }
+        match (option.as_str(), option.split_once(['=', ':'])) {
+            ("seccomp=builtin", _) | (_, Some(("no-new-privileges", "false"))) => {}
+            ("no-new-privileges", _) | (_, Some(("no-new-privileges", "true"))) => privileges.no_new_privileges = true,
+            (_, Some(("seccomp", "unconfined"))) => privileges.seccomp_unconfined = true,
+            // The client has replaced the file's path with its content.
+            (_, Some(("seccomp", profile))) => profile.clone_into(&mut privileges.seccomp_profile),
+            (_, Some(("apparmor", profile))) => profile.clone_into(&mut privileges.apparmor),
+            (_, Some(("label", label))) => privileges.selinux.push(selinux_in(label)?),
+            _ => return Err(Error::unsupported("HostConfig.SecurityOpt", option)),
         }
     }
     Ok((!options.is_empty()).then_some(privileges))
@@ -480,8 +464,8 @@ fn check_labels(labels: &Labels, network_mode: LocalNetworkMode) -> Result<(), E
     }
 }
 
-/// The published ports. `all`: also publishes each exposed port, on a free port of the node.
-fn ports_in(bindings: Option<models::PortMap>, exposed: &[String], all: bool) -> Result<Vec<PortConfig>, Error> {
+/// The published ports. Those of `unbound` that have no binding get a free port of the node.
+fn ports_in(bindings: Option<models::PortMap>, unbound: &[PortConfig]) -> Result<Vec<PortConfig>, Error> {
     let mut ports = Vec::new();
     for (port, bindings) in bindings.unwrap_or_default() {
         for binding in bindings.unwrap_or_default() {
@@ -491,14 +475,8 @@ fn ports_in(bindings: Option<models::PortMap>, exposed: &[String], all: bool) ->
             ports.push(PortConfig { host_address, ..port });
         }
     }
-    if all {
-        let published: BTreeSet<_> = ports.iter().map(|port| (port.target_port, port.protocol)).collect();
-        let exposed: BTreeSet<&String> = exposed.iter().collect();
-        let more: Vec<_> = exposed.into_iter().map(|port| port_in(port, "0")).collect::<Result<_, _>>()?;
-        let more: Vec<_> =
-            more.into_iter().filter(|port| !published.contains(&(port.target_port, port.protocol))).collect();
-        ports.extend(more);
-    }
+    let published: BTreeSet<_> = ports.iter().map(|port| (port.target_port, port.protocol)).collect();
+    ports.extend(unbound.iter().filter(|port| !published.contains(&(port.target_port, port.protocol))).cloned());
     ports.sort_by_key(|port| (port.target_port, port.protocol, port.published_port));
     // Both `0.0.0.0` and `::` mean all addresses.
     ports.dedup_by(|port, other| port.published_port != 0 && port == other);
@@ -508,10 +486,9 @@ fn ports_in(bindings: Option<models::PortMap>, exposed: &[String], all: bool) ->
 /// Parses the host address to which a port is bound; empty: all addresses.
 fn host_address_in(text: String) -> Result<String, Error> {
     const FIELD: &str = "HostConfig.PortBindings.HostIp";
-    match text.parse() {
+    match text.parse::<IpAddr>() {
         _ if text.is_empty() => Ok(text),
-        Ok(IpAddr::V4(address)) if address.is_unspecified() => Ok(String::new()),
-        Ok(IpAddr::V6(address)) if address.is_unspecified() => Ok(String::new()),
+        Ok(address) if address.is_unspecified() => Ok(String::new()),
         Ok(address) => Ok(address.to_string()),
         Err(_) => Err(Error::value(FIELD, format!("invalid address {text:?}: give an address of the node"))),
     }
@@ -524,9 +501,7 @@ fn port_in(port: &str, published: &str) -> Result<PortConfig, Error> {
         "tcp" => v1::Protocol::Tcp,
         "udp" => v1::Protocol::Udp,
         "sctp" => v1::Protocol::Sctp,
-        other => {
-            return Err(Error::Unsupported { field: "HostConfig.PortBindings".to_owned(), value: other.to_owned() });
-        }
+        other => return Err(Error::unsupported("HostConfig.PortBindings", other)),
     };
     let (published, last) = published.split_once('-').unwrap_or((published, "0"));
     let parse = |text: &str, least: u16| {
@@ -544,11 +519,6 @@ fn port_in(port: &str, published: &str) -> Result<PortConfig, Error> {
         mode: PublishMode::Host.into(),
         ..PortConfig::default()
     })
-}
-
-fn ulimit_in(limit: models::ResourcesUlimits) -> v1::Ulimit {
-    let (soft, hard) = (limit.soft.unwrap_or(0), limit.hard.unwrap_or(0));
-    v1::Ulimit { name: limit.name.unwrap_or_default(), soft, hard }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::Error;
 ///
 /// # Errors
 /// The first field that the conversion loses.
-pub fn check(given: &Value, honoured: &Value) -> Result<(), Error> {
+pub(crate) fn check(given: &Value, honoured: &Value) -> Result<(), Error> {
     compare(given, honoured, &mut Vec::new())
 }
 

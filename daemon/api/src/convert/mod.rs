@@ -1,24 +1,24 @@
 //! Converts between objects of the Engine API (`bollard` models) and the cluster's messages. Pure: no I/O, no clock.
 //!
 //! No field is dropped silently: each spec is converted to its message and back, and a field that is missing afterwards is
-//! not supported by Skep. The request is then refused with the field's name ([`lossless`]).
+//! not supported by Skep. The request is then refused with the field's name (`lossless`).
 
-pub mod cluster;
-pub mod container_spec;
-pub mod container_update;
-pub mod endpoint;
+pub(crate) mod cluster;
+pub(crate) mod container_spec;
+pub(crate) mod container_update;
+pub(crate) mod endpoint;
 pub(crate) mod inspect;
-pub mod job_runs;
+pub(crate) mod job_runs;
 pub mod local_container;
-pub mod lossless;
+pub(crate) mod lossless;
 pub(crate) mod mounts;
 pub mod network;
-pub mod node;
+pub(crate) mod node;
 pub(crate) mod refusals;
-pub mod secret;
+pub(crate) mod secret;
 pub mod service;
-pub mod task;
-pub mod task_spec;
+pub(crate) mod task;
+pub(crate) mod task_spec;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -58,6 +58,10 @@ impl Error {
     fn value(field: &str, message: impl Into<String>) -> Self {
         Self::Value { field: field.to_owned(), message: message.into() }
     }
+
+    fn unsupported(field: &str, value: impl std::fmt::Display) -> Self {
+        Self::Unsupported { field: field.to_owned(), value: value.to_string() }
+    }
 }
 
 impl From<Error> for ApiError {
@@ -91,6 +95,10 @@ fn some_text(text: &str) -> Option<String> {
 
 fn some_list<T: Clone>(list: &[T]) -> Option<Vec<T>> {
     (!list.is_empty()).then(|| list.to_vec())
+}
+
+fn some_each<T, M>(list: &[T], convert: impl Fn(&T) -> M) -> Option<Vec<M>> {
+    (!list.is_empty()).then(|| list.iter().map(convert).collect())
 }
 
 fn some_number(number: i64) -> Option<i64> {

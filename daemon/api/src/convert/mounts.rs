@@ -15,8 +15,7 @@ pub(super) fn mounts_in(
     let mut mounts: Vec<v1::Mount> = binds.iter().map(|bind| bind_in(bind, &driver)).collect::<Result<_, _>>()?;
     for mount in host.mounts.take().unwrap_or_default() {
         if mount.bind_options.as_ref().is_some_and(|options| options.non_recursive == Some(true)) {
-            let field = "HostConfig.Mounts.BindOptions.NonRecursive".to_owned();
-            return Err(Error::Unsupported { field, value: true.to_string() });
+            return Err(Error::unsupported("HostConfig.Mounts.BindOptions.NonRecursive", true));
         }
         mounts.push(container_spec::mount_in(mount)?);
     }

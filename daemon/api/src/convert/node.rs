@@ -6,13 +6,11 @@ use bollard_stubs::models;
 use serde_json::Value;
 use skep_proto::v1;
 
-use super::{Error, annotations, cluster, created, lossless, map_out, name_of, some_text, updated, version, write};
+use super::{
+    Error, annotations, cluster, created, lossless, map_out, name_of, some_map, some_text, updated, version, write,
+};
 
-/// Converts a node's spec.
-///
-/// # Errors
-/// An invalid value.
-pub fn spec_in(model: models::NodeSpec) -> Result<v1::NodeSpec, Error> {
+pub(crate) fn spec_in(model: models::NodeSpec) -> Result<v1::NodeSpec, Error> {
     use models::{NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role};
     let given = write(&model);
     let role = match model.role {
@@ -56,7 +54,7 @@ fn spec_model(spec: &v1::NodeSpec) -> models::NodeSpec {
 }
 
 /// A node as in `GET /nodes/{id}`.
-pub fn node_out(node: &v1::Node) -> Value {
+pub(crate) fn node_out(node: &v1::Node) -> Value {
     let meta = node.meta.as_ref();
     write(&models::Node {
         id: Some(node.id.clone()),
@@ -95,7 +93,7 @@ fn description_out(description: &v1::NodeDescription) -> models::NodeDescription
         }),
         engine: Some(models::EngineDescription {
             engine_version: Some(description.engine_version.clone()),
-            labels: (!description.engine_labels.is_empty()).then(|| map_out(&description.engine_labels)),
+            labels: some_map(&description.engine_labels),
             plugins: Some(
                 [("Network", "overlay"), ("Network", "bridge"), ("Log", "json-file")]
                     .iter()
@@ -122,8 +120,7 @@ fn tls_out(description: &v1::NodeDescription) -> models::TlsInfo {
     }
 }
 
-/// Converts the status of a node.
-pub fn status_out(status: &v1::NodeStatus) -> models::NodeStatus {
+pub(crate) fn status_out(status: &v1::NodeStatus) -> models::NodeStatus {
     models::NodeStatus {
         state: Some(match status.state() {
             v1::NodeState::Unknown => models::NodeState::UNKNOWN,
@@ -137,7 +134,7 @@ pub fn status_out(status: &v1::NodeStatus) -> models::NodeStatus {
 }
 
 /// The name of a role, as in filters.
-pub fn role_word(role: v1::Role) -> &'static str {
+pub(crate) fn role_word(role: v1::Role) -> &'static str {
     match role {
         v1::Role::Worker => "worker",
         v1::Role::Manager => "manager",

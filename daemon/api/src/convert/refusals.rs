@@ -19,10 +19,6 @@ fn refuse_if(refused: bool, why: impl Into<String>) -> Result<(), Error> {
     if refused { Err(Error::Refused(why.into())) } else { Ok(()) }
 }
 
-/// Checks a create request.
-///
-/// # Errors
-/// The first value that Docker refuses as well.
 pub(crate) fn check(body: &ContainerCreateBody) -> Result<(), Error> {
     let nameless = body.env.iter().flatten().find(|entry| entry.is_empty() || entry.starts_with('='));
     refuse_if(nameless.is_some(), format!("invalid environment variable: {}", nameless.map_or("", String::as_str)))?;
@@ -166,9 +162,6 @@ fn health(check: &HealthConfig) -> Result<(), Error> {
 }
 
 /// Checks the limits of a container that is created or updated.
-///
-/// # Errors
-/// The first limit that Docker refuses as well.
 pub(super) fn limits(host: &HostConfig) -> Result<(), Error> {
     let given = |number: Option<i64>| number.unwrap_or(0);
     let (cpus, period, quota) = (given(host.nano_cpus), given(host.cpu_period), given(host.cpu_quota));

@@ -9,11 +9,7 @@ use skep_proto::v1;
 
 use super::{Error, annotations, created, labels_of, lossless, map_in, name_of, some_map, updated, version, write};
 
-/// Converts a secret's spec.
-///
-/// # Errors
-/// Data that is not base64, or a field that Skep does not support.
-pub fn secret_in(mut model: models::SecretSpec) -> Result<v1::SecretSpec, Error> {
+pub(crate) fn secret_in(mut model: models::SecretSpec) -> Result<v1::SecretSpec, Error> {
     let data = decode(model.data.take().as_deref())?;
     let given = write(&model);
     let templating = model.templating.map(driver_in);
@@ -22,11 +18,7 @@ pub fn secret_in(mut model: models::SecretSpec) -> Result<v1::SecretSpec, Error>
     Ok(spec)
 }
 
-/// Converts a config's spec.
-///
-/// # Errors
-/// Data that is not base64, or a field that Skep does not support.
-pub fn config_in(mut model: models::ConfigSpec) -> Result<v1::ConfigSpec, Error> {
+pub(crate) fn config_in(mut model: models::ConfigSpec) -> Result<v1::ConfigSpec, Error> {
     let data = decode(model.data.take().as_deref())?;
     let given = write(&model);
     let templating = model.templating.map(driver_in);
@@ -72,7 +64,7 @@ fn config_model(spec: &v1::ConfigSpec, data: bool) -> models::ConfigSpec {
 }
 
 /// A secret as in `GET /secrets/{id}`, without its data.
-pub fn secret_out(secret: &v1::Secret) -> Value {
+pub(crate) fn secret_out(secret: &v1::Secret) -> Value {
     let meta = secret.meta.as_ref();
     write(&models::Secret {
         id: Some(secret.id.clone()),
@@ -84,7 +76,7 @@ pub fn secret_out(secret: &v1::Secret) -> Value {
 }
 
 /// A config as in `GET /configs/{id}`.
-pub fn config_out(config: &v1::Config) -> Value {
+pub(crate) fn config_out(config: &v1::Config) -> Value {
     let meta = config.meta.as_ref();
     write(&models::Config {
         id: Some(config.id.clone()),

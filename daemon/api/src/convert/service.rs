@@ -1,6 +1,8 @@
 //! Converts services.
 
 use bollard_stubs::models;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use skep_model::service::{Progress, Revision, Service, TaskProgress};
 use skep_proto::v1::{self, service_spec::Mode};
 
@@ -60,7 +62,7 @@ fn from_model(model: models::ServiceSpec) -> Result<v1::ServiceSpec, Error> {
         task: Some(task_spec::from_model(model.task_template.unwrap_or_default())?),
         mode: Some(mode_in(model.mode.unwrap_or_default())?),
         update: model.update_config.map(update_in).transpose()?,
-        rollback: model.rollback_config.map(|r| update_in(as_update(r))).transpose()?,
+        rollback: model.rollback_config.and_then(|r| same_content(&r)).map(update_in).transpose()?,
         endpoint,
     })
 }
@@ -73,7 +75,7 @@ pub fn spec_out(spec: &v1::ServiceSpec) -> models::ServiceSpec {
         task_template: Some(spec.task.as_ref().map(task_spec::to_model).unwrap_or_default()),
         mode: Some(mode_out(spec.mode.as_ref())),
         update_config: spec.update.as_ref().map(update_out),
-        rollback_config: spec.rollback.as_ref().map(|r| as_rollback(update_out(r))),
+        rollback_config: spec.rollback.as_ref().and_then(|r| same_content(&update_out(r))),
         networks: None,
         endpoint_spec: spec.endpoint.as_ref().map(endpoint::spec_out),
     }
@@ -160,50 +162,10 @@ fn update_out(config: &v1::UpdateConfig) -> models::ServiceSpecUpdateConfig {
     }
 }
 
-/// Converts between the two model types for the same content.
-fn as_update(config: models::ServiceSpecRollbackConfig) -> models::ServiceSpecUpdateConfig {
-    use models::{
-        ServiceSpecRollbackConfigFailureActionEnum as From, ServiceSpecRollbackConfigOrderEnum as FromOrder,
-        ServiceSpecUpdateConfigFailureActionEnum as To, ServiceSpecUpdateConfigOrderEnum as ToOrder,
-    };
-    models::ServiceSpecUpdateConfig {
-        parallelism: config.parallelism,
-        delay: config.delay,
-        failure_action: config.failure_action.map(|action| match action {
-            From::CONTINUE => To::CONTINUE,
-            From::PAUSE => To::PAUSE,
-            From::EMPTY => To::EMPTY,
-        }),
-        monitor: config.monitor,
-        max_failure_ratio: config.max_failure_ratio,
-        order: config.order.map(|order| match order {
-            FromOrder::STOP_FIRST => ToOrder::STOP_FIRST,
-            FromOrder::START_FIRST => ToOrder::START_FIRST,
-            FromOrder::EMPTY => ToOrder::EMPTY,
-        }),
-    }
-}
-
-fn as_rollback(config: models::ServiceSpecUpdateConfig) -> models::ServiceSpecRollbackConfig {
-    use models::{
-        ServiceSpecRollbackConfigFailureActionEnum as To, ServiceSpecRollbackConfigOrderEnum as ToOrder,
-        ServiceSpecUpdateConfigFailureActionEnum as From, ServiceSpecUpdateConfigOrderEnum as FromOrder,
-    };
-    models::ServiceSpecRollbackConfig {
-        parallelism: config.parallelism,
-        delay: config.delay,
-        failure_action: config.failure_action.map(|action| match action {
-            From::CONTINUE => To::CONTINUE,
-            // Not a valid action for a rollback; validation refuses it.
-            From::PAUSE | From::ROLLBACK | From::EMPTY => To::PAUSE,
-        }),
-        monitor: config.monitor,
-        max_failure_ratio: config.max_failure_ratio,
-        order: config.order.map(|order| match order {
-            FromOrder::START_FIRST => ToOrder::START_FIRST,
-            FromOrder::STOP_FIRST | FromOrder::EMPTY => ToOrder::STOP_FIRST,
-        }),
-    }
+/// Converts between the models for updates and rollbacks, which have the same members. Validation refuses the one value that only
+/// updates have, the action `rollback`.
+fn same_content<T: DeserializeOwned>(config: &impl Serialize) -> Option<T> {
+    serde_json::from_value(write(config)).ok()
 }
 
 /// A service as in `GET /services/{id}`. `defaults`: fill in defaults. `counts`: add `ServiceStatus`, as lists have it.

@@ -12,7 +12,7 @@ use super::{created, endpoint, network, task_spec, updated, version};
 use crate::protocol::clock::rfc3339;
 
 /// A task as in `GET /tasks/{id}`. `networks`: the swarm's networks by id, for the task's addresses.
-pub fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
+pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
     let task = view.task.clone().unwrap_or_default();
     let meta = task.meta.as_ref();
     let succeeds = task.job && (task.in_service() || task.observed() == v1::TaskState::Complete);

@@ -3,14 +3,14 @@
 use bollard_stubs::models;
 use skep_proto::v1;
 
-use super::{Error, container_spec, map_in, signed, some_list, some_map, some_number, some_text, unsigned};
+use super::{Error, container_spec, map_in, signed, some_each, some_list, some_map, some_number, some_text, unsigned};
 
 /// The only supported runtime.
 const RUNTIME: &str = "container";
 
 pub(super) fn from_model(model: models::TaskSpec) -> Result<v1::TaskSpec, Error> {
     if let Some(runtime) = model.runtime.filter(|r| r != RUNTIME) {
-        return Err(Error::Unsupported { field: "TaskTemplate.Runtime".to_owned(), value: runtime });
+        return Err(Error::unsupported("TaskTemplate.Runtime", runtime));
     }
     let Some(container) = model.container_spec else {
         return Err(Error::value("TaskTemplate.ContainerSpec", "a service needs a container"));
@@ -54,7 +54,7 @@ pub(super) fn to_model(spec: &v1::TaskSpec) -> models::TaskSpec {
 fn log_driver_in(model: models::TaskSpecLogDriver) -> Result<v1::Driver, Error> {
     let name = model.name.unwrap_or_default();
     if !name.is_empty() && !skep_common::log_driver::NAMES.contains(&name.as_str()) {
-        return Err(Error::Unsupported { field: "TaskTemplate.LogDriver.Name".to_owned(), value: name });
+        return Err(Error::unsupported("TaskTemplate.LogDriver.Name", name));
     }
     Ok(v1::Driver { name, options: map_in(model.options) })
 }
@@ -124,8 +124,7 @@ fn resources_out(spec: &v1::TaskSpec) -> Option<models::TaskSpecResources> {
         reservations: Some(models::ResourceObject {
             nano_cpus: some_number(reservations.nano_cpus),
             memory_bytes: some_number(reservations.memory_bytes),
-            generic_resources: (!spec.generic_resources.is_empty())
-                .then(|| spec.generic_resources.iter().map(generic_out).collect()),
+            generic_resources: some_each(&spec.generic_resources, generic_out),
         }),
         swap_bytes: some_number(resources.memory_swap_bytes),
         memory_swappiness: None,
@@ -192,14 +191,14 @@ fn placement_out(placement: &v1::Placement) -> models::TaskSpecPlacement {
         |p: &v1::Platform| models::Platform { architecture: some_text(&p.architecture), os: some_text(&p.os) };
     models::TaskSpecPlacement {
         constraints: some_list(&placement.constraints),
-        preferences: (!placement.spread.is_empty()).then(|| placement.spread.iter().map(spread).collect()),
+        preferences: some_each(&placement.spread, spread),
         max_replicas: some_number(signed(placement.max_replicas)),
-        platforms: (!placement.platforms.is_empty()).then(|| placement.platforms.iter().map(platform).collect()),
+        platforms: some_each(&placement.platforms, platform),
     }
 }
 
 /// The network that exists on each node, and that services can name.
-pub const BRIDGE: &str = "bridge";
+pub(crate) const BRIDGE: &str = "bridge";
 
 /// Whether a service names the network `bridge`.
 pub(super) fn is_bridge(attachment: &models::NetworkAttachmentConfig) -> bool {

@@ -1,6 +1,6 @@
 //! Round trips between objects of the Engine API and the cluster's messages.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
+#![allow(clippy::unwrap_used)]
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -35,6 +35,14 @@ fn created_by_docker_20() -> Value {
             "Ports": [{ "Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress" }],
         },
     })
+}
+
+/// Converts that request with one more member, or with another value of a member.
+fn service_with(pointer: &str, value: Value) -> Result<v1::ServiceSpec, String> {
+    let mut given = created_by_docker_20();
+    let (parent, name) = pointer.rsplit_once('/').unwrap();
+    given.pointer_mut(parent).unwrap().as_object_mut().unwrap().insert(name.to_owned(), value);
+    parsed(service::spec_in, &given)
 }
 
 #[test]
@@ -132,42 +140,33 @@ fn all_service_modes_survive_a_round_trip() {
             Some(json!({ "ReplicatedJob": { "MaxConcurrent": 2, "TotalCompletions": 2 } })),
         ),
     ] {
-        let mut given = created_by_docker_20();
-        given["Mode"] = mode.clone();
-        let spec = parsed(service::spec_in, &given).unwrap();
+        let spec = service_with("/Mode", mode.clone()).unwrap();
         assert_eq!(spec_json(&spec)["Mode"], shown.unwrap_or(mode));
     }
 }
 
 #[test]
 fn a_service_with_two_modes_is_refused() {
-    let mut given = created_by_docker_20();
-    given["Mode"] = json!({ "Global": {}, "GlobalJob": {} });
-    let error = parsed(service::spec_in, &given).unwrap_err().to_string();
+    let error = service_with("/Mode", json!({ "Global": {}, "GlobalJob": {} })).unwrap_err();
     assert!(error.contains("give only one of"), "{error}");
 }
 
 #[test]
 fn networks_beside_the_task_template_are_accepted() {
-    let mut given = created_by_docker_20();
-    given["Networks"] = json!([{ "Target": "n" }]);
-    let spec = parsed(service::spec_in, &given).unwrap();
+    let spec = service_with("/Networks", json!([{ "Target": "n" }])).unwrap();
     assert_eq!(spec.task.unwrap().networks[0].target, "n");
 }
 
 #[test]
 fn a_volume_with_a_relative_path_is_below_the_root() {
-    let mut given = created_by_docker_20();
-    given["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([{ "Type": "volume", "Target": "data" }]);
-    let spec = parsed(service::spec_in, &given).unwrap();
+    let spec =
+        service_with("/TaskTemplate/ContainerSpec/Mounts", json!([{ "Type": "volume", "Target": "data" }])).unwrap();
     assert_eq!(spec.task().container().mounts[0].target, "/data");
 }
 
 #[test]
 fn a_service_can_name_the_bridge_network_of_its_nodes() {
-    let mut given = created_by_docker_20();
-    given["TaskTemplate"]["Networks"] = json!([{ "Target": "bridge" }, { "Target": "n" }]);
-    let spec = parsed(service::spec_in, &given).unwrap();
+    let spec = service_with("/TaskTemplate/Networks", json!([{ "Target": "bridge" }, { "Target": "n" }])).unwrap();
     assert_eq!(spec.task().networks.len(), 1);
     let shown = spec_json(&spec);
     assert_eq!(shown["TaskTemplate"]["Networks"], json!([{ "Target": "n" }, { "Target": "bridge" }]));
@@ -201,10 +200,7 @@ fn unsupported_service_fields_are_named() {
         ),
         ("/TaskTemplate/ContainerSpec/Isolation", json!("hyperv"), "TaskTemplate.ContainerSpec.Isolation"),
     ] {
-        let mut given = created_by_docker_20();
-        let (parent, name) = pointer.rsplit_once('/').unwrap();
-        given.pointer_mut(parent).unwrap().as_object_mut().unwrap().insert(name.to_owned(), value);
-        let error = parsed(service::spec_in, &given).unwrap_err().to_string();
+        let error = service_with(pointer, value).unwrap_err();
         assert!(error.contains(&format!("{field} ")), "{pointer}: {error}");
     }
 }
@@ -229,14 +225,7 @@ fn invalid_service_values_are_refused_with_the_field() {
         ("/UpdateConfig", json!({ "MaxFailureRatio": 1.5 }), "MaxFailureRatio"),
         ("/TaskTemplate/Networks", json!([{ "Target": "" }]), "give a network's name or id"),
     ] {
-        let mut given = created_by_docker_20();
-        let (parent, name) = pointer.rsplit_once('/').unwrap();
-        let parent = given.pointer_mut(parent).unwrap();
-        match parent {
-            Value::Object(members) => members.insert(name.to_owned(), value),
-            other => panic!("{other}"),
-        };
-        let error = parsed(service::spec_in, &given).unwrap_err().to_string();
+        let error = service_with(pointer, value).unwrap_err();
         assert!(error.contains(part), "{pointer}: {error}");
     }
     for given in [json!(null), json!([]), json!("x"), json!({})] {
@@ -326,16 +315,12 @@ fn image_references_are_validated() {
     let id = "0123456789abcdef".repeat(4);
     let (with_digest, full) = (format!("busybox@sha256:{id}"), format!("sha256:{id}"));
     for image in ["busybox", "busybox:1.36", "r.example:5000/a/b:x", &with_digest, &full, &id] {
-        let mut given = created_by_docker_20();
-        given["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
-        assert!(parsed(service::spec_in, &given).is_ok(), "{image}");
+        assert!(service_with("/TaskTemplate/ContainerSpec/Image", json!(image)).is_ok(), "{image}");
     }
     for image in
         ["", " ", "a b", "A", "a/B", "a:b:c", "a@sha256:12", "-a", "a//b", "a:", "sha256:12:3", "r_x:5000/a/b/"]
     {
-        let mut given = created_by_docker_20();
-        given["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
-        let error = parsed(service::spec_in, &given).unwrap_err().to_string();
+        let error = service_with("/TaskTemplate/ContainerSpec/Image", json!(image)).unwrap_err();
         assert!(error.contains("TaskTemplate.ContainerSpec.Image"), "{image}: {error}");
     }
 }
@@ -372,7 +357,7 @@ fn swarm_settings_survive_a_round_trip() {
         (json!({ "Raft": { "ElectionTick": 3 } }), "Raft.ElectionTick"),
         (json!({ "CAConfig": { "SigningCAKey": "k" } }), "CAConfig.SigningCAKey"),
     ] {
-        let error = parsed(cluster::spec_in, &given).unwrap_err().to_string();
+        let error = parsed(cluster::spec_in, &given).unwrap_err();
         assert!(error.contains(field), "{error}");
     }
 }
@@ -414,7 +399,7 @@ fn invalid_networks_are_refused() {
         (json!({ "Name": "x", "Driver": "overlay", "ConfigOnly": true }), "ConfigOnly"),
         (json!({ "Name": "x", "Driver": "overlay", "Scope": "local" }), "Scope"),
     ] {
-        let error = parsed(network::request_in, &given).unwrap_err().to_string();
+        let error = parsed(network::request_in, &given).unwrap_err();
         assert!(error.contains(part), "{error}");
     }
 }
@@ -448,11 +433,9 @@ fn responses_contain_the_data_of_configs_but_not_of_secrets() {
     let config = parsed(secret::config_in, &given).unwrap();
     let out = secret::config_out(&v1::Config { spec: Some(config), ..Default::default() });
     assert_eq!(out["Spec"]["Data"], json!("aGkK"));
-    assert!(
-        parsed(secret::secret_in, &json!({ "Name": "s", "Data": "%%" })).unwrap_err().to_string().contains("base64")
-    );
+    assert!(parsed(secret::secret_in, &json!({ "Name": "s", "Data": "%%" })).unwrap_err().contains("base64"));
     let driver = json!({ "Name": "s", "Data": "", "Driver": { "Name": "vault" } });
-    assert!(parsed(secret::secret_in, &driver).unwrap_err().to_string().contains("Driver.Name"));
+    assert!(parsed(secret::secret_in, &driver).unwrap_err().contains("Driver.Name"));
 }
 
 #[test]
@@ -483,7 +466,7 @@ fn allow_from_labels_limit_the_clients_of_ports() {
         (json!({ "skep.allow-from.80": "10.0.0.0/8" }), "this port is not published"),
         (json!({ "skep.allow-from": vec!["10.0.0.0/8"; 33].join(",") }), "more than 32"),
     ] {
-        let refused = read(labels).unwrap_err().to_string();
+        let refused = read(labels).unwrap_err();
         assert!(refused.contains(words) && refused.contains("Labels.skep.allow-from"), "{refused}");
     }
 }

@@ -7,7 +7,7 @@ pub(crate) mod registries;
 mod store;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -336,24 +336,10 @@ pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Resul
 }
 
 fn inspect(image: &Image) -> Value {
-    let mut described = describe(image);
-    if image.config.args_escaped {
-        described["Config"]["ArgsEscaped"] = json!(true);
-    }
-    described
-}
-
-fn describe(image: &Image) -> Value {
+    use crate::convert::inspect::{list, set};
     let config = &image.config;
-    let set = |items: &BTreeSet<String>| -> Value {
-        if items.is_empty() {
-            return Value::Null;
-        }
-        Value::Object(items.iter().map(|item| (item.clone(), json!({}))).collect())
-    };
-    let list = |items: &[String]| if items.is_empty() { Value::Null } else { json!(items) };
     let command = |items: &Option<Vec<String>>| list(items.as_deref().unwrap_or_default());
-    json!({
+    let mut described = json!({
         "Id": image.id, "RepoTags": image.references, "RepoDigests": image.digests, "Parent": image.parent,
         "Comment": image.history.last().map(|h| h.comment.clone()).unwrap_or_default(),
         "Created": clock::rfc3339(created_ns(image)), "Author": image.author, "DockerVersion": "",
@@ -369,7 +355,11 @@ fn describe(image: &Image) -> Value {
         "GraphDriver": { "Name": "overlay2", "Data": null },
         "RootFS": { "Type": "layers", "Layers": image.layers },
         "Metadata": { "LastTagTime": clock::rfc3339(0) },
-    })
+    });
+    if config.args_escaped {
+        described["Config"]["ArgsEscaped"] = json!(true);
+    }
+    described
 }
 
 /// The health check, without members that are not set, as in Docker.
