@@ -21,10 +21,8 @@ use super::convert::network::{
 };
 use super::convert::node::status_out;
 use super::convert::task_spec::BRIDGE;
-use super::facilities::Control;
 use super::{ApiError, EventHub, EventKind, Swarm};
 use crate::protocol::body::JsonBody;
-use crate::protocol::clock;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
@@ -51,14 +49,17 @@ pub(super) async fn by_id(swarm: &Swarm) -> Result<Networks, ApiError> {
     Ok(networks.into_iter().map(|network| (network.id.clone(), network)).collect())
 }
 
-/// All networks that this node knows. Only a manager knows those of the swarm.
+/// The networks of the swarm. Only a manager knows them: the list of another node is empty.
+async fn of_swarm(swarm: &Swarm) -> Result<Vec<v1::Network>, ApiError> {
+    let Some(control) = swarm.cluster.control() else { return Ok(Vec::new()) };
+    Ok(control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks)
+}
+
+/// All networks that this node knows.
 async fn all(swarm: &Swarm, engine: &Engine) -> Result<Vec<Value>, ApiError> {
     let mut networks: Vec<Value> = local(swarm).await.iter().map(LocalNetwork::out).collect();
     networks.extend(engine.networks().list().iter().map(|network| bridge_out(network)));
-    if let Some(control) = swarm.cluster.control() {
-        let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
-        networks.extend(listed.iter().map(network_out));
-    }
+    networks.extend(of_swarm(swarm).await?.iter().map(network_out));
     Ok(networks)
 }
 
@@ -134,26 +135,19 @@ pub(crate) async fn inspect(
     }
     if let Some(network) = bridge(&containers.engine, &reference).filter(|_| matches!(scope, "" | "local")) {
         let mut out = bridge_out(&network);
-        if let Some(members) = out.as_object_mut() {
-            members.insert("Containers".to_owned(), on_network(&containers.list().await, &network.id));
-        }
+        out["Containers"] = on_network(&containers.list().await, &network.id);
         return Ok(Json(out));
     }
     let control = match swarm.cluster.control() {
         Some(control) if scope != "local" => control,
         _ => return Err(ApiError::not_found(format!("network {reference} not found"))),
     };
-    let network = match control.get_network(swarm.call(v1::GetRequest { reference: reference.clone() })).await {
-        Ok(network) => network.into_inner(),
-        Err(status) => return Err(status.into()),
-    };
+    let network = control.get_network(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let mut out = network_out(&network);
-    if let Some(members) = out.as_object_mut() {
-        members.insert("Containers".to_owned(), on_network(&containers.list().await, &network.id));
-        members.insert("Peers".to_owned(), peers(&swarm, control.as_ref(), &network.id).await?);
-        if params.flag("verbose") {
-            members.insert("Services".to_owned(), services(&swarm, control.as_ref(), &network.id).await?);
-        }
+    out["Containers"] = on_network(&containers.list().await, &network.id);
+    out["Peers"] = peers(&swarm, &network.id).await?;
+    if params.flag("verbose") {
+        out["Services"] = services(&swarm, &network.id).await?;
     }
     Ok(Json(out))
 }
@@ -179,8 +173,8 @@ fn on_network(containers: &[Container], network_id: &str) -> Value {
 }
 
 /// The nodes that are connected to a network.
-async fn peers(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Value, ApiError> {
-    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+async fn peers(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
+    let nodes = swarm.list_nodes().await?;
     let peers = nodes.iter().filter(|node| node.attachments.iter().any(|a| a.network_id == network_id)).map(|node| {
         let description = node.description.clone().unwrap_or_default();
         let status = node.status.clone().unwrap_or_default();
@@ -192,10 +186,9 @@ async fn peers(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Val
 }
 
 /// The services on a network with their tasks, for `network inspect --verbose`.
-async fn services(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Value, ApiError> {
-    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
-    let request = v1::ListTasksRequest::default();
-    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
+async fn services(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
+    let views = swarm.list_services().await?;
+    let tasks = swarm.list_tasks(v1::ListTasksRequest::default()).await?;
     let mut found = Map::new();
     for service in views.into_iter().filter_map(|v| v.service) {
         let endpoint = service.endpoint.clone().unwrap_or_default();
@@ -221,7 +214,7 @@ async fn services(swarm: &Swarm, control: &Control, network_id: &str) -> Result<
         let vip = address.map(|v| v.address.clone()).unwrap_or_default();
         found.insert(name, json!({ "VIP": vip, "Ports": ports, "LocalLBIndex": 0, "Tasks": members }));
     }
-    let containers = attachments(swarm, control, network_id).await?;
+    let containers = attachments(swarm, network_id).await?;
     if !containers.is_empty() {
         // These endpoints belong to no service.
         found.insert(String::new(), json!({ "VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": containers }));
@@ -230,10 +223,10 @@ async fn services(swarm: &Swarm, control: &Control, network_id: &str) -> Result<
 }
 
 /// Users' containers on the network, on all nodes. They keep it in use, also while their node is down.
-async fn attachments(swarm: &Swarm, control: &Control, network_id: &str) -> Result<Vec<Value>, ApiError> {
+async fn attachments(swarm: &Swarm, network_id: &str) -> Result<Vec<Value>, ApiError> {
     let request = v1::ListTasksRequest { attachments: true, ..v1::ListTasksRequest::default() };
-    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
-    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
+    let tasks = swarm.list_tasks(request).await?;
+    let nodes = swarm.list_nodes().await?;
     let shown = |view: &v1::TaskView| {
         let task = view.task.as_ref().filter(|task| !task.observed().is_terminal() && !task.node_id.is_empty())?;
         let place = task.networks.iter().find(|network| network.network_id == network_id)?;
@@ -282,11 +275,7 @@ pub(crate) async fn create(
     if let Some(network) = bridge_in(&body)? {
         labels::check(labels::Object::Network, &network.labels, &[])
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        // Only a manager knows the networks of the swarm.
-        if let Some(control) = swarm.cluster.control() {
-            let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
-            check_name(&network.name, listed.iter().map(v1::Network::name))?;
-        }
+        check_name(&network.name, of_swarm(&swarm).await?.iter().map(v1::Network::name))?;
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
         let warning = if ignored.is_empty() { String::new() } else { format!("no effect: {}", ignored.join(", ")) };
         let id = &engine.networks().create(network).await?.id;
@@ -316,8 +305,7 @@ fn check_name<'a>(name: &str, mut others: impl Iterator<Item = &'a str>) -> Resu
 
 /// Fails if a network of this node and one of the swarm have this name. They were created on different nodes.
 async fn check_ambiguous(swarm: &Swarm, engine: &Engine, reference: &str) -> Result<(), ApiError> {
-    let Some(control) = swarm.cluster.control() else { return Ok(()) };
-    let listed = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
+    let listed = of_swarm(swarm).await?;
     if engine.networks().list().iter().any(|n| n.name == reference) && listed.iter().any(|n| n.name() == reference) {
         let text = format!("network {reference} is ambiguous (2 matches found on name)");
         return Err(ApiError::bad_request(Hinted::new(text, "give the id of one: docker network ls")));
@@ -352,15 +340,16 @@ pub(crate) async fn remove(
 
 /// The ids of networks that a service or task uses.
 async fn in_use(swarm: &Swarm) -> Result<BTreeSet<String>, ApiError> {
-    let Some(control) = swarm.cluster.control() else { return Ok(BTreeSet::new()) };
-    let views = control.list_services(swarm.call(v1::ListServicesRequest {})).await?.into_inner().services;
+    if swarm.cluster.control().is_none() {
+        return Ok(BTreeSet::new());
+    }
+    let views = swarm.list_services().await?;
     let services = views.into_iter().filter_map(|v| v.service).flat_map(|service| {
         let specs = [service.spec, service.previous_spec];
         specs.into_iter().flatten().filter_map(|s| s.task).flat_map(|t| t.networks).map(|n| n.target)
     });
     let mut used: BTreeSet<String> = services.collect();
-    let request = v1::ListTasksRequest::default();
-    let tasks = control.list_tasks(swarm.call(request)).await?.into_inner().tasks;
+    let tasks = swarm.list_tasks(v1::ListTasksRequest::default()).await?;
     used.extend(tasks.into_iter().filter_map(|v| v.task).flat_map(|t| t.networks).map(|n| n.network_id));
     Ok(used)
 }
@@ -372,12 +361,8 @@ pub(crate) async fn prune(
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
-    let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
-    let kept = |labels: &BTreeMap<String, String>, created_ns: i64| {
-        created_ns > until
-            || !filters.labels("label", labels)
-            || (filters.has("label!") && filters.labels("label!", labels))
-    };
+    let until = filters.until_ns()?;
+    let kept = |labels: &BTreeMap<String, String>, created_ns: i64| created_ns > until || !filters.prunes(labels);
     let mut deleted = Vec::new();
     for network in engine.networks().list() {
         // The engine refuses to remove a network with containers.
@@ -391,8 +376,7 @@ pub(crate) async fn prune(
     // Only a manager can remove networks of the swarm.
     if let Some(control) = swarm.cluster.control() {
         let used = in_use(&swarm).await?;
-        let networks = control.list_networks(swarm.call(v1::ListNetworksRequest {})).await?.into_inner().networks;
-        for network in networks {
+        for network in of_swarm(&swarm).await? {
             let spec = network.spec.unwrap_or_default();
             let annotations = spec.annotations.unwrap_or_default();
             let created_ns = network.meta.unwrap_or_default().created_ns;
@@ -406,8 +390,7 @@ pub(crate) async fn prune(
         }
     }
     events.pruned(EventKind::Network, 0);
-    let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
-    Ok(Json(json!({ "NetworksDeleted": deleted })))
+    Ok(Json(json!({ "NetworksDeleted": super::convert::inspect::list(&deleted) })))
 }
 
 pub(crate) async fn connect(

@@ -1,14 +1,12 @@
 //! Events of this node's containers, networks and volumes for the Engine API.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use skep_engine::{Action, NetworkAction, Observer, VOLUME_DRIVER, VolumeAction};
-use skep_proto::time::unix_ns;
 use skep_proto::v1::LocalNetwork;
 
 use skep_api::convert::network::predefined_network_id;
-use skep_api::{Event, EventHub, EventKind, Scope};
+use skep_api::{Event, EventHub, EventKind};
 
 /// Publishes the engine's events.
 pub(crate) struct EventsFacility(pub(crate) Arc<EventHub>);
@@ -29,14 +27,7 @@ impl Observer for EventsFacility {
         let driver = if network.driver.is_empty() { "bridge" } else { &network.driver };
         let attributes = [("name", network.name.as_str()), ("type", driver), ("container", container)];
         let attributes = attributes.into_iter().filter(|(_, value)| !value.is_empty());
-        self.0.publish(Event {
-            at_ns: unix_ns(SystemTime::now()),
-            kind: EventKind::Network,
-            action: action.to_owned(),
-            id,
-            attributes: attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-            scope: Scope::Local,
-        });
+        self.0.publish(Event::now(EventKind::Network, action, &id, attributes));
     }
 
     fn volume(&self, name: &str, action: VolumeAction) {
@@ -51,27 +42,13 @@ impl Observer for EventsFacility {
             VolumeAction::Unmount { container } => ("unmount", vec![("container", container)]),
         };
         let attributes = attributes.into_iter().chain([("driver", VOLUME_DRIVER.to_owned())]);
-        self.0.publish(Event {
-            at_ns: unix_ns(SystemTime::now()),
-            kind: EventKind::Volume,
-            action: action.to_owned(),
-            id: name.to_owned(),
-            attributes: attributes.map(|(name, value)| (name.to_owned(), value)).collect(),
-            scope: Scope::Local,
-        });
+        self.0.publish(Event::now(EventKind::Volume, action, name, attributes));
     }
 }
 
 /// The daemon has read its settings again. `id` and `hostname` name this node.
 pub(crate) fn reloaded(id: &str, hostname: &str) -> Event {
-    Event {
-        at_ns: unix_ns(SystemTime::now()),
-        kind: EventKind::Daemon,
-        action: "reload".to_owned(),
-        id: id.to_owned(),
-        attributes: [("name".to_owned(), hostname.to_owned())].into(),
-        scope: Scope::Local,
-    }
+    Event::now(EventKind::Daemon, "reload", id, [("name", hostname)])
 }
 
 fn of_container(event: &skep_engine::Event) -> Event {
@@ -83,68 +60,37 @@ fn of_container(event: &skep_engine::Event) -> Event {
         [("image", spec.image), ("name", container.name.clone())].into_iter().filter(|(_, text)| !text.is_empty());
     let (action, more) = action(&event.action);
     attributes.extend(known.chain(more).map(|(name, text)| (name.to_owned(), text)));
-    Event {
-        at_ns: event.at_ns,
-        kind: EventKind::Container,
-        action,
-        id: container.id.clone(),
-        attributes,
-        scope: Scope::Local,
-    }
+    Event { at_ns: event.at_ns, ..Event::now(EventKind::Container, &action, &container.id, attributes) }
 }
 
 /// The name of an action, and its attributes.
 fn action(action: &Action) -> (String, Vec<(&'static str, String)>) {
-    let mut attributes = Vec::new();
-    let mut attribute = |name, value: String| attributes.push((name, value));
-    let name = match action {
-        Action::Create => "create",
-        Action::Start => "start",
-        Action::Kill { signal } => {
-            attribute("signal", signal.to_string());
-            "kill"
-        }
-        Action::Oom => "oom",
-        Action::Die { exit_code } => {
-            attribute("exitCode", exit_code.to_string());
-            "die"
-        }
-        Action::Stop => "stop",
-        Action::Restart => "restart",
-        Action::Rename { old_name } => {
-            attribute("oldName", format!("/{old_name}"));
-            "rename"
-        }
-        Action::Destroy => "destroy",
-        Action::Pause => "pause",
-        Action::Unpause => "unpause",
-        Action::Update => "update",
-        Action::Resize => "resize",
-        Action::Attach => "attach",
-        Action::Top => "top",
-        Action::Export => "export",
-        Action::CopyOut { path } => {
-            attribute("path", path.clone());
-            "archive-path"
-        }
-        Action::CopyIn { path } => {
-            attribute("path", path.clone());
-            "extract-to-dir"
-        }
-        Action::ExecCreate { exec_id, command } => {
-            attribute("execID", exec_id.clone());
-            &format!("exec_create: {command}")
-        }
-        Action::ExecStart { exec_id, command } => {
-            attribute("execID", exec_id.clone());
-            &format!("exec_start: {command}")
-        }
+    let exec = |id: &str| ("execID", id.to_owned());
+    let (name, attributes): (&str, _) = match action {
+        Action::Create => ("create", vec![]),
+        Action::Start => ("start", vec![]),
+        Action::Kill { signal } => ("kill", vec![("signal", signal.to_string())]),
+        Action::Oom => ("oom", vec![]),
+        Action::Die { exit_code } => ("die", vec![("exitCode", exit_code.to_string())]),
+        Action::Stop => ("stop", vec![]),
+        Action::Restart => ("restart", vec![]),
+        Action::Rename { old_name } => ("rename", vec![("oldName", format!("/{old_name}"))]),
+        Action::Destroy => ("destroy", vec![]),
+        Action::Pause => ("pause", vec![]),
+        Action::Unpause => ("unpause", vec![]),
+        Action::Update => ("update", vec![]),
+        Action::Resize => ("resize", vec![]),
+        Action::Attach => ("attach", vec![]),
+        Action::Top => ("top", vec![]),
+        Action::Export => ("export", vec![]),
+        Action::CopyOut { path } => ("archive-path", vec![("path", path.clone())]),
+        Action::CopyIn { path } => ("extract-to-dir", vec![("path", path.clone())]),
+        Action::ExecCreate { exec_id, command } => (&format!("exec_create: {command}"), vec![exec(exec_id)]),
+        Action::ExecStart { exec_id, command } => (&format!("exec_start: {command}"), vec![exec(exec_id)]),
         Action::ExecDie { exec_id, exit_code } => {
-            attribute("execID", exec_id.clone());
-            attribute("exitCode", exit_code.to_string());
-            "exec_die"
+            ("exec_die", vec![exec(exec_id), ("exitCode", exit_code.to_string())])
         }
-        Action::Health(status) => &format!("health_status: {}", status.word()),
+        Action::Health(status) => (&format!("health_status: {}", status.word()), vec![]),
     };
     (name.to_owned(), attributes)
 }
@@ -153,6 +99,7 @@ fn action(action: &Action) -> (String, Vec<(&'static str, String)>) {
 mod tests {
     use std::collections::BTreeMap;
 
+    use skep_api::Scope;
     use skep_proto::v1::{ContainerSpec, LocalContainer};
 
     use super::*;

@@ -251,17 +251,11 @@ pub(crate) async fn prune(
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["until", "label", "label!"])?;
-    let until = filters
-        .get("until")
-        .first()
-        .map(|t| crate::protocol::clock::parse("until", t))
-        .transpose()?
-        .unwrap_or(i64::MAX);
+    let until = filters.until_ns()?;
     let (mut deleted, mut freed) = (Vec::new(), 0);
     for ContainerInfo { record, run_state, .. } in engine.containers().list() {
         let labels = record.spec.clone().unwrap_or_default().labels;
-        let kept = filters.has("label!") && filters.labels("label!", &labels);
-        if kept || record.created_ns > until || !filters.labels("label", &labels) || run_state.phase.is_running() {
+        if !filters.prunes(&labels) || record.created_ns > until || run_state.phase.is_running() {
             continue;
         }
         let size = engine.containers().size(&record.id).await.unwrap_or(0);
@@ -272,8 +266,7 @@ pub(crate) async fn prune(
         }
     }
     events.pruned(EventKind::Container, freed);
-    let deleted = if deleted.is_empty() { Value::Null } else { json!(deleted) };
-    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": freed })))
+    Ok(Json(json!({ "ContainersDeleted": inspect::list(&deleted), "SpaceReclaimed": freed })))
 }
 
 /// `POST /containers/{id}/wait`. The response headers are sent immediately, because clients wait for them before they start

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::StreamExt;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
@@ -97,6 +97,26 @@ pub struct Event {
     pub scope: Scope,
 }
 
+impl Event {
+    /// An event of an object of this node, which happens now.
+    pub fn now<K: Into<String>, V: Into<String>>(
+        kind: EventKind,
+        action: &str,
+        id: &str,
+        attributes: impl IntoIterator<Item = (K, V)>,
+    ) -> Self {
+        let attributes = attributes.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        Self {
+            at_ns: clock::now_ns(),
+            kind,
+            action: action.to_owned(),
+            id: id.to_owned(),
+            attributes,
+            scope: Scope::Local,
+        }
+    }
+}
+
 /// A bounded history of events, and their subscribers.
 #[derive(Debug)]
 pub struct EventHub {
@@ -119,14 +139,9 @@ impl EventHub {
         Arc::new(Self::default())
     }
 
-    /// Locks the history.
-    fn history(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        self.history.lock()
-    }
-
     /// The stored events, oldest first, then all new ones. The stream ends if its reader is too slow.
     pub(crate) fn subscribe(&self) -> BoxStream<Event> {
-        let history = self.history();
+        let history = self.history.lock();
         // Subscribe under the lock, so that no event is lost or duplicated between the history and the stream.
         let live = BroadcastStream::new(self.sender.subscribe());
         let past: Vec<Event> = history.iter().cloned().collect();
@@ -138,12 +153,12 @@ impl EventHub {
 
     /// The stored events, oldest first.
     pub(crate) fn past_events(&self) -> Vec<Event> {
-        self.history().iter().cloned().collect()
+        self.history.lock().iter().cloned().collect()
     }
 
     /// Publishes an event.
     pub fn publish(&self, event: Event) {
-        let mut history = self.history();
+        let mut history = self.history.lock();
         if history.len() == HISTORY_LEN {
             history.pop_front();
         }
@@ -154,13 +169,7 @@ impl EventHub {
 
     /// Publishes that unused objects of a kind were removed. `reclaimed`: bytes.
     pub(crate) fn pruned(&self, kind: EventKind, reclaimed: u64) {
-        self.publish(Event {
-            at_ns: clock::now_ns(),
-            kind,
-            action: "prune".to_owned(),
-            attributes: [("reclaimed".to_owned(), reclaimed.to_string())].into(),
-            ..Event::default()
-        });
+        self.publish(Event::now(kind, "prune", "", [("reclaimed", reclaimed.to_string())]));
     }
 }
 

@@ -11,9 +11,8 @@ use skep_image::{Reference, Store};
 use tokio::task::spawn_blocking;
 
 use crate::convert::inspect;
-use crate::protocol::clock;
 use crate::protocol::params::Params;
-use crate::{ApiError, Event, EventKind, Images, Scope};
+use crate::{ApiError, Event, EventKind, Images};
 
 /// Maximum size in bytes of the configuration in a commit request. It becomes part of the image's configuration, which
 /// nodes read into memory.
@@ -81,14 +80,8 @@ pub(crate) async fn commit(
         ("imageID", made.id.clone()),
         ("imageRef", reference),
     ];
-    images.events.publish(Event {
-        at_ns: clock::now_ns(),
-        kind: EventKind::Container,
-        action: "commit".to_owned(),
-        id: container.id.clone(),
-        attributes: spec.labels.into_iter().chain(more.map(|(name, value)| (name.to_owned(), value))).collect(),
-        scope: Scope::Local,
-    });
+    let attributes = spec.labels.into_iter().chain(more.map(|(name, value)| (name.to_owned(), value)));
+    images.events.publish(Event::now(EventKind::Container, "commit", &container.id, attributes));
     Ok((StatusCode::CREATED, Json(json!({ "Id": made.id }))))
 }
 

@@ -48,14 +48,14 @@ pub(crate) async fn list(State(images): State<Images>, params: Params) -> Result
     }
     let all = images.list().await?;
     let (before, since) = (created(&images, &filters, "before").await?, created(&images, &filters, "since").await?);
-    let until = filters.get("until").first().map(|text| clock::parse("until", text)).transpose()?;
+    let until = filters.until_ns()?;
     let containers = images.engine.containers().list();
     let mut chosen: Vec<&Image> = all
         .iter()
         .filter(|image| {
             before.is_none_or(|at| created_ns(image) < at)
                 && since.is_none_or(|at| created_ns(image) > at)
-                && until.is_none_or(|at| created_ns(image) <= at)
+                && created_ns(image) <= until
                 && dangling.is_none_or(|d| image.references.is_empty() == d)
                 && matches_filters(image, &filters)
         })
@@ -315,15 +315,14 @@ fn removed_out(removed: &Removed) -> Value {
 pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["dangling", "label", "label!", "until"])?;
     let all = filters.flag("dangling")? == Some(false);
-    let until = filters.get("until").first().map(|t| clock::parse("until", t)).transpose()?.unwrap_or(i64::MAX);
+    let until = filters.until_ns()?;
     let containers = images.engine.containers().list();
     let layers = images.layers().await?;
     let mut all_removed = Vec::new();
     for image in images.list().await? {
         let used = containers.iter().any(|c| c.record.image_id == image.id);
-        let kept = filters.has("label!") && filters.labels("label!", &image.config.labels);
-        let wanted = (all || image.references.is_empty()) && filters.labels("label", &image.config.labels);
-        if used || kept || !wanted || created_ns(&image) > until {
+        let wanted = (all || image.references.is_empty()) && filters.prunes(&image.config.labels);
+        if used || !wanted || created_ns(&image) > until {
             continue;
         }
         // If a container uses the image by now, the store refuses to remove it.

@@ -3,17 +3,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use skep_engine::Engine;
 use skep_engine::spec::{IMAGE_LABEL, MOUNTED_LABEL};
 use skep_image::{Image, Layer, Limits, Reference, Removed, Store};
-use skep_proto::time::unix_ns;
 use skep_registry::Registries;
 
 use crate::facilities::{OtherNodes, Upload};
 use crate::protocol::pipe;
-use crate::{ApiError, Event, EventHub, EventKind, Scope};
+use crate::{ApiError, Event, EventHub, EventKind};
 
 /// The images of this node. A `name` is a reference, an id or a prefix of an id.
 #[derive(Clone)]
@@ -186,13 +184,5 @@ fn short(id: &str) -> String {
 
 /// An event of an image. `name`: a reference of the image, or its id. The image's labels are attributes.
 fn event(action: &str, id: &str, name: &str, labels: BTreeMap<String, String>) -> Event {
-    let name = [("name".to_owned(), name.to_owned())];
-    Event {
-        at_ns: unix_ns(SystemTime::now()),
-        kind: EventKind::Image,
-        action: action.to_owned(),
-        id: id.to_owned(),
-        attributes: labels.into_iter().chain(name).collect(),
-        scope: Scope::Local,
-    }
+    Event::now(EventKind::Image, action, id, labels.into_iter().chain([("name".to_owned(), name.to_owned())]))
 }

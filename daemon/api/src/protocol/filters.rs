@@ -96,6 +96,16 @@ impl Filters {
         })
     }
 
+    /// Whether the filters `label` and `label!` let a prune remove an object with these labels.
+    pub(crate) fn prunes(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels("label", labels) && !(self.has("label!") && self.labels("label!", labels))
+    }
+
+    /// The filter `until` in Unix nanoseconds; the end of time if it is absent.
+    pub(crate) fn until_ns(&self) -> Result<i64, ApiError> {
+        self.get("until").first().map_or(Ok(i64::MAX), |text| super::clock::parse("until", text))
+    }
+
     /// The value of a boolean filter; `None` if it is absent.
     pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
         match self.get(name).first().map(String::as_str) {

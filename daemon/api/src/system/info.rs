@@ -13,26 +13,17 @@ pub(crate) async fn info(State(swarm): State<Swarm>) -> Result<Json<Value>, ApiE
     let facts = swarm.node.facts().await;
     let Counts { containers, running, images } = swarm.node.counts().await?;
     let membership = membership(&swarm, &facts.swarm).await;
-    let mut info = node(&facts);
-    if let Some(members) = info.as_object_mut() {
-        members.insert("Containers".to_owned(), json!(containers));
-        members.insert("ContainersRunning".to_owned(), json!(running));
-        members.insert("ContainersPaused".to_owned(), json!(0));
-        members.insert("ContainersStopped".to_owned(), json!(containers - running));
-        members.insert("Images".to_owned(), json!(images));
-        members.insert("Swarm".to_owned(), membership);
-        members.insert("Warnings".to_owned(), json!(swarm.node.warnings().await));
+    let warnings = swarm.node.warnings().await;
+    let mut info = json!({
+        "Containers": containers, "ContainersRunning": running, "ContainersPaused": 0,
+        "ContainersStopped": containers - running, "Images": images, "Swarm": membership, "Warnings": warnings,
+    });
+    for part in [machine(&facts), engine(&facts)] {
+        if let (Some(members), Value::Object(part)) = (info.as_object_mut(), part) {
+            members.extend(part);
+        }
     }
     Ok(Json(info))
-}
-
-/// The part about the node itself.
-fn node(facts: &NodeFacts) -> Value {
-    let mut info = machine(facts);
-    if let (Some(members), Value::Object(engine)) = (info.as_object_mut(), engine(facts)) {
-        members.extend(engine);
-    }
-    info
 }
 
 fn machine(facts: &NodeFacts) -> Value {
@@ -83,19 +74,18 @@ async fn membership(swarm: &Swarm, facts: &SwarmFacts) -> Value {
     let Some(control) = swarm.cluster.control() else { return info };
     let cluster = control.get_cluster(swarm.call(v1::GetClusterRequest {})).await;
     let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await;
-    let Some(members) = info.as_object_mut() else { return info };
-    members.insert("ControlAvailable".to_owned(), json!(true));
+    info["ControlAvailable"] = json!(true);
     match (cluster, nodes) {
         (Ok(cluster), Ok(nodes)) => {
             let nodes = nodes.into_inner().nodes;
             let managers = nodes.iter().filter(|n| n.manager.is_some()).count();
-            members.insert("Nodes".to_owned(), json!(nodes.len()));
-            members.insert("Managers".to_owned(), json!(managers));
-            members.insert("Cluster".to_owned(), convert::cluster::cluster_out(&cluster.into_inner(), false));
+            info["Nodes"] = json!(nodes.len());
+            info["Managers"] = json!(managers);
+            info["Cluster"] = convert::cluster::cluster_out(&cluster.into_inner(), false);
         }
         // An error of the node itself explains the manager's error, so it is kept.
         (Err(status), _) | (_, Err(status)) if facts.error.is_empty() => {
-            members.insert("Error".to_owned(), json!(status.message()));
+            info["Error"] = json!(status.message());
         }
         _ => {}
     }

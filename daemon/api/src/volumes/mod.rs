@@ -154,9 +154,8 @@ pub(crate) async fn prune(
     let (mut deleted, mut freed) = (Vec::new(), 0);
     for volume in load(&engine, &backups, true).await {
         let labels = &volume.record.labels;
-        let kept = filters.has("label!") && filters.labels("label!", labels);
-        let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.labels("label", labels);
-        if volume.users.is_empty() && wanted && !kept {
+        let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.prunes(labels);
+        if volume.users.is_empty() && wanted {
             engine.volumes().remove(&volume.record.name).await?;
             deleted.push(volume.record.name.clone());
             freed += volume.size.unwrap_or(0);
