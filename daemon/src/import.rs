@@ -58,7 +58,7 @@ pub(crate) fn plan(
         // An external CA has the private key, so a new root CA is created. The join tokens change with it.
         _ => RootCa::create(SystemTime::now()),
     };
-    let root = root.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let root = root.map_err(ApiError::bad_request)?;
     let keeps_tokens = cluster.root_ca.as_ref().is_some_and(|old| old.certificate_pem == root.certificate_pem());
     let auto_lock = cluster.spec().auto_lock;
     let settings = NewCluster {

@@ -61,7 +61,7 @@ pub(crate) fn first_objects(
 }
 
 fn invalid(error: validate::Error) -> ApiError {
-    ApiError::bad_request(error.to_string())
+    ApiError::bad_request(error)
 }
 
 /// The cluster and its first node, and a state with both, which the validation of further objects needs: the subnets of networks
@@ -70,7 +70,7 @@ pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> 
     let stored = root.to_stored();
     let tokens = match &cluster_settings.tokens {
         Some(tokens) => tokens.clone(),
-        None => ca::new_tokens(&stored).map_err(|e| ApiError::internal(e.to_string()))?,
+        None => ca::new_tokens(&stored).map_err(ApiError::internal)?,
     };
     let mut spec = cluster_settings.spec.clone();
     spec.annotations.get_or_insert_with(|| Annotations { name: "default".to_owned(), ..Annotations::default() });

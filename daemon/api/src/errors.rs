@@ -1,5 +1,7 @@
 //! Maps errors to HTTP responses: a status code and `{"message": …}`, as clients of the Engine API expect.
 
+use std::fmt::Display;
+
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
@@ -18,32 +20,32 @@ pub struct ApiError {
 
 impl ApiError {
     /// An error with an HTTP status.
-    pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+    pub fn new(status: StatusCode, message: impl Display) -> Self {
+        Self { status, message: message.to_string() }
     }
 
     /// 400: the request is invalid.
-    pub fn bad_request(message: impl Into<String>) -> Self {
+    pub fn bad_request(message: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
     /// 404: the object does not exist.
-    pub fn not_found(message: impl Into<String>) -> Self {
+    pub fn not_found(message: impl Display) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
     /// 409: the object already exists or is in use.
-    pub fn conflict(message: impl Into<String>) -> Self {
+    pub fn conflict(message: impl Display) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
     /// 500: the node failed to execute a valid request.
-    pub fn internal(message: impl Into<String>) -> Self {
+    pub fn internal(message: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
     /// 501: Skep does not support the request.
-    pub fn unsupported(message: impl Into<String>) -> Self {
+    pub fn unsupported(message: impl Display) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
@@ -55,7 +57,7 @@ impl ApiError {
     }
 
     /// 503: the node is not in the required state.
-    pub fn unavailable(message: impl Into<String>) -> Self {
+    pub fn unavailable(message: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 }

@@ -273,8 +273,7 @@ pub(crate) async fn create(
         return Err(ApiError::not_found(format!("plugin {ipam:?} not found: Skep allocates addresses itself")));
     }
     if let Some(network) = bridge_in(&body)? {
-        labels::check(labels::Object::Network, &network.labels, &[])
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        labels::check(labels::Object::Network, &network.labels, &[]).map_err(ApiError::bad_request)?;
         check_name(&network.name, of_swarm(&swarm).await?.iter().map(v1::Network::name))?;
         let ignored: Vec<&str> = ignored_options(&network).map(String::as_str).collect();
         let warning = if ignored.is_empty() { String::new() } else { format!("no effect: {}", ignored.join(", ")) };

@@ -23,7 +23,7 @@ impl TaskLogs for LogsFacility {
     ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>> {
         Box::pin(async move {
             let manager = self.0.manager().ok_or_else(|| ApiError::unavailable("this node is not a swarm manager"))?;
-            let failure = |status: tonic::Status| ApiError::unavailable(status.message().to_owned());
+            let failure = |status: tonic::Status| ApiError::unavailable(status.message());
             let task_ids = task_ids.into_iter().map(Into::into).collect();
             let tasks = LogTasks { task_ids, service_id: service_id.map(Into::into) };
             let batches = manager.task_logs(tasks, options).map_err(failure)?;

@@ -31,5 +31,5 @@ pub(crate) async fn find(node: &Node, name: &str) -> Option<Distribution> {
 /// Brings the image to this node.
 pub(crate) async fn fetch(node: &Node, name: &str, digest: &Digest) -> Result<(), ApiError> {
     let member = node.member().ok_or_else(|| ApiError::internal("this node is in no swarm"))?;
-    member.worker().fetch_image(name, digest.as_str()).await.map_err(|error| ApiError::internal(error.to_string()))
+    member.worker().fetch_image(name, digest.as_str()).await.map_err(ApiError::internal)
 }

@@ -54,7 +54,7 @@ impl Node {
             created_by: format!("{user}@{hostname}"),
         };
         tracing::info!(user, "the swarm's state is handed out for a backup");
-        let backup = manager.backup(header).await.map_err(|error| ApiError::unavailable(error.to_string()))?;
+        let backup = manager.backup(header).await.map_err(ApiError::unavailable)?;
         // Compression takes a moment.
         let encoded = tokio::task::spawn_blocking(move || backup.encode()).await.map_err(internal)?;
         encoded.map_err(internal)
@@ -67,7 +67,7 @@ impl Node {
         self.require_no_swarm()?;
         let bytes = request.backup;
         let backup = tokio::task::spawn_blocking(move || Backup::decode(&bytes, crate::VERSION)).await;
-        let backup = backup.map_err(internal)?.map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let backup = backup.map_err(internal)?.map_err(ApiError::bad_request)?;
         let addresses = self.addresses(&request.addresses)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let own = NewManager {

@@ -35,7 +35,7 @@ impl Node {
         let interfaces = addresses::interfaces().map_err(internal)?;
         let addresses =
             addresses::change(&old.addresses, &given.listen, &given.advertise, &given.data_path, &interfaces)
-                .map_err(|e| ApiError::bad_request(e.to_string()))?;
+                .map_err(ApiError::bad_request)?;
         // This node's own manager may use the port; it is stopped below.
         let listener = match &member {
             Some(member) if member.membership().addresses.listen == addresses.listen => None,
@@ -81,7 +81,7 @@ impl Node {
         if let Some(removal) =
             self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id.as_str())
         {
-            return Err(ApiError::unavailable(removal.to_string()));
+            return Err(ApiError::unavailable(removal));
         }
         // A manager that was never admitted to the Raft group has no state.
         let is_manager = match member {
@@ -118,7 +118,7 @@ impl Node {
 async fn require_no_leader(manager: &skep_manager::Manager) -> Result<(), ApiError> {
     let mut leadership = manager.raft().leadership();
     match tokio::time::timeout(LEADER_LOSS_TIMEOUT, leadership.wait_for(|l| l.leader.is_none())).await {
-        Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(ApiError::unavailable(error.to_string()))),
+        Ok(_) => manager.raft().removal().map_or(Ok(()), |error| Err(ApiError::unavailable(error))),
         Err(_) => Err(ApiError::unavailable(
             "The swarm has a leader and a quorum of managers, so --force-new-cluster is not needed. To remove managers, demote \
              them with `node demote`.",

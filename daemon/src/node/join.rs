@@ -209,7 +209,7 @@ impl Node {
                     | JoinError::TokenRotated { .. }
                     | JoinError::Network { .. }),
                 ) => {
-                    return Err(JoinFailure::Final(ApiError::bad_request(error.to_string())));
+                    return Err(JoinFailure::Final(ApiError::bad_request(error)));
                 }
                 Err(JoinError::Unreachable { source, address }) if source.kind() == ErrorKind::ConnectionRefused => {
                     last = JoinFailure::Refused(JoinError::Unreachable { source, address }.to_string());

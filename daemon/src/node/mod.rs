@@ -389,7 +389,7 @@ impl Node {
             &or(&given.data_path, &self.config.swarm.data_path),
             &interfaces,
         )
-        .map_err(|e| ApiError::bad_request(e.to_string()))
+        .map_err(ApiError::bad_request)
     }
 
     fn identity_dir(&self) -> PathBuf {

@@ -37,15 +37,14 @@ pub(crate) struct BuildContext {
 
 /// Prepares a build context whose files are in a directory.
 fn prepared(workspace: Arc<Workspace>, directory: PathBuf, dockerfile: &str) -> Result<BuildContext, ApiError> {
-    let dockerfile =
-        context::prepare(&directory, dockerfile).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let dockerfile = context::prepare(&directory, dockerfile).map_err(ApiError::bad_request)?;
     Ok(BuildContext { workspace, directory, dockerfile })
 }
 
 /// Unpacks an archive with a build context.
 fn extract(workspace: &Workspace, archive: impl io::Read) -> Result<PathBuf, ApiError> {
     let directory = workspace.directory()?;
-    let target = std::fs::File::open(&directory).map_err(|error| ApiError::internal(error.to_string()))?;
+    let target = std::fs::File::open(&directory).map_err(ApiError::internal)?;
     skep_image::extract_files(archive, target.into(), skep_image::Owners::One(0, 0), false, &Limits::default())?;
     Ok(directory)
 }
@@ -95,9 +94,7 @@ impl Builder {
             if is_whole {
                 return prepared(workspace, directory, &dockerfile);
             }
-            let text = context::read(&directory, SINGLE_FILE)
-                .map_err(|error| ApiError::bad_request(error.to_string()))?
-                .unwrap_or_default();
+            let text = context::read(&directory, SINGLE_FILE).map_err(ApiError::bad_request)?.unwrap_or_default();
             let directory = workspace.directory()?;
             Ok(BuildContext { workspace, directory, dockerfile: text })
         })
@@ -136,7 +133,7 @@ impl Builder {
             spawn_blocking(move || {
                 let packed = skep_image::pack_files(&root, (0, 0), writer);
                 drop(workspace);
-                packed.map_err(|error| ApiError::internal(error.to_string()))
+                packed.map_err(ApiError::internal)
             })
             .await?
         }))
@@ -181,17 +178,15 @@ pub(crate) async fn fetch_files(
 ) -> Result<(PathBuf, bool), ApiError> {
     let directory = workspace.directory()?;
     if let Some(repository) = Repository::parse(url) {
-        checkout(workspace, &repository, client, &directory)
-            .await
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        checkout(workspace, &repository, client, &directory).await.map_err(ApiError::bad_request)?;
         return Ok((directory, true));
     }
     let path = directory.join(SINGLE_FILE);
-    download(url, &path).await.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    download(url, &path).await.map_err(ApiError::bad_request)?;
     let workspace = Arc::clone(workspace);
     spawn_blocking(move || {
-        let file = std::fs::File::open(&path).map_err(|error| ApiError::internal(error.to_string()))?;
-        let is_archive = skep_image::is_archive(&file).map_err(|error| ApiError::internal(error.to_string()))?;
+        let file = std::fs::File::open(&path).map_err(ApiError::internal)?;
+        let is_archive = skep_image::is_archive(&file).map_err(ApiError::internal)?;
         if is_archive { Ok((extract(&workspace, file)?, true)) } else { Ok((directory, false)) }
     })
     .await?

@@ -128,8 +128,8 @@ pub(crate) async fn build(
         address => builder.fetch(address, dockerfile, &*client).await,
     };
     let received = body.drain_on_error(received).await?;
-    let file = Dockerfile::parse(&received.dockerfile).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let plan = Plan::new(file, &options).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let file = Dockerfile::parse(&received.dockerfile).map_err(ApiError::bad_request)?;
+    let plan = Plan::new(file, &options).map_err(ApiError::bad_request)?;
     // Limited by `MAX_UNREAD` instead of a number of messages.
     let (lines, output) = mpsc::unbounded_channel::<Bytes>();
     let (quiet, unread) = (params.flag("q"), Arc::new(AtomicUsize::new(0)));
@@ -177,7 +177,7 @@ async fn client(builder: &Builder, params: &Params, headers: &HeaderMap) -> Resu
         return builder.active.client(session).await;
     }
     let header = headers.get("x-registry-config").and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let logins = Credentials::all_from_header(header).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let logins = Credentials::all_from_header(header).map_err(ApiError::bad_request)?;
     Ok(Arc::new(StoredCredentials(logins)))
 }
 

@@ -119,7 +119,7 @@ pub(crate) fn platform(text: &str) -> Result<String, ApiError> {
     if text.is_empty() {
         return Ok(String::new());
     }
-    Platform::parse(text).map(|platform| platform.to_string()).map_err(|error| ApiError::bad_request(error.to_string()))
+    Platform::parse(text).map(|platform| platform.to_string()).map_err(ApiError::bad_request)
 }
 
 /// Parses a parameter that is a JSON list. Old clients send `null`.

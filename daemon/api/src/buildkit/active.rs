@@ -70,7 +70,7 @@ impl ActiveBuilds {
     /// Returns the client of an open session, for requests of secrets and credentials.
     pub(crate) async fn client(&self, id: &str) -> Result<Arc<dyn BuildClient>, ApiError> {
         let session = self.session(id).await;
-        Ok(Arc::new(session.map_err(|status| ApiError::not_found(status.message().to_owned()))?))
+        Ok(Arc::new(session.map_err(|status| ApiError::not_found(status.message()))?))
     }
 
     pub(super) async fn session(&self, id: &str) -> Result<Session, Status> {

@@ -55,7 +55,7 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
     build.allow_host_network = allows_host_network(params.all("allow"))?;
     let build = Arc::new(build);
     let registration = BuildRegistration::new(&builder.active, id, &build)
-        .map_err(|status| ApiError::unavailable(status.message().to_owned()))?;
+        .map_err(|status| ApiError::unavailable(status.message()))?;
     let messages = build.progress.read().ok_or_else(|| ApiError::bad_request("the build has been started already"))?;
     let building = AbortOnDropHandle::new(tokio::spawn(async move {
         let built = async {
@@ -85,7 +85,7 @@ pub(crate) async fn cancel(State(builder): State<Builder>, params: Params) -> St
 /// Passes the request body to the build that waits for it. Returns when the build has read it.
 async fn deliver_context(active: &ActiveBuilds, id: &str, request: Request) -> Result<Response, ApiError> {
     let waiting = active.wait("build", id, |maps| maps.uploads.remove(id)).await;
-    let waiting = waiting.map_err(|status| ApiError::not_found(status.message().to_owned()))?;
+    let waiting = waiting.map_err(|status| ApiError::not_found(status.message()))?;
     let shared = SharedBody::new(request);
     let (reading, read) = oneshot::channel::<()>();
     let upload: Upload = Box::pin(shared.upload().map(move |piece| {

@@ -186,7 +186,7 @@ pub(crate) fn read(
     let log = ContainerLog::open(engine.runtime(), &container.id, options);
     Ok(Box::pin(futures::stream::unfold(log, |mut log| async move {
         let batch = log.next().await?.map(|line| LogBatch { lines: vec![line], ..LogBatch::default() });
-        Some((batch.map_err(|error| ApiError::internal(error.to_string())), log))
+        Some((batch.map_err(ApiError::internal), log))
     })))
 }
 

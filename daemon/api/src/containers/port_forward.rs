@@ -41,7 +41,7 @@ pub(crate) async fn connect(
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect();
     let server = containers.engine.containers().connect_to_port(&container.record.id, addresses, port).await?;
     let server = server.set_nonblocking(true).and_then(|()| TcpStream::from_std(server));
-    let server = server.map_err(|error| ApiError::internal(error.to_string()))?;
+    let server = server.map_err(ApiError::internal)?;
     tokio::spawn(ending.run_until_cancelled_owned(async move {
         if let Ok(client) = upgrade.await {
             copy_streams(TokioIo::new(client), server, ()).await;

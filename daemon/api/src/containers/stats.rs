@@ -58,7 +58,7 @@ impl Stats {
         container: &ContainerInfo,
     ) -> Result<Option<Self>, ApiError> {
         let Phase::Running { pid, .. } = container.run_state.phase else { return Ok(None) };
-        let used = engine.runtime().stats(&container.record.id).await.map_err(|e| ApiError::internal(e.to_string()))?;
+        let used = engine.runtime().stats(&container.record.id).await.map_err(ApiError::internal)?;
         let of_machine = u64::try_from(node.facts().await.resources.memory_bytes).unwrap_or_default();
         Ok(Some(Self {
             system_cpu_ns: system_cpu_ns(),

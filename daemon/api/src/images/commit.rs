@@ -30,7 +30,7 @@ pub(crate) async fn commit(
         if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).map_err(|error| invalid(&error))? };
     let reference = super::with_tag(params.text("repo"), &params);
     let reference = (!reference.is_empty()).then(|| Reference::parse(&reference)).transpose();
-    let reference = reference.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let reference = reference.map_err(ApiError::bad_request)?;
     let name = params.text("container");
     let container = images
         .engine
@@ -57,7 +57,7 @@ pub(crate) async fn commit(
             files = workspace.copy_layer(&files, &changes)?;
         }
         let document = skep_build::commit(&document, &wanted, files.diff_ids(), jiff::Timestamp::now());
-        let document = document.map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let document = document.map_err(ApiError::bad_request)?;
         let names: Vec<Reference> = reference.into_iter().collect();
         let made = workspace.create_image(&document, &files, &names)?;
         store.set_parent(&made.id, &image_id, container_id)?;
@@ -66,7 +66,7 @@ pub(crate) async fn commit(
     let pause = params.text("pause").is_empty() || params.flag("pause");
     // In a separate task, so that the container is resumed even if the client disconnects.
     let made = tokio::spawn(while_paused(images.engine.clone(), container.id.clone(), pause, create));
-    let made = made.await.map_err(|error| ApiError::internal(error.to_string()))??;
+    let made = made.await.map_err(ApiError::internal)??;
     guard.disarm();
     if let Some(name) = made.references.first() {
         images.emit("tag", &made.id, name).await;
@@ -100,7 +100,7 @@ async fn while_paused<T: Send + 'static>(
         && let Err(error) = engine.containers().pause(&id, false).await
         && engine.runtime().is_paused(&id)
     {
-        return Err(ApiError::internal(error.to_string()));
+        return Err(ApiError::internal(error));
     }
     done?
 }

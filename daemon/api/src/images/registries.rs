@@ -24,7 +24,7 @@ pub(crate) fn auth(headers: &HeaderMap) -> &str {
 
 /// Parses the client's credentials for a registry.
 pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
-    Credentials::from_header(auth(headers)).map_err(|error| ApiError::bad_request(error.to_string()))
+    Credentials::from_header(auth(headers)).map_err(ApiError::bad_request)
 }
 
 /// `docker pull`. Without a tag, all tags are pulled; clients add `latest` themselves.

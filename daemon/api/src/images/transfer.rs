@@ -175,8 +175,7 @@ impl Images {
 impl ImageResolver for Images {
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
         Box::pin(async move {
-            let credentials =
-                Credentials::from_header(auth).map_err(|error| ApiError::bad_request(error.to_string()))?;
+            let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;
             // An earlier build of the image has lost its name, but a service can go back to it.
             if name.contains('@')
                 && let Some(digest) = self.digest_here(name).await

@@ -77,7 +77,7 @@ impl Params {
 
     /// The parameters that are fields of a struct, each by the rules of the method above for its type.
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
-        T::deserialize(Parameter { params: self, name: "" }).map_err(|error| ApiError::bad_request(error.to_string()))
+        T::deserialize(Parameter { params: self, name: "" }).map_err(ApiError::bad_request)
     }
 }
 

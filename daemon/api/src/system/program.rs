@@ -46,7 +46,7 @@ pub(crate) async fn replace(
     request: Request,
 ) -> Result<StatusCode, ApiError> {
     let ReplaceQuery { digest } = params.read()?;
-    let digest = Digest::parse(&digest).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let digest = Digest::parse(&digest).map_err(ApiError::bad_request)?;
     let body = SharedBody::new(request);
     let result = program.replace(digest, body.upload()).await;
     body.drain_on_error(result).await.map(|()| StatusCode::NO_CONTENT)

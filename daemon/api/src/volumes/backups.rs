@@ -56,8 +56,7 @@ where
 /// The plan that a request gives. Without a target, the volume's labels say how it is backed up.
 fn plan(Job { engine, volume, request, .. }: &Job) -> Result<BackupPlan, ApiError> {
     if request.target.is_empty() {
-        let plan = BackupPlan::parse(&engine.volumes().find(volume)?.labels)
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let plan = BackupPlan::parse(&engine.volumes().find(volume)?.labels).map_err(ApiError::bad_request)?;
         let missing = format!("volume {volume} has no target for backups: give a directory, or s3://BUCKET/PATH");
         return plan.ok_or_else(|| ApiError::bad_request(missing));
     }

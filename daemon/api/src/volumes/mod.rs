@@ -108,7 +108,7 @@ pub(crate) async fn create(
     // A request for a volume that exists succeeds, and stacks repeat it in each deployment.
     let stored = engine.volumes().find(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
-    checked.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    checked.map_err(ApiError::bad_request)?;
     let volume = Volume::new(&engine, &backups, engine.volumes().create(volume).await?);
     Ok((StatusCode::CREATED, SortedJson(describe(&volume))))
 }
