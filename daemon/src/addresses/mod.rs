@@ -219,14 +219,12 @@ fn join(addresses: &[IpAddr]) -> String {
 }
 
 /// Adds the default port to the address of a manager if it has none.
-pub(crate) fn with_port(remote: &str) -> String {
-    let has_port = remote.parse::<SocketAddr>().is_ok()
-        || (remote.parse::<IpAddr>().is_err()
-            && remote.rsplit_once(':').is_some_and(|(_, p)| p.parse::<u16>().is_ok()));
-    match remote.parse::<std::net::Ipv6Addr>() {
-        Ok(ip) => format!("[{ip}]:{PORT}"),
-        Err(_) if has_port => remote.to_owned(),
-        Err(_) => format!("{remote}:{PORT}"),
+pub(crate) fn with_port(address: &str) -> String {
+    let bare_v6 = address.parse::<Ipv6Addr>().is_ok();
+    match address.rsplit_once(':') {
+        _ if bare_v6 => format!("[{address}]:{PORT}"),
+        Some((host, port)) if !port.is_empty() && !host.is_empty() && !port.ends_with(']') => address.to_owned(),
+        _ => format!("{}:{PORT}", address.trim_end_matches(':')),
     }
 }
 
@@ -379,7 +377,10 @@ mod tests {
             ("10.0.0.1:99", "10.0.0.1:99"),
             ("manager", "manager:2377"),
             ("manager:5", "manager:5"),
+            ("host:", "host:2377"),
             ("fe80::1", "[fe80::1]:2377"),
+            ("[fd00::1]", "[fd00::1]:2377"),
+            ("[fd00::1]:99", "[fd00::1]:99"),
         ] {
             assert_eq!(with_port(given), full);
         }

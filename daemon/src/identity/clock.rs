@@ -33,8 +33,7 @@ impl Clock {
 
     /// The current time in Unix nanoseconds.
     pub(super) fn unix_ns(&self) -> i64 {
-        let since = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+        skep_proto::time::unix_ns(self.now())
     }
 }
 

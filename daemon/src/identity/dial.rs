@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use skep_common::Hinted;
-use skep_common::error_chain;
+use skep_common::{Hinted, error_chain};
+use skep_manager::ca::certificate::{self, MANAGER};
 use skep_manager::clocks::NodeClock;
 use skep_proto::id::NodeId;
 use skep_proto::v1::GetRootCaRequest;
@@ -23,12 +23,10 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{Revocable, rights_lost};
 use super::{Error, Holder, clock};
-use skep_manager::ca::certificate::{self, MANAGER};
+use crate::addresses::with_port;
 
 /// The size limit of an answer. Certificates are much smaller.
 pub(super) const MAX_ANSWER: usize = 64 * 1024;
-/// The default port of managers.
-pub const DEFAULT_PORT: u16 = 2377;
 
 /// The interval of HTTP/2 keepalive pings, and the timeout of their answers.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,45 +47,23 @@ const UNKNOWN_CA: [&str; 2] = ["UnknownCA", "DecryptError"];
 
 /// Why there is no connection to a manager.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub(crate) enum ConnectError {
     /// There is no TCP connection to the address.
     #[error("{}", Hinted::new(
         format!("{address} can't be reached: {source}"),
         "is a manager listening there, and does a firewall let 2377/tcp pass?",
     ))]
-    Unreachable {
-        /// `host:port`.
-        address: String,
-        /// The error of the system.
-        #[source]
-        source: io::Error,
-    },
+    Unreachable { address: String, source: io::Error },
     /// Another kind of server answers at the address.
     #[error("the server at {address} is not a manager: {reason}")]
-    NotAManager {
-        /// `host:port`.
-        address: String,
-        /// What is different.
-        reason: String,
-    },
+    NotAManager { address: String, reason: String },
     /// The certificate belongs to another cluster or not to a manager.
     #[error("{address} is not a manager of this cluster: {reason}")]
-    Untrusted {
-        /// `host:port`.
-        address: String,
-        /// What is wrong with its certificate.
-        reason: String,
-    },
-    /// The manager's certificate is expired or not valid yet, according to this machine's clock.
+    Untrusted { address: String, reason: String },
+    /// The manager's certificate is expired or not valid yet, according to this machine's clock. `state`: `valid from …` or
+    /// `valid until …`.
     #[error("the certificate of manager {address} is {state}, and this machine's clock says {now}; compare the clocks")]
-    PeerClock {
-        /// `host:port`.
-        address: String,
-        /// `valid from …` or `valid until …`.
-        state: String,
-        /// This machine's clock.
-        now: String,
-    },
+    PeerClock { address: String, state: String, now: String },
     /// The certificate of this node can't be used.
     #[error(transparent)]
     Own(#[from] Error),
@@ -112,7 +88,7 @@ impl Dialer {
 
     /// A channel to the manager at `address` (`host` or `host:port`). It connects at the first call, and reconnects with the
     /// certificate that is current then. `deadline` applies to the TCP connection. Without a connection, calls fail with
-    /// `UNAVAILABLE`; [`explain`] returns the cause.
+    /// `UNAVAILABLE`; `explain` returns the cause.
     ///
     /// # Errors
     /// The address is not valid.
@@ -125,9 +101,7 @@ impl Dialer {
             async move { connect_as_node(&holder, &address, deadline).await.map(TokioIo::new) }
         })))
     }
-}
 
-impl Dialer {
     /// Like [`Dialer::channel`], but for a node with a certain id, which may be a worker.
     ///
     /// # Errors
@@ -263,40 +237,23 @@ pub(super) async fn channel_over(stream: TlsStream<TcpStream>, address: &str) ->
     endpoint.connect_with_connector(connector).await.map_err(|e| not_a_manager(error_chain(&e)))
 }
 
-/// Adds the default port if the address has none.
-pub fn with_port(address: &str) -> String {
-    let bare_v6 = address.parse::<std::net::Ipv6Addr>().is_ok();
-    match address.rsplit_once(':') {
-        _ if bare_v6 => format!("[{address}]:{DEFAULT_PORT}"),
-        Some((host, port)) if !port.is_empty() && !host.is_empty() && !port.ends_with(']') => address.to_owned(),
-        _ => format!("{}:{DEFAULT_PORT}", address.trim_end_matches(':')),
-    }
-}
-
 /// The cause of a failed call if it was a connection error or a refused certificate; else `None`.
-pub fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(known) = error.downcast_ref::<ConnectError>() {
-            return Some(known.to_string());
-        }
-        if let Some(alert) = received_alert(error) {
-            return Some(alert_text(&alert));
-        }
-        next = error.source();
-    }
-    None
+pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+    std::iter::successors(Some(error), |error| error.source()).find_map(|error| {
+        let known = error.downcast_ref::<ConnectError>().map(ToString::to_string);
+        known.or_else(|| received_alert(error).map(|alert| alert_text(&alert)))
+    })
 }
 
 /// Whether a call failed because a manager, whose own certificate this node accepts, does not know the CA of this node's certificate.
 /// Managers forget a CA only when all nodes of the cluster have certificates of the next one. So this node is not one of them.
-pub fn is_unknown_to_manager(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(crate) fn is_unknown_to_manager(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes.any(|error| received_alert(error).is_some_and(|alert| UNKNOWN_CA.contains(&alert.as_str())))
 }
 
 /// Why there was no TCP connection, if that is the cause of a failed call.
-pub fn connection_error(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+pub(crate) fn connection_error(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.filter_map(|error| error.downcast_ref()).find_map(|error| match error {
         ConnectError::Unreachable { source, .. } => Some(source.to_string()),
@@ -377,21 +334,7 @@ fn endpoint(address: &str) -> io::Result<Endpoint> {
 
 #[cfg(test)]
 mod tests {
-    use super::{first_answer, with_port};
-
-    #[test]
-    fn an_address_gets_the_default_port() {
-        for (given, full) in [
-            ("10.0.0.1", "10.0.0.1:2377"),
-            ("10.0.0.1:99", "10.0.0.1:99"),
-            ("host:", "host:2377"),
-            ("fd00::1", "[fd00::1]:2377"),
-            ("[fd00::1]", "[fd00::1]:2377"),
-            ("[fd00::1]:99", "[fd00::1]:99"),
-        ] {
-            assert_eq!(with_port(given), full);
-        }
-    }
+    use super::first_answer;
 
     #[tokio::test]
     async fn an_attempt_without_an_answer_is_followed_by_another() {

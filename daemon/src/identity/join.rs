@@ -16,8 +16,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::dial::MAX_ANSWER;
-use super::dial::{ConnectError, channel_over, connect};
+use super::dial::{ConnectError, MAX_ANSWER, channel_over, connect};
 use super::{Clock, Error, Identity, clock, dial, tls};
 
 /// The deadline of the TCP connection.
@@ -32,7 +31,7 @@ const ISSUE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why a node could not join.
 #[derive(Debug, thiserror::Error)]
-pub enum JoinError {
+pub(crate) enum JoinError {
     /// The text is not a join token.
     #[error(transparent)]
     Token(#[from] token::Error),
@@ -41,21 +40,10 @@ pub enum JoinError {
         format!("{address} can't be reached: {source}"),
         "is a manager listening there, and does a firewall let 2377/tcp pass?",
     ))]
-    Unreachable {
-        /// `host:port`.
-        address: String,
-        /// The error of the system.
-        #[source]
-        source: io::Error,
-    },
+    Unreachable { address: String, source: io::Error },
     /// Another kind of server answers at the address.
     #[error("{address} is not a manager: {reason}")]
-    NotAManager {
-        /// `host:port`.
-        address: String,
-        /// What is different.
-        reason: String,
-    },
+    NotAManager { address: String, reason: String },
     /// The manager has another root certificate than the token. The token was not sent.
     #[error("{}", Hinted::new(
         format!("the manager at {address} belongs to another cluster than the join token: its root certificate has the digest \
@@ -63,67 +51,28 @@ pub enum JoinError {
         "if the swarm's root CA was rotated, its join \
          tokens are new; run `skep swarm join-token worker` (or manager) on a manager",
     ))]
-    OtherCluster {
-        /// `host:port`.
-        address: String,
-        /// The digest in the token.
-        expected: String,
-        /// The digest of the manager's root certificate.
-        found: String,
-    },
+    OtherCluster { address: String, expected: String, found: String },
     /// The secret in the token was never valid.
     #[error("manager {address} refused the join token: {reason}")]
-    TokenWrong {
-        /// `host:port`.
-        address: String,
-        /// The manager's message.
-        reason: String,
-    },
+    TokenWrong { address: String, reason: String },
     /// The token was valid before it was rotated.
     #[error("manager {address} refused the join token: {reason}")]
-    TokenRotated {
-        /// `host:port`.
-        address: String,
-        /// The manager's message.
-        reason: String,
-    },
+    TokenRotated { address: String, reason: String },
     /// The clocks differ by more than certificates allow.
     #[error(
         "this machine's clock says {local_time}, but that of manager {address} says {manager_time}: certificates would not be \
          valid; set the clocks (for example with NTP) and join again"
     )]
-    Clock {
-        /// `host:port`.
-        address: String,
-        /// This machine's clock.
-        local_time: String,
-        /// The manager's clock.
-        manager_time: String,
-    },
+    Clock { address: String, local_time: String, manager_time: String },
     /// The manager can't register a node now.
     #[error("manager {address} can't accept a new node now: {reason}")]
-    Unavailable {
-        /// `host:port`.
-        address: String,
-        /// The manager's message.
-        reason: String,
-    },
+    Unavailable { address: String, reason: String },
     /// The subnets of this node overlap those of the swarm.
     #[error("manager {address}: {reason}")]
-    Network {
-        /// `host:port`.
-        address: String,
-        /// The subnets, and what to do.
-        reason: String,
-    },
+    Network { address: String, reason: String },
     /// The manager's answer is not valid.
     #[error("manager {address} sent an invalid answer: {reason}")]
-    Answer {
-        /// `host:port`.
-        address: String,
-        /// What is wrong.
-        reason: String,
-    },
+    Answer { address: String, reason: String },
     /// This machine can't create a key or set up TLS.
     #[error(transparent)]
     Own(#[from] Error),
@@ -131,10 +80,8 @@ pub enum JoinError {
 
 /// The properties of a new node that the managers need before it connects.
 #[derive(Debug, Clone, Default)]
-pub struct JoiningNode {
-    /// The host name.
+pub(crate) struct JoiningNode {
     pub hostname: String,
-    /// Whether the node accepts tasks.
     pub availability: Availability,
     /// The subnets of the machine.
     pub networks: Vec<String>,
@@ -142,12 +89,14 @@ pub struct JoiningNode {
 
 /// Requests the first certificate from the manager at `address` (`host` or `host:port`). Writes nothing to disk. Takes at most
 /// about 45 s.
-///
-/// # Errors
-/// One variant per cause.
-pub async fn join(address: &str, join_token: &str, node: &JoiningNode, clock: &Clock) -> Result<Identity, JoinError> {
+pub(crate) async fn join(
+    address: &str,
+    join_token: &str,
+    node: &JoiningNode,
+    clock: &Clock,
+) -> Result<Identity, JoinError> {
     let token = JoinToken::parse(join_token)?;
-    let address = dial::with_port(address);
+    let address = crate::addresses::with_port(address);
     let found = fetch_root(&address, clock).await?;
     let not_a_manager = |e: root::Error| JoinError::NotAManager { address: address.clone(), reason: e.to_string() };
     let digest = root::digest(&found.root_pem).map_err(not_a_manager)?;
@@ -222,8 +171,7 @@ fn check_answer(
 }
 
 fn manager_time(found: &GetRootCaResponse) -> String {
-    let since = Duration::from_nanos(u64::try_from(found.now_ns).unwrap_or_default());
-    clock::text(std::time::SystemTime::UNIX_EPOCH + since)
+    clock::text(std::time::UNIX_EPOCH + skep_proto::time::duration(found.now_ns))
 }
 
 fn connect_error(error: ConnectError, clocks: impl Fn() -> (String, String)) -> JoinError {

@@ -1,6 +1,6 @@
 //! The identity of this node: its private key and certificate. Nodes connect with mutual TLS 1.3.
 //!
-//! [`join()`] requests the first certificate, and [`renew`] the next ones. [`serve`] adds the verified identity of the caller to
+//! `join` requests the first certificate, and `renew` the next ones. [`serve`] adds the verified identity of the caller to
 //! each request; without a certificate, a caller reaches only the certificate authority. [`Dialer`] connects to other nodes and
 //! verifies their certificates. The gRPC services check the role of the caller. Both ends close a connection when the other
 //! one loses its rights.
@@ -33,12 +33,13 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
 pub use clock::Clock;
-pub use dial::{ConnectError, DEFAULT_PORT, Dialer, connection_error, explain, is_unknown_to_manager, with_port};
+pub use dial::Dialer;
+pub(crate) use dial::{connection_error, explain, is_unknown_to_manager};
 pub use error::Error;
 pub use guard::PeerCheck;
 pub use holder::Holder;
-pub use join::{JoinError, JoiningNode, join};
-pub use renew::{Authority, renew};
+pub(crate) use join::{JoinError, JoiningNode, join};
+pub(crate) use renew::{Authority, renew};
 pub use serve::{Serving, serve};
 
 /// A node's certificate with its private key, the root certificate, and the TLS settings for them.

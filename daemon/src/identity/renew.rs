@@ -48,13 +48,13 @@ enum RenewalFailure {
 }
 
 /// The CA for signing the own certificate, and the lifetime of that certificate.
-pub type Authority = (Issuer, Duration);
+pub(crate) type Authority = (Issuer, Duration);
 
 /// Renews the certificate until `stop` is cancelled. `managers` returns the addresses to try, in this order; `authority` returns the
 /// cluster's CA if this node is a manager that can't get a valid certificate from another one.
 ///
 /// Returns a message if the node was removed from the cluster. A quorum has confirmed that, or has rotated the root CA since then.
-pub async fn renew(
+pub(crate) async fn renew(
     holder: Holder,
     managers: impl Fn() -> Vec<String> + Send + Sync,
     authority: impl Fn() -> Option<Authority> + Send + Sync,

@@ -8,7 +8,6 @@ use skep_image::Reference;
 use crate::ApiError;
 use crate::build::options::{hosts, network, platform};
 
-/// A parsed build request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BuildRequest {
     pub(super) options: Options,

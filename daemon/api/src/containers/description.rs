@@ -25,32 +25,26 @@ pub(crate) struct Containers {
 /// A container of this node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Container {
-    /// The stored specification of the container.
     pub(crate) record: Arc<LocalContainer>,
     /// Image reference as given at creation.
     pub(crate) image: String,
     /// Labels, including those of its task, such as `com.docker.swarm.task.id`.
     pub(crate) labels: BTreeMap<String, String>,
-    /// Current state and last exit.
     pub(crate) status: ContainerStatus,
     /// The full command line of the main process.
     pub(crate) command: Vec<String>,
-    /// Host name.
     pub(crate) hostname: String,
     /// SELinux labels, if the container has its own.
     pub(crate) selinux: Option<skep_runtime::Labels>,
-    /// Attached networks.
     pub(crate) networks: Vec<ContainerNetwork>,
     /// Ports of a running container. An exposed port that is not published has `published_port` 0.
     pub(crate) ports: Vec<PortConfig>,
-    /// Mounts.
     pub(crate) mounts: Vec<MountPoint>,
 }
 
 /// State of a container, and how it ended.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerStatus {
-    /// State.
     pub(crate) state: ContainerState,
     /// Last start. Both times are Unix nanoseconds; 0: not yet.
     pub(crate) started_ns: i64,
@@ -70,19 +64,16 @@ pub(crate) struct ContainerStatus {
     pub(crate) execs: Vec<String>,
 }
 
-/// The state of a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ContainerState {
     /// Created, never started.
     #[default]
     Created,
-    /// Running.
     Running,
     /// Running, with all processes paused.
     Paused,
     /// Exited, waiting for its restart.
     Restarting,
-    /// Exited.
     Exited,
 }
 
@@ -93,10 +84,8 @@ impl ContainerState {
     }
 }
 
-/// A mount of a container.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MountPoint {
-    /// The mount as specified.
     pub(crate) mount: Mount,
     /// Host path of the volume, if it is one.
     pub(crate) volume_path: Option<String>,
@@ -126,7 +115,6 @@ impl Containers {
         mounts.iter().map(point).collect()
     }
 
-    /// A container as the API shows it.
     async fn describe(&self, container: ContainerInfo) -> Container {
         let ContainerInfo { owner, record, run_state } = &container;
         let wanted = record.spec.clone().unwrap_or_default();
@@ -219,10 +207,7 @@ impl Containers {
             id: attached.network_id.clone(),
             address,
             prefix_len: subnet.rsplit_once('/').and_then(|(_, length)| length.parse().ok()).unwrap_or(0),
-            gateway: String::new(),
             ipv6_address,
-            ipv6_gateway: String::new(),
-            wanted_address: String::new(),
             mac: mac(&attached.address),
             aliases: attached.aliases.clone(),
             ..ContainerNetwork::default()
@@ -230,7 +215,6 @@ impl Containers {
     }
 }
 
-/// The state of a container.
 fn status(run_state: &RunState, paused: bool, health: Option<Health>, execs: Vec<String>) -> ContainerStatus {
     let mut status = ContainerStatus { error: run_state.error.clone(), health, execs, ..ContainerStatus::default() };
     if let Some(exit) = &run_state.exit {

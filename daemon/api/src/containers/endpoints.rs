@@ -10,15 +10,11 @@ use crate::convert::network::predefined_network_id;
 /// A container's endpoint on a network.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerNetwork {
-    /// Name of the network.
     pub(crate) name: String,
-    /// Id of the network.
     pub(crate) id: String,
     /// Address without prefix length.
     pub(crate) address: String,
-    /// Prefix length.
     pub(crate) prefix_len: u8,
-    /// Gateway.
     pub(crate) gateway: String,
     /// Address that the user requested; empty: none.
     pub(crate) wanted_address: String,
@@ -26,9 +22,7 @@ pub(crate) struct ContainerNetwork {
     pub(crate) wanted_ipv6_address: String,
     /// IPv6 address with its prefix length; empty: none.
     pub(crate) ipv6_address: String,
-    /// IPv6 gateway.
     pub(crate) ipv6_gateway: String,
-    /// MAC address.
     pub(crate) mac: String,
     /// DNS names on this network.
     pub(crate) aliases: Vec<String>,

@@ -52,7 +52,6 @@ impl Filters {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a filter was given.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }

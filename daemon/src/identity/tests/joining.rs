@@ -1,6 +1,7 @@
 //! Joining: the role for each token, and the error for each cause.
 
 use super::*;
+use crate::identity::dial::ConnectError;
 
 #[tokio::test]
 async fn a_node_joins_with_the_role_of_its_token() {
