@@ -50,7 +50,7 @@ pub(crate) fn plan(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<Imported, ApiError> {
     let Import { init, node_id, cluster, nodes, .. } = import;
-    let own = nodes.iter().find(|node| node.id == node_id && !node_id.is_empty());
+    let own = nodes.iter().find(|node| Some(node.id()) == node_id.as_deref());
     let own = own.map(|node| node.spec().clone()).unwrap_or_default();
     let availability = if init.availability == Availability::Active { own.availability() } else { init.availability };
     let root = match &cluster.root_ca {
@@ -63,7 +63,7 @@ pub(crate) fn plan(
     let auto_lock = cluster.spec().auto_lock;
     let settings = NewCluster {
         cluster_id: if cluster.id.is_empty() { ids() } else { cluster.id.clone() },
-        node_id: if node_id.is_empty() { ids() } else { node_id },
+        node_id: node_id.unwrap_or_else(|| ids().into()),
         raft_id: swarm_record::new_raft_id(),
         address: address.to_owned(),
         description,
@@ -81,7 +81,7 @@ pub(crate) fn plan(
     };
     let (objects, state) = new_cluster::cluster_and_node(&settings, &root)?;
     let mut draft = Draft { state, objects, refused: import.refused };
-    for node in nodes.into_iter().filter(|node| node.id != settings.node_id) {
+    for node in nodes.into_iter().filter(|node| settings.node_id != node.id()) {
         draft.add(ObjectKind::Node, expected(node));
     }
     let (ingress, others): (Vec<Network>, Vec<Network>) =

@@ -3,7 +3,7 @@
 use skep_manager::ca::{self, RootCa};
 use skep_plan::validate;
 use skep_proto::formats;
-use skep_proto::id::NetworkId;
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::{
     Action, Annotations, Availability, Cluster, ClusterSpec, Command, JoinTokens, ManagerInfo, Node, NodeDescription,
     NodeSpec, NodeState, NodeStatus, Object, Role, action, object,
@@ -27,7 +27,7 @@ const SNAPSHOT_INTERVAL: u64 = 10_000;
 #[derive(Debug, Clone)]
 pub(crate) struct NewCluster {
     pub(crate) cluster_id: String,
-    pub(crate) node_id: String,
+    pub(crate) node_id: OwnedNodeId,
     pub(crate) raft_id: u64,
     /// `host:port` of the first manager.
     pub(crate) address: String,
@@ -119,7 +119,7 @@ fn or<T: Default + PartialEq>(given: T, default: T) -> T {
 fn first_node(cluster_settings: &NewCluster) -> Node {
     let host = cluster_settings.address.rsplit_once(':').map_or(cluster_settings.address.as_str(), |(host, _)| host);
     Node {
-        id: cluster_settings.node_id.clone(),
+        id: cluster_settings.node_id.to_string(),
         spec: Some(NodeSpec {
             annotations: Some(cluster_settings.node_annotations.clone()),
             role: Role::Manager.into(),
@@ -162,7 +162,7 @@ mod tests {
             };
             let cluster_settings = NewCluster {
                 cluster_id: "c".to_owned(),
-                node_id: "n".to_owned(),
+                node_id: "n".into(),
                 raft_id: 1,
                 address: "192.168.77.1:2377".to_owned(),
                 description,

@@ -12,12 +12,12 @@ use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::time::{UnixTime, duration};
 use crate::v1::{
     Annotations, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec,
-    ContainerSpec, Driver, Endpoint, EndpointSpec, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
-    LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkSpec, Node, NodeAttachment,
-    NodeBeat, NodeChange, NodeDescription, NodeSpec, NodeStatus, Placement, Platform, ProbeNodeRequest,
-    ReportImageRequest, Resources, RestartHistory, RestartPolicy, RootCa, RootRotation, Secret, SecretReference,
-    SecretSpec, Service, ServiceSpec, Task, TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport,
-    UpdateConfig, UpdateStatus, VirtualIp,
+    ContainerSpec, Driver, Endpoint, EndpointSpec, ImageHolder, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
+    LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node,
+    NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeSpec, NodeStatus, Placement, Platform, ProbeNodeRequest,
+    RemovedNode, ReportImageRequest, Resources, RestartHistory, RestartPolicy, RootCa, RootRotation, Secret,
+    SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceSpec, SwarmAttachment, Task, TaskChange, TaskNetwork,
+    TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp,
 };
 
 macro_rules! getters {
@@ -87,6 +87,11 @@ ids! {
     LocateImageRequest { node_id: NodeId }
     ReportImageRequest { node_id: NodeId }
     AuthorizeImageRequest { node_id: NodeId }
+    ImageHolder { node_id: NodeId }
+    RemovedNode { id: NodeId }
+    ServiceEndpoint { service_id: ServiceId }
+    SwarmAttachment { service_id: ServiceId, network_id: NetworkId }
+    NetworkChange { network_id: NetworkId }
 }
 
 impl Task {
@@ -114,6 +119,7 @@ times! {
     TaskStatus { at: at_ns }
     RestartHistory { failed_at: failed_ns }
     UpdateStatus { started_at: started_ns }
+    RemovedNode { until: until_ns }
     JobRuns { next_at: next_ns, decided_at: decided_ns }
 }
 

@@ -201,7 +201,7 @@ pub fn is_id(text: &str) -> bool {
 
 /// Id of a task's container: 64 hexadecimal digits, the same on every attempt. Managers compute it too, so a node can't
 /// choose it.
-pub fn task_container_id(task_id: &str) -> String {
+pub fn task_container_id(task_id: &TaskId) -> String {
     hex::encode(Sha256::digest(format!("skep container {task_id}")))
 }
 

@@ -8,11 +8,29 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use prost::Message;
 use skep_common::labels::TaskSettings;
+use skep_proto::id::{ConfigId, NetworkId, OwnedNetworkId, OwnedTaskId, SecretId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{Assignment, AssignmentChange, AssignmentKind, NetworkChange, Task, TaskAssignment};
+use skep_proto::v1::{
+    Assignment, AssignmentChange, AssignmentKind, Config, NetworkAssignment, NetworkChange, NodeAssignment, Secret,
+    ServiceAssignment, Task, TaskAssignment,
+};
 
-/// Kind, id, and the network for which the item was sent; empty for items that only this node gets.
-pub(crate) type Key = (AssignmentKind, String, String);
+/// Identifies an item.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Key {
+    kind: AssignmentKind,
+    /// Its type depends on `kind`.
+    pub(crate) id: String,
+    /// The network for which the item was sent; empty for items that only this node gets.
+    pub(crate) network: OwnedNetworkId,
+}
+
+impl Key {
+    /// The key without a network, which sorts before all others with this kind and id.
+    fn new(kind: AssignmentKind, id: &str) -> Self {
+        Self { kind, id: id.to_owned(), network: OwnedNetworkId::default() }
+    }
+}
 
 /// Items by key. Successive sets share unchanged items.
 pub(crate) type Items = OrdMap<Key, Arc<Assignment>>;
@@ -26,8 +44,8 @@ pub struct Assignments {
     /// removed.
     confirmed: bool,
     items: Items,
-    /// What the labels of their services mean for the tasks, by task id.
-    settings: OrdMap<String, TaskSettings>,
+    /// What the labels of their services mean for the tasks.
+    settings: OrdMap<OwnedTaskId, TaskSettings>,
 }
 
 /// The most bytes of one change, in all its messages.
@@ -110,10 +128,7 @@ impl Assignments {
 
     /// The version of the cluster's CA for which this node has to renew its certificate. 0: it has a current one.
     pub fn renew_certificate(&self) -> u64 {
-        match self.get(AssignmentKind::Node, "") {
-            Some(Kind::Node(node)) => node.renew_certificate,
-            _ => 0,
-        }
+        self.node().map_or(0, |node| node.renew_certificate)
     }
 
     /// The assignments after a change.
@@ -124,25 +139,26 @@ impl Assignments {
         let Self { mut items, mut settings, .. } = if change.complete { Self::default() } else { self.clone() };
         for removed in change.remove {
             if removed.kind() == AssignmentKind::Task {
-                settings.remove(&removed.id);
+                settings.remove(TaskId::new(&removed.id));
             }
             if removed.kind() == AssignmentKind::Network {
-                remove_network(&mut items, &removed.id);
+                remove_network(&mut items, NetworkId::new(&removed.id));
             } else {
-                items.remove(&(removed.kind(), removed.id, String::new()));
+                items.remove(&Key::new(removed.kind(), &removed.id));
             }
         }
         settings.extend(change.put.iter().filter_map(task_settings));
-        insert(&mut items, "", change.put).ok_or(Refused::Empty(change.generation))?;
+        insert(&mut items, &OwnedNetworkId::default(), change.put).ok_or(Refused::Empty(change.generation))?;
         for encoded in change.networks {
             let network = NetworkChange::decode(encoded).map_err(|_| Refused::Damaged(change.generation))?;
+            let id = network.network_id().to_owned();
             if network.complete {
-                remove_network(&mut items, &network.network_id);
+                remove_network(&mut items, &id);
             }
             for removed in network.remove {
-                items.remove(&(removed.kind(), removed.id, network.network_id.clone()));
+                items.remove(&Key { kind: removed.kind(), id: removed.id, network: id.clone() });
             }
-            insert(&mut items, &network.network_id, network.put).ok_or(Refused::Empty(change.generation))?;
+            insert(&mut items, &id, network.put).ok_or(Refused::Empty(change.generation))?;
         }
         Ok(Self { generation: change.generation, confirmed: true, items, settings })
     }
@@ -159,24 +175,24 @@ impl Assignments {
 
     /// Whether the assignments contain all tasks with these sandboxes. If stored assignments don't, they are older than
     /// a task, and applying them would disconnect it.
-    pub(crate) fn covers(&self, sandboxes: &[String]) -> bool {
-        self.confirmed || sandboxes.iter().all(|id| self.item(AssignmentKind::Task, id).is_some())
+    pub(crate) fn covers(&self, sandboxes: &[OwnedTaskId]) -> bool {
+        self.confirmed || sandboxes.iter().all(|id| self.task(id).is_some())
     }
 
     /// All assignments as one complete change.
     pub fn to_change(&self) -> AssignmentChange {
         let mut change = AssignmentChange { generation: self.generation, complete: true, ..Default::default() };
-        let mut networks: BTreeMap<&String, NetworkChange> = BTreeMap::new();
-        for ((_, _, network), item) in &self.items {
+        let mut networks: BTreeMap<&NetworkId, NetworkChange> = BTreeMap::new();
+        for (Key { network, .. }, item) in &self.items {
             let item = Assignment::clone(item);
-            if network.is_empty() {
+            if network.as_str().is_empty() {
                 change.put.push(item);
             } else {
                 networks.entry(network).or_default().put.push(item);
             }
         }
         let complete =
-            |(id, of): (&String, NetworkChange)| NetworkChange { network_id: id.clone(), complete: true, ..of };
+            |(id, of): (&NetworkId, NetworkChange)| NetworkChange { network_id: id.to_string(), complete: true, ..of };
         change.networks = networks.into_iter().map(complete).map(|network| network.encode_to_vec().into()).collect();
         change
     }
@@ -188,7 +204,7 @@ impl Assignments {
 
     /// The assigned tasks.
     pub(crate) fn tasks(&self) -> impl Iterator<Item = &TaskAssignment> {
-        let all = self.items.range((AssignmentKind::Task, String::new(), String::new())..);
+        let all = self.items.range(Key::new(AssignmentKind::Task, "")..);
         all.map_while(|(_, item)| match &item.kind {
             Some(Kind::Task(assigned)) => Some(assigned),
             _ => None,
@@ -197,7 +213,7 @@ impl Assignments {
 
     /// The settings of an assigned task that its service gives as labels.
     pub(crate) fn settings(&self, task: &Task) -> Option<&TaskSettings> {
-        self.settings.get(&task.id)
+        self.settings.get(task.id())
     }
 
     /// All items by key.
@@ -205,61 +221,86 @@ impl Assignments {
         &self.items
     }
 
+    /// What the managers want of this node itself.
+    pub(crate) fn node(&self) -> Option<&NodeAssignment> {
+        if let Kind::Node(node) = self.get(AssignmentKind::Node, "")? { Some(node) } else { None }
+    }
+
+    pub(crate) fn task(&self, id: &TaskId) -> Option<&TaskAssignment> {
+        if let Kind::Task(task) = self.get(AssignmentKind::Task, id.as_str())? { Some(task) } else { None }
+    }
+
+    pub(crate) fn service(&self, id: &ServiceId) -> Option<&ServiceAssignment> {
+        if let Kind::Service(service) = self.get(AssignmentKind::Service, id.as_str())? { Some(service) } else { None }
+    }
+
+    /// `None`: this node is not on the network.
+    pub fn network(&self, id: &NetworkId) -> Option<&NetworkAssignment> {
+        if let Kind::Network(network) = self.get(AssignmentKind::Network, id.as_str())? { Some(network) } else { None }
+    }
+
+    pub(crate) fn secret(&self, id: &SecretId) -> Option<&Secret> {
+        if let Kind::Secret(secret) = self.get(AssignmentKind::Secret, id.as_str())? { Some(secret) } else { None }
+    }
+
+    pub(crate) fn config(&self, id: &ConfigId) -> Option<&Config> {
+        if let Kind::Config(config) = self.get(AssignmentKind::Config, id.as_str())? { Some(config) } else { None }
+    }
+
     /// An item. If several networks have it, that of the first network.
-    pub fn get(&self, kind: AssignmentKind, id: &str) -> Option<&Kind> {
+    fn get(&self, kind: AssignmentKind, id: &str) -> Option<&Kind> {
         self.item(kind, id).and_then(|item| item.kind.as_ref())
     }
 
     /// The same as a shared pointer.
     pub(crate) fn item(&self, kind: AssignmentKind, id: &str) -> Option<&Arc<Assignment>> {
-        let (found, item) = self.items.range((kind, id.to_owned(), String::new())..).next()?;
-        (found.0 == kind && found.1 == id).then_some(item)
+        let (found, item) = self.items.range(Key::new(kind, id)..).next()?;
+        (found.kind == kind && found.id == id).then_some(item)
     }
 }
 
 /// Returns `None` if an item has no content.
-fn insert(items: &mut Items, network: &str, put: Vec<Assignment>) -> Option<()> {
+fn insert(items: &mut Items, network: &OwnedNetworkId, put: Vec<Assignment>) -> Option<()> {
     for item in put {
-        let (kind, id) = key(&item)?;
-        items.insert((kind, id, network.to_owned()), Arc::new(item));
+        items.insert(Key { network: network.clone(), ..key(&item)? }, Arc::new(item));
     }
     Some(())
 }
 
 /// The id and the settings of the task that an item assigns.
-fn task_settings(item: &Assignment) -> Option<(String, TaskSettings)> {
+fn task_settings(item: &Assignment) -> Option<(OwnedTaskId, TaskSettings)> {
     let Some(Kind::Task(assigned)) = &item.kind else { return None };
-    Some((assigned.task.as_ref()?.id.clone(), TaskSettings::read(&assigned.service_labels)))
+    Some((assigned.task.as_ref()?.id().to_owned(), TaskSettings::read(&assigned.service_labels)))
 }
 
 /// Removes a network with all its items.
-fn remove_network(items: &mut Items, id: &str) {
-    if !items.contains_key(&(AssignmentKind::Network, id.to_owned(), id.to_owned())) {
+fn remove_network(items: &mut Items, id: &NetworkId) {
+    if !items.contains_key(&Key { network: id.to_owned(), ..Key::new(AssignmentKind::Network, id.as_str()) }) {
         return;
     }
-    let of: Vec<Key> = items.keys().filter(|(_, _, network)| network == id).cloned().collect();
+    let of: Vec<Key> = items.keys().filter(|key| key.network == id).cloned().collect();
     for key in of {
         items.remove(&key);
     }
 }
 
-fn key(item: &Assignment) -> Option<(AssignmentKind, String)> {
+fn key(item: &Assignment) -> Option<Key> {
     Some(match item.kind.as_ref()? {
-        Kind::Node(_) => (AssignmentKind::Node, String::new()),
-        Kind::Task(task) => (AssignmentKind::Task, task.task.as_ref()?.id.clone()),
-        Kind::Network(network) => (AssignmentKind::Network, network.id.clone()),
-        Kind::Service(service) => (AssignmentKind::Service, service.id.clone()),
-        Kind::Secret(secret) => (AssignmentKind::Secret, secret.id.clone()),
-        Kind::Config(config) => (AssignmentKind::Config, config.id.clone()),
-        Kind::Peer(peer) => (AssignmentKind::Peer, peer.node_id.clone()),
-        Kind::Endpoint(endpoint) => (AssignmentKind::Endpoint, endpoint.task_id.clone()),
+        Kind::Node(_) => Key::new(AssignmentKind::Node, ""),
+        Kind::Task(task) => Key::new(AssignmentKind::Task, &task.task.as_ref()?.id),
+        Kind::Network(network) => Key::new(AssignmentKind::Network, &network.id),
+        Kind::Service(service) => Key::new(AssignmentKind::Service, &service.id),
+        Kind::Secret(secret) => Key::new(AssignmentKind::Secret, &secret.id),
+        Kind::Config(config) => Key::new(AssignmentKind::Config, &config.id),
+        Kind::Peer(peer) => Key::new(AssignmentKind::Peer, &peer.node_id),
+        Kind::Endpoint(endpoint) => Key::new(AssignmentKind::Endpoint, &endpoint.task_id),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_proto::v1::{AssignmentKey, Config, Meta, NetworkAssignment, ServiceEndpoint};
+    use skep_proto::v1::{AssignmentKey, Meta, ServiceEndpoint};
 
     fn config(id: &str, version: u64) -> Assignment {
         let meta = Some(Meta { version, ..Meta::default() });
@@ -286,12 +327,12 @@ mod tests {
         let unconfirmed = confirmed.clone().unconfirmed();
         assert!(confirmed.is_confirmed() && !unconfirmed.is_confirmed());
         for (open, explained) in [(&["a"][..], true), (&["b", "a"], true), (&["a", "c"], false), (&[], true)] {
-            let open: Vec<String> = open.iter().map(|id| (*id).to_owned()).collect();
+            let open: Vec<OwnedTaskId> = open.iter().map(|id| (*id).into()).collect();
             assert_eq!(unconfirmed.covers(&open), explained, "{open:?}");
             assert!(confirmed.covers(&open), "a manager's word is all there is");
         }
         assert!(unconfirmed.take(change(6, false, Vec::new(), &[]))?.is_confirmed());
-        assert!(Assignments::after_leaving().covers(&["c".to_owned()]));
+        assert!(Assignments::after_leaving().covers(&["c".into()]));
         Ok(())
     }
 
@@ -341,7 +382,7 @@ mod tests {
         };
         let change = |generation, networks| AssignmentChange { generation, networks, ..Default::default() };
         let keys = |held: &Assignments| {
-            held.items.keys().map(|(_, id, network)| format!("{id}@{network}")).collect::<Vec<_>>()
+            held.items.keys().map(|Key { id, network, .. }| format!("{id}@{network}")).collect::<Vec<_>>()
         };
         let first = vec![
             on("a", true, vec![network("a"), endpoint("1", false), endpoint("2", true)], &[]),

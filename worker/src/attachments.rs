@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use skep_common::labels;
 use skep_engine::{Engine, Error, SwarmAddresses, SwarmNetworks};
+use skep_proto::id::{OwnedTaskId, ServiceId};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{
@@ -93,11 +94,10 @@ impl SwarmNetworks for Managers {
         })
     }
 
-    fn leave(&self, service_id: String) -> BoxFuture<'static, ()> {
-        let client = self.client();
+    fn leave(&self, service_id: &ServiceId) -> BoxFuture<'static, ()> {
+        let (client, request) = (self.client(), DetachContainerRequest { service_id: service_id.to_string() });
         Box::pin(async move {
             let Ok(mut client) = client else { return };
-            let request = DetachContainerRequest { service_id };
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.detach_container(request)).await;
             if let Ok(Err(status)) = answer {
                 tracing::warn!(
@@ -128,25 +128,31 @@ fn is_wanted(task: &Task) -> bool {
 pub(crate) fn attachments(assignments: &Assignments) -> SwarmAddresses {
     let mut attachments = SwarmAddresses::new();
     for (task, _) in assigned(assignments).filter(|(task, _)| is_wanted(task)) {
-        let addresses = task.networks.iter().filter_map(|on| Some((on.network_id.clone(), on.address.parse().ok()?)));
-        attachments.entry(task.service_id.clone()).or_default().extend(addresses);
+        let addresses =
+            task.networks.iter().filter_map(|on| Some((on.network_id().to_owned(), on.address.parse().ok()?)));
+        attachments.entry(task.service_id().to_owned()).or_default().extend(addresses);
     }
     attachments
 }
 
 /// Reports attachments that a container uses as running tasks, and releases the others. `reported`: ids of the
 /// attachment tasks at the last call.
-pub(crate) fn report(assignments: &Assignments, statuses: &Statuses, engine: &Engine, reported: &mut BTreeSet<String>) {
-    let now = assigned(assignments).map(|(task, _)| task.id.clone()).collect();
+pub(crate) fn report(
+    assignments: &Assignments,
+    statuses: &Statuses,
+    engine: &Engine,
+    reported: &mut BTreeSet<OwnedTaskId>,
+) {
+    let now = assigned(assignments).map(|(task, _)| task.id().to_owned()).collect();
     let before = std::mem::replace(reported, now);
     before.difference(reported).for_each(|gone| statuses.forget(gone));
     for (task, _) in assigned(assignments) {
-        let used = engine.containers().uses_attachment(&task.service_id);
+        let used = engine.containers().uses_attachment(task.service_id());
         let state = if is_wanted(task) && used { TaskState::Running } else { TaskState::Shutdown };
         let status = TaskStatus { at_ns: unix_ns(SystemTime::now()), state: state.into(), ..TaskStatus::default() };
-        statuses.set(&task.id, status);
+        statuses.set(task.id(), status);
         if is_wanted(task) && !used {
-            engine.containers().release_attachment(task.service_id.clone());
+            engine.containers().release_attachment(task.service_id());
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The interface through which a worker connects to other nodes. The daemon implements it.
 
 use futures::future::BoxFuture;
+use skep_proto::id::NodeId;
 use skep_proto::v1::NodeDescription;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -12,7 +13,7 @@ pub trait Connector: Send + Sync + 'static {
     /// Where this node connects for the manager at `address`. Differs for its own manager behind NAT.
     fn route(&self, address: &str) -> String;
     /// A channel to the node `node_id`, which can be a worker or a manager.
-    fn node(&self, address: &str, node_id: &str) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>>;
+    fn node(&self, address: &str, node_id: &NodeId) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>>;
     /// Whether a call failed because the manager does not accept this node's certificate: it may have been removed.
     fn is_unknown_to_manager(&self, status: &Status) -> bool;
     /// Adds the node's root certificate and the issuer of its own certificate to the description for managers.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use skep_engine::spec::TASK_LABEL;
 use skep_engine::task_container_id;
 use skep_proto::HOST_NETWORK;
-use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentKind, ContainerSpec, FileTarget, Task, TaskAssignment};
+use skep_proto::id::TaskId;
+use skep_proto::v1::{ContainerSpec, FileTarget, Task, TaskAssignment};
 use skep_runtime::InjectedFile;
 
 use crate::assignments::Assignments;
@@ -15,7 +15,7 @@ use crate::invalid_task::InvalidTask;
 /// The container's host name: the spec's, or the first twelve digits of its id.
 pub(crate) fn hostname(task: &Task, spec: &ContainerSpec) -> String {
     if spec.hostname.is_empty() {
-        task_container_id(&task.id).chars().take(12).collect()
+        task_container_id(task.id()).chars().take(12).collect()
     } else {
         spec.hostname.clone()
     }
@@ -33,7 +33,7 @@ pub(crate) struct File {
 pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<Vec<File>, InvalidTask> {
     let mut files = Vec::new();
     for reference in &spec.secrets {
-        let Some(Kind::Secret(secret)) = assignments.get(AssignmentKind::Secret, &reference.secret_id) else {
+        let Some(secret) = assignments.secret(reference.secret_id()) else {
             return Err(InvalidTask::NotDelivered { kind: "secret", name: reference.secret_name.clone() });
         };
         let spec = secret.spec.clone().unwrap_or_default();
@@ -41,7 +41,7 @@ pub(crate) fn files(assignments: &Assignments, spec: &ContainerSpec) -> Result<V
         files.push(File { file, template: spec.templating.is_some() });
     }
     for reference in &spec.configs {
-        let Some(Kind::Config(config)) = assignments.get(AssignmentKind::Config, &reference.config_id) else {
+        let Some(config) = assignments.config(reference.config_id()) else {
             return Err(InvalidTask::NotDelivered { kind: "config", name: reference.config_name.clone() });
         };
         let spec = config.spec.clone().unwrap_or_default();
@@ -88,9 +88,7 @@ pub(crate) fn labels(task: &Task, assignment: &TaskAssignment, spec: &ContainerS
 
 /// The credentials for a registry that the task of a container has in these assignments.
 pub(crate) fn registry_auth(assignments: &Assignments, container: &ContainerSpec) -> Option<String> {
-    let Kind::Task(assigned) = assignments.get(AssignmentKind::Task, container.labels.get(TASK_LABEL)?)? else {
-        return None;
-    };
+    let assigned = assignments.task(TaskId::new(container.labels.get(TASK_LABEL)?))?;
     spec(assigned).map(|spec| spec.registry_auth.clone())
 }
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use skep_common::record;
 use skep_net_plan::Desired;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::IntroduceRequest;
 use skep_proto::v1::introductions_client::IntroductionsClient;
 use tokio::sync::watch;
@@ -35,7 +36,7 @@ const MAX_NODES: usize = 10_000;
 const MAX_ANSWER: usize = 256;
 
 /// An address for each node id.
-pub(crate) type NodeAddresses = BTreeMap<String, IpAddr>;
+pub(crate) type NodeAddresses = BTreeMap<OwnedNodeId, IpAddr>;
 
 /// The source addresses of the nodes that have called. Stored, so that a restart of the daemon interrupts no traffic.
 #[derive(Debug)]
@@ -47,8 +48,7 @@ pub(crate) struct PeerSources {
 impl PeerSources {
     /// Loads the sources of an earlier daemon.
     pub(crate) fn load(file: PathBuf) -> Self {
-        let line =
-            |line: &str| line.split_once(' ').and_then(|(id, source)| Some((id.to_owned(), source.parse().ok()?)));
+        let line = |line: &str| line.split_once(' ').and_then(|(id, source)| Some((id.into(), source.parse().ok()?)));
         let parse = |content: &[u8]| Ok(String::from_utf8_lossy(content).lines().filter_map(line).collect());
         // The other nodes call again, so a damaged file does no lasting harm.
         let known: Option<NodeAddresses> = record::read(&file, parse).unwrap_or_default();
@@ -56,7 +56,7 @@ impl PeerSources {
     }
 
     /// Replaces the source of a node.
-    pub(crate) fn set(&self, node_id: &str, source: IpAddr) {
+    pub(crate) fn set(&self, node_id: &NodeId, source: IpAddr) {
         self.known.send_if_modified(|known| {
             let is_full = known.len() >= MAX_NODES && !known.contains_key(node_id);
             if is_full || known.insert(node_id.to_owned(), source) == Some(source) {
@@ -78,12 +78,12 @@ impl PeerSources {
 /// The data-path addresses of the other nodes on this node's networks.
 pub(crate) fn peers(desired: &Desired) -> NodeAddresses {
     let overlays = desired.networks.values().filter_map(|network| network.overlay());
-    overlays.flat_map(|network| &network.peers).map(|(id, peer)| (id.clone(), peer.underlay)).collect()
+    overlays.flat_map(|network| &network.peers).map(|(id, peer)| (id.as_str().into(), peer.underlay)).collect()
 }
 
 /// The sources of these peers that differ from their data-path addresses.
 pub(crate) fn differing(peers: &NodeAddresses, sources: &NodeAddresses) -> BTreeSet<IpAddr> {
-    let differs = |(id, source): &(&String, &IpAddr)| peers.get(*id).is_some_and(|address| address != *source);
+    let differs = |(id, source): &(&OwnedNodeId, &IpAddr)| peers.get(*id).is_some_and(|address| address != *source);
     sources.iter().filter(differs).map(|(_, source)| *source).collect()
 }
 
@@ -94,14 +94,14 @@ pub(crate) async fn introduce(
     mut peers: watch::Receiver<NodeAddresses>,
     mut sources: watch::Receiver<NodeAddresses>,
 ) {
-    let mut next_calls: BTreeMap<(String, IpAddr), Instant> = BTreeMap::new();
+    let mut next_calls: BTreeMap<(OwnedNodeId, IpAddr), Instant> = BTreeMap::new();
     loop {
         let behind_nat = UdpSocket::bind((own, 0)).is_err();
         let (mut called, callers) = (peers.borrow_and_update().clone(), sources.borrow_and_update().clone());
         called.retain(|id, _| behind_nat || callers.contains_key(id));
         next_calls.retain(|(id, address), at| called.get(id) == Some(address) && *at > Instant::now());
         let due: Vec<_> = called.into_iter().filter(|peer| !next_calls.contains_key(peer)).collect();
-        let call = |(id, address): (String, IpAddr)| {
+        let call = |(id, address): (OwnedNodeId, IpAddr)| {
             let connector = Arc::clone(&connector);
             async move {
                 let seen = source_seen_by(connector.as_ref(), &id, address).await;
@@ -121,7 +121,7 @@ pub(crate) async fn introduce(
 }
 
 /// Calls a node. `None`: it gave no valid answer.
-async fn source_seen_by(connector: &dyn Connector, node_id: &str, address: IpAddr) -> Option<IpAddr> {
+async fn source_seen_by(connector: &dyn Connector, node_id: &NodeId, address: IpAddr) -> Option<IpAddr> {
     let channel = connector.node(&SocketAddr::new(address, PORT).to_string(), node_id).ok()?;
     let mut client = IntroductionsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.introduce(IntroduceRequest {})).await.ok()?.ok()?;
@@ -138,7 +138,7 @@ mod tests {
         let (file, address) = (dir.path().join("sources"), |n| IpAddr::from([192, 0, 2, n]));
         let sources = PeerSources::load(file.clone());
         for (id, source) in [("direct", 1), ("translated", 11), ("translated", 12), ("on-no-network", 13)] {
-            sources.set(id, address(source));
+            sources.set(NodeId::new(id), address(source));
         }
         let peers = NodeAddresses::from([("direct".into(), address(1)), ("translated".into(), address(2))]);
         assert_eq!(differing(&peers, &PeerSources::load(file).subscribe().borrow()), BTreeSet::from([address(12)]));

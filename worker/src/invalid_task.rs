@@ -1,13 +1,14 @@
 //! Why this node can't run a task as it is assigned. The task's status shows the text.
 
 use skep_common::template::PlaceholderError;
+use skep_proto::id::OwnedTaskId;
 
 use crate::permissions;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidTask {
     #[error("task {0} is not assigned to this node any more")]
-    Unassigned(String),
+    Unassigned(OwnedTaskId),
     #[error("the task's specification has no container")]
     NoContainer,
     #[error("this node can't encrypt networks: load its kernel module tun, and start the daemon again")]

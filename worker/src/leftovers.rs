@@ -40,8 +40,8 @@ pub async fn remove_leftovers(engine: &Engine) {
 /// Removes the network namespaces of tasks, and the swarm's networks.
 pub(crate) async fn remove_networks(network: &NodeNetwork) {
     for task in network.task_sandboxes() {
-        if let Err(error) = network.driver().close_sandbox(&task).await {
-            tracing::warn!(task.id = task, error = %error, "the task's network namespace can't be removed");
+        if let Err(error) = network.driver().close_sandbox(task.as_str()).await {
+            tracing::warn!(task.id = %task, error = %error, "the task's network namespace can't be removed");
         }
     }
     network.leave_swarm(NETWORKS_TIMEOUT).await;

@@ -27,7 +27,7 @@ mod statuses;
 mod stored_assignments;
 mod translate;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,8 +37,8 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use skep_engine::{Engine, Tasks, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
-use skep_proto::time::unix_ns;
-use skep_proto::v1::assignment::Kind;
+use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::{
     AssignmentChange, ContainerSpec, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription,
     PortConfig, RemovedNode, Role, TaskAssignment, TaskStatus,
@@ -98,7 +98,7 @@ pub fn restore_network(run_dir: &Path, facts: network_config::Facts, engine: &En
 /// The configuration of a worker.
 pub struct Config {
     /// The node's id.
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// Directory for the stored assignments, which must survive a restart of the daemon, but not a reboot.
     pub run_dir: PathBuf,
     /// The data-path address, port and MTU for VXLAN.
@@ -297,10 +297,7 @@ impl Worker {
 
     /// The role that the managers want this node to have; `None` before the first assignment.
     pub fn wanted_role(&self) -> Option<Role> {
-        self.assignments().kinds().find_map(|kind| match kind {
-            Kind::Node(node) => Some(node.role()),
-            _ => None,
-        })
+        self.assignments().node().map(|node| node.role())
     }
 
     /// All tasks of this node with their latest status.
@@ -309,7 +306,7 @@ impl Worker {
         let tasks = assignments.tasks().cloned();
         tasks
             .map(|task| {
-                let status = task.task.as_ref().and_then(|t| self.0.statuses.get(&t.id));
+                let status = task.task.as_ref().and_then(|t| self.0.statuses.get(t.id()));
                 (task, status)
             })
             .collect()
@@ -360,7 +357,7 @@ impl Worker {
     }
 
     /// Asks a manager whether another node may get an image from this one.
-    pub async fn authorize_image(&self, node_id: &str, digest: &str) -> Result<(), Status> {
+    pub async fn authorize_image(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
         self.0.images.authorize(node_id, digest).await
     }
 
@@ -368,7 +365,7 @@ impl Worker {
     ///
     /// # Errors
     /// The node is not a manager, or no manager answers.
-    pub async fn confirm_manager(&self, node_id: &str) -> Result<(), Status> {
+    pub async fn confirm_manager(&self, node_id: &NodeId) -> Result<(), Status> {
         // Only a manager may get an image that no task uses. Managers of all versions answer this question.
         let unused = skep_image::Digest::of(skep_proto::id::new().as_bytes()).to_string();
         self.authorize_image(node_id, &unused).await.map_err(|status| match status.code() {
@@ -384,13 +381,13 @@ impl Worker {
         ports::here(&self.0.engine, ports).await
     }
 
-    /// The same of other nodes that answer within a second, by node id. `check` validates each answer.
+    /// The same of other nodes that answer within a second. `check` validates each answer.
     pub async fn port_owners_on<T>(
         &self,
         nodes: Vec<ImageHolder>,
         ports: &[PortConfig],
         check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
-    ) -> Vec<(String, T)> {
+    ) -> Vec<(OwnedNodeId, T)> {
         ports::elsewhere(&self.0.images, nodes, ports, check).await
     }
 
@@ -424,17 +421,17 @@ impl Worker {
     }
 
     /// Accepts VXLAN packets from the address from which a node has called, while that node is on a network of this one.
-    pub fn set_peer_source(&self, node_id: &str, source: IpAddr) {
+    pub fn set_peer_source(&self, node_id: &NodeId, source: IpAddr) {
         self.0.peer_sources.set(node_id, source);
     }
 
     /// Whether a node was removed from the cluster, as far as the managers have told this node.
-    pub fn was_removed(&self, node_id: &str) -> bool {
+    pub fn was_removed(&self, node_id: &NodeId) -> bool {
         self.0.removed_nodes.contains(node_id)
     }
 
-    /// The removed nodes by id, each with the time at which its certificates have expired, in Unix nanoseconds.
-    pub fn removed_nodes(&self) -> watch::Receiver<std::collections::BTreeMap<String, i64>> {
+    /// The removed nodes, each with the time at which its certificates have expired.
+    pub fn removed_nodes(&self) -> watch::Receiver<BTreeMap<OwnedNodeId, UnixTime>> {
         self.0.removed_nodes.watch()
     }
 
@@ -541,7 +538,7 @@ impl session::SessionHandler for Inner {
     }
 
     fn removed_nodes(&self, nodes: Vec<RemovedNode>) {
-        self.removed_nodes.add(nodes, unix_ns(SystemTime::now()));
+        self.removed_nodes.add(nodes, SystemTime::now().into());
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -588,11 +585,11 @@ struct TaskAgent {
 }
 
 impl skep_engine::Agent for TaskAgent {
-    fn report(&self, task_id: &str, status: TaskStatus) {
+    fn report(&self, task_id: &TaskId, status: TaskStatus) {
         self.statuses.set(task_id, status);
     }
 
-    fn forget(&self, task_id: &str) {
+    fn forget(&self, task_id: &TaskId) {
         self.statuses.forget(task_id);
     }
 
@@ -613,7 +610,7 @@ impl skep_engine::Agent for TaskAgent {
         self.images.waits_for(spec)
     }
 
-    fn files<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
+    fn files<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
         Box::pin(async move {
             let mut assigned = self.assigned.clone();
             let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));

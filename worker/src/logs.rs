@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use skep_engine::ContainerLog;
+use skep_proto::id::TaskId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::{LogBatch, LogFailure, LogLine, LogOptions, LogSubscription, PublishLogsRequest};
 use skep_runtime::Runtime;
@@ -29,9 +30,9 @@ pub type Lines = Pin<Box<dyn futures::Stream<Item = io::Result<LogLine>> + Send>
 pub(crate) struct RuntimeLogs(pub(crate) Arc<Runtime>);
 
 impl LogSource for RuntimeLogs {
-    fn lines(&self, task_id: &str, options: &LogOptions) -> Lines {
+    fn lines(&self, task_id: &TaskId, options: &LogOptions) -> Lines {
         let log = ContainerLog::open(&self.0, &skep_engine::task_container_id(task_id), options);
-        let task_id = task_id.to_owned();
+        let task_id = task_id.to_string();
         let lines = futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) });
         Box::pin(lines.map(move |line| line.map(|line| LogLine { task_id: task_id.clone(), ..line })))
     }
@@ -40,7 +41,7 @@ impl LogSource for RuntimeLogs {
 /// A source of logs.
 pub trait LogSource: Send + Sync {
     /// The log of a task's container. If there is none, the first item is an error.
-    fn lines(&self, task_id: &str, options: &LogOptions) -> Lines;
+    fn lines(&self, task_id: &TaskId, options: &LogOptions) -> Lines;
 }
 
 /// Sends the logs of all tasks in the subscription. If a log can't be read, a failure is sent instead.
@@ -74,7 +75,7 @@ async fn feed(source: Arc<dyn LogSource>, subscription: LogSubscription, out: mp
     let streams = subscription
         .task_ids
         .into_iter()
-        .map(|task_id| source.lines(&task_id, &options).map(move |line| (task_id.clone(), line)));
+        .map(|task_id| source.lines(TaskId::new(&task_id), &options).map(move |line| (task_id.clone(), line)));
     let mut merged = futures::stream::select_all(streams);
     while let Some(first) = merged.next().await {
         let (mut batch, mut bytes, mut next) = (LogBatch::default(), 0, Some(first));

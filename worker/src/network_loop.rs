@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use skep_engine::{NodeNetwork, listeners};
 use skep_netdrv::Driver;
+use skep_proto::id::{OwnedNodeId, OwnedTaskId};
 use tokio::sync::watch;
 
 use crate::assignments::Assignments;
@@ -25,7 +26,7 @@ pub(crate) struct RemoteNodes {
 /// Updates the desired network configuration when assignments or open sandboxes change.
 pub(crate) async fn configure_network(
     mut assigned: watch::Receiver<Arc<Assignments>>,
-    mut sandboxes: watch::Receiver<Vec<String>>,
+    mut sandboxes: watch::Receiver<Vec<OwnedTaskId>>,
     mut nodes: RemoteNodes,
     network: NodeNetwork,
     facts: network_config::Facts,
@@ -75,12 +76,12 @@ pub(crate) async fn configure_network(
 }
 
 /// Publishes the generation that the network driver has applied.
-pub(crate) async fn acknowledge(driver: Driver, node_id: String, applied: watch::Sender<u64>) {
+pub(crate) async fn acknowledge(driver: Driver, node_id: OwnedNodeId, applied: watch::Sender<u64>) {
     let mut status = driver.status();
     loop {
         let generation = {
             let status = status.borrow_and_update();
-            if status.swarm.as_ref() == Some(&node_id) { status.applied } else { 0 }
+            if status.swarm.as_deref() == Some(node_id.as_str()) { status.applied } else { 0 }
         };
         applied.send_if_modified(|before| std::mem::replace(before, generation) != generation);
         if status.changed().await.is_err() {

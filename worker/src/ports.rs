@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream;
 use skep_engine::{Engine, listeners};
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::ports_client::PortsClient;
 use skep_proto::v1::{FindPortOwnersRequest, FindPortOwnersResponse, ImageHolder, PortConfig, PortOwner};
 
@@ -33,18 +34,18 @@ pub(crate) async fn here(engine: &Engine, ports: Vec<PortConfig>) -> FindPortOwn
     FindPortOwnersResponse { owners, missing_addresses: missing.map(|address| address.to_string()).collect() }
 }
 
-/// The answers of other nodes that arrive in time, by node id. `check` validates each one.
+/// The answers of other nodes that arrive in time. `check` validates each one.
 pub(crate) async fn elsewhere<T>(
     images: &Images,
     nodes: Vec<ImageHolder>,
     ports: &[PortConfig],
     check: fn(FindPortOwnersResponse, &[PortConfig]) -> T,
-) -> Vec<(String, T)> {
+) -> Vec<(OwnedNodeId, T)> {
     let ask = |node: ImageHolder| async move {
         let mut client = PortsClient::new(images.channel(&node).ok()?).max_decoding_message_size(MAX_ANSWER);
         let answer = client.find_port_owners(FindPortOwnersRequest { ports: ports.to_vec() });
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
-        Some((node.node_id, check(answer, ports)))
+        Some((node.node_id().to_owned(), check(answer, ports)))
     };
     let answers = stream::iter(nodes).map(ask).buffer_unordered(MAX_PARALLEL).filter_map(std::future::ready);
     answers.take_until(tokio::time::sleep(TOTAL_TIMEOUT)).collect().await

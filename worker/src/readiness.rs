@@ -3,23 +3,18 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use skep_proto::network::shown;
-use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentKind, PortConfig, Protocol, PublishMode, Task};
+use skep_proto::v1::{PortConfig, Protocol, PublishMode, Task};
 
 use crate::assignments::Assignments;
 
 /// The addresses of the task's published TCP ports, in its own network namespace. Empty: the task has none, so it is
 /// ready when it runs. `bound_ports`: those of its assignment.
 pub(crate) fn targets(assignments: &Assignments, task: &Task, bound_ports: &[PortConfig]) -> Vec<SocketAddr> {
-    let service = match assignments.get(AssignmentKind::Service, &task.service_id) {
-        Some(Kind::Service(service)) => service.all_ports().collect(),
-        _ => Vec::new(),
-    };
+    let service: Vec<_> =
+        assignments.service(task.service_id()).into_iter().flat_map(|service| service.all_ports()).collect();
     let ingress = task.networks.iter().find_map(|attached| {
-        match assignments.get(AssignmentKind::Network, &attached.network_id) {
-            Some(Kind::Network(n)) if n.ingress => Some(shown(n.ipv6.as_ref(), &n.subnet, &attached.address)),
-            _ => None,
-        }
+        let network = assignments.network(attached.network_id()).filter(|network| network.ingress)?;
+        Some(shown(network.ipv6.as_ref(), &network.subnet, &attached.address))
     });
     let ingress = ingress.and_then(|addresses| Some(addresses.first()?.addr()));
     let service = &service;
@@ -39,6 +34,7 @@ fn tcp_target(port: &PortConfig) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use skep_proto::v1::assignment::Kind;
     use skep_proto::v1::{Assignment, AssignmentChange, NetworkAssignment, ServiceAssignment, TaskNetwork};
 
     use super::*;

@@ -1,7 +1,6 @@
 //! The values of `{{secret "x"}}`, `{{config "x"}}` and `{{env "X"}}` in templates of secrets and configs. Pure.
 
-use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentKind, ContainerSpec};
+use skep_proto::v1::ContainerSpec;
 
 use crate::assignments::Assignments;
 
@@ -30,17 +29,13 @@ pub(crate) fn value(
         }
         "secret" => {
             let found = spec.secrets.iter().find(|s| named(s.file.as_ref().map(|f| f.name.as_str()), &s.secret_name));
-            match assignments.get(AssignmentKind::Secret, &found.ok_or_else(missing)?.secret_id) {
-                Some(Kind::Secret(secret)) => secret.spec.as_ref().map(|spec| spec.data.to_vec()),
-                _ => None,
-            }
+            let secret = assignments.secret(found.ok_or_else(missing)?.secret_id());
+            secret.and_then(|secret| secret.spec.as_ref()).map(|spec| spec.data.to_vec())
         }
         _ => {
             let found = spec.configs.iter().find(|c| named(c.file.as_ref().map(|f| f.name.as_str()), &c.config_name));
-            match assignments.get(AssignmentKind::Config, &found.ok_or_else(missing)?.config_id) {
-                Some(Kind::Config(config)) => config.spec.as_ref().map(|spec| spec.data.to_vec()),
-                _ => None,
-            }
+            let config = assignments.config(found.ok_or_else(missing)?.config_id());
+            config.and_then(|config| config.spec.as_ref()).map(|spec| spec.data.to_vec())
         }
     };
     String::from_utf8(bytes.ok_or_else(missing)?)

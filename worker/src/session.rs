@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest, Sha256};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
+use skep_proto::id::NodeId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{NodeDescription, RemovedNode, ReportRequest, SessionMessage, SessionRequest};
@@ -85,7 +86,7 @@ pub(crate) trait SessionHandler: Send + Sync {
 /// Keeps a session open until `stop` is cancelled. `node_id`: this node's id, which selects the first manager.
 pub(crate) async fn run<O: SessionHandler>(
     owner: &O,
-    node_id: &str,
+    node_id: &NodeId,
     connector: &dyn Connector,
     managers: watch::Receiver<Vec<String>>,
     connected: &watch::Sender<Option<String>>,
@@ -128,8 +129,8 @@ pub(crate) async fn run<O: SessionHandler>(
 
 /// The index of the first manager for a node, modulo the number of managers. A node always starts with the same
 /// manager, and the nodes of a cluster are distributed evenly.
-fn first_manager(node_id: &str) -> usize {
-    let digest: [u8; 32] = Sha256::digest(node_id).into();
+fn first_manager(node_id: &NodeId) -> usize {
+    let digest: [u8; 32] = Sha256::digest(node_id.as_str()).into();
     usize::from(u16::from_be_bytes([digest[0], digest[1]]))
 }
 
@@ -315,13 +316,13 @@ mod tests {
         for (node_id, of_three, of_five) in
             [("", 1, 3), ("a", 2, 3), ("b", 1, 2), ("c", 0, 1), ("4ad9u0gkqv3tq2j1y5b1y9w8s", 0, 3)]
         {
-            let begins = first_manager(node_id);
+            let begins = first_manager(NodeId::new(node_id));
             assert_eq!((begins % 3, begins % 5), (of_three, of_five), "{node_id}");
         }
         for managers in [2, 3, 5, 7] {
             let mut nodes = vec![0; managers];
             for n in 0..1000 {
-                nodes[first_manager(&format!("node-{n}")) % managers] += 1;
+                nodes[first_manager(NodeId::new(&format!("node-{n}"))) % managers] += 1;
             }
             let fair = 1000 / managers;
             assert!(nodes.iter().all(|n| (fair * 3 / 4..=fair * 5 / 4).contains(n)), "{nodes:?}");

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
+use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{TaskState, TaskStatus, TaskStatusReport};
 use tokio::sync::watch;
 
@@ -15,8 +16,8 @@ pub(crate) struct Statuses {
 
 #[derive(Debug, Default)]
 struct StatusQueue {
-    latest: BTreeMap<String, TaskStatus>,
-    unsent: BTreeSet<String>,
+    latest: BTreeMap<OwnedTaskId, TaskStatus>,
+    unsent: BTreeSet<OwnedTaskId>,
 }
 
 impl Default for Statuses {
@@ -27,7 +28,7 @@ impl Default for Statuses {
 
 impl Statuses {
     /// Stores the status of a task. Does nothing if it hasn't changed.
-    pub(crate) fn set(&self, task_id: &str, status: TaskStatus) {
+    pub(crate) fn set(&self, task_id: &TaskId, status: TaskStatus) {
         let mut state = self.state.lock();
         let same = state.latest.get(task_id).is_some_and(|old| {
             old.state == status.state
@@ -46,12 +47,12 @@ impl Statuses {
     }
 
     /// The latest status of a task.
-    pub(crate) fn get(&self, task_id: &str) -> Option<TaskStatus> {
+    pub(crate) fn get(&self, task_id: &TaskId) -> Option<TaskStatus> {
         self.state.lock().latest.get(task_id).cloned()
     }
 
     /// Removes a task that the managers have removed.
-    pub(crate) fn forget(&self, task_id: &str) {
+    pub(crate) fn forget(&self, task_id: &TaskId) {
         let mut state = self.state.lock();
         state.latest.remove(task_id);
         state.unsent.remove(task_id);
@@ -69,12 +70,16 @@ impl Statuses {
     /// [`Statuses::report_all`].
     pub(crate) fn take(&self, limit: usize) -> Vec<TaskStatusReport> {
         let mut state = self.state.lock();
-        let ids: Vec<String> = state.unsent.iter().take(limit).cloned().collect();
+        let ids: Vec<_> = state.unsent.iter().take(limit).cloned().collect();
         ids.into_iter()
             .filter_map(|task_id| {
                 state.unsent.remove(&task_id);
                 let status = state.latest.get(&task_id).cloned();
-                status.map(|s| TaskStatusReport { node_id: String::new(), task_id, status: Some(s) })
+                status.map(|s| TaskStatusReport {
+                    node_id: String::new(),
+                    task_id: task_id.to_string(),
+                    status: Some(s),
+                })
             })
             .collect()
     }
@@ -108,28 +113,28 @@ mod tests {
     async fn all_started_waits_for_starting_tasks() {
         let statuses = Statuses::default();
         statuses.all_started().await;
-        statuses.set("a", status(TaskState::Preparing));
-        statuses.set("b", status(TaskState::Failed));
+        statuses.set(TaskId::new("a"), status(TaskState::Preparing));
+        statuses.set(TaskId::new("b"), status(TaskState::Failed));
         let waiting = statuses.all_started();
         tokio::pin!(waiting);
         assert!(futures::poll!(&mut waiting).is_pending());
-        statuses.set("a", status(TaskState::Starting));
+        statuses.set(TaskId::new("a"), status(TaskState::Starting));
         assert!(futures::poll!(&mut waiting).is_pending());
-        statuses.set("a", status(TaskState::Running));
+        statuses.set(TaskId::new("a"), status(TaskState::Running));
         waiting.await;
     }
 
     #[test]
     fn changes_are_reported_once_per_session() {
         let statuses = Statuses::default();
-        statuses.set("a", status(TaskState::Preparing));
-        statuses.set("a", status(TaskState::Running));
-        statuses.set("b", status(TaskState::Running));
-        statuses.set("b", status(TaskState::Running));
+        statuses.set(TaskId::new("a"), status(TaskState::Preparing));
+        statuses.set(TaskId::new("a"), status(TaskState::Running));
+        statuses.set(TaskId::new("b"), status(TaskState::Running));
+        statuses.set(TaskId::new("b"), status(TaskState::Running));
         assert_eq!(statuses.take(10).len(), 2);
         assert!(statuses.take(10).is_empty());
         statuses.report_all();
-        statuses.forget("b");
+        statuses.forget(TaskId::new("b"));
         let confirmed = statuses.take(10);
         assert_eq!(confirmed.len(), 1);
         assert_eq!(confirmed[0].status.as_ref().map(TaskStatus::state), Some(TaskState::Running));

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use skep_image::Digest;
 pub use skep_model::import::{ObjectKind, Refused};
 pub use skep_model::swarm::Restored;
+use skep_proto::id::{NetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{
     self, Availability, ClusterEvent, ClusterSpec, LogBatch, LogOptions, NetworkAssignment, PortConfig, Resources,
     control_server,
@@ -137,7 +138,7 @@ pub struct SwarmFacts {
     /// State of the membership.
     pub state: SwarmState,
     /// Node id; empty outside a swarm.
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// Advertised address without port.
     pub node_address: String,
     /// Whether the node is a manager.
@@ -145,7 +146,7 @@ pub struct SwarmFacts {
     /// Reason for [`SwarmState::Error`].
     pub error: String,
     /// Known managers: node id and `host:port`.
-    pub managers: Vec<(String, String)>,
+    pub managers: Vec<(OwnedNodeId, String)>,
 }
 
 // ---- cluster ------------------------------------------------------------------------------------------------
@@ -159,7 +160,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn mark(&self, extensions: &mut tonic::Extensions);
 
     /// Creates a swarm with this node as its only manager. Returns the node's id.
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>>;
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>>;
 
     /// Creates a swarm with the objects of another one. Returns those that were left out. Changes nothing if there are some and
     /// `request.skip_refused` is false.
@@ -184,7 +185,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn survey_ports(&self, ports: Vec<PortConfig>) -> BoxFuture<'_, PortSurvey>;
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
-    fn network(&self, id: &str) -> NetworkAssignment;
+    fn network(&self, id: &NetworkId) -> NetworkAssignment;
 
     /// Unlocks a locked manager.
     fn unlock(&self, unlock_key: String) -> BoxFuture<'_, Result<(), ApiError>>;
@@ -208,7 +209,7 @@ pub trait OtherNodes: Send + Sync + 'static {
     fn task_container(&self, reference: &str) -> Option<TaskContainer>;
 
     /// The names of the running tasks of the service with this name, without their ids: `web.1`. `None`: there is no such service.
-    fn running_tasks(&self, service: &str) -> Option<Vec<String>>;
+    fn running_tasks(&self, service_name: &str) -> Option<Vec<String>>;
 
     /// Opens a connection to the Engine API of another node.
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>>;
@@ -224,7 +225,7 @@ pub trait OtherNodes: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineNode {
     /// Id of the node.
-    pub id: String,
+    pub id: OwnedNodeId,
     /// Host name of the node.
     pub name: String,
     /// Its address for other nodes, without port.
@@ -240,7 +241,7 @@ pub type NodeConnection = tokio::io::Join<Pin<Box<dyn AsyncRead + Send>>, Duplex
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskContainer {
     /// Id of the task's node.
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// Id of the container.
     pub container_id: String,
 }
@@ -280,8 +281,8 @@ pub struct Init {
 pub struct Import {
     /// Addresses and availability of the first manager. The settings are in `cluster`.
     pub init: Init,
-    /// The id of the first manager; empty: a new one.
-    pub node_id: String,
+    /// The id of the first manager; `None`: a new one.
+    pub node_id: Option<OwnedNodeId>,
     /// Id, settings, root CA, join tokens, unlock key, pools and port.
     pub cluster: v1::Cluster,
     /// Ids, host names and specifications of the nodes.
@@ -351,8 +352,8 @@ pub trait TaskLogs: Send + Sync + 'static {
     /// [`LogBatch::failures`].
     fn task_logs(
         &self,
-        task_ids: Vec<String>,
-        service_id: Option<String>,
+        task_ids: Vec<OwnedTaskId>,
+        service_id: Option<OwnedServiceId>,
         options: LogOptions,
     ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>>;
 }

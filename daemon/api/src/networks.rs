@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use skep_common::Hinted;
 use skep_common::labels;
 use skep_engine::{Engine, Error};
+use skep_proto::id::NetworkId;
 use skep_proto::v1;
 
 use super::containers::{Container, Containers};
@@ -46,7 +47,7 @@ async fn local(swarm: &Swarm) -> Vec<LocalNetwork> {
 pub(super) async fn by_id(swarm: &Swarm) -> Result<Networks, ApiError> {
     let request = swarm.call(v1::ListNetworksRequest {});
     let networks = swarm.control().await?.list_networks(request).await?.into_inner().networks;
-    Ok(networks.into_iter().map(|network| (network.id.clone(), network)).collect())
+    Ok(networks.into_iter().map(|network| (network.id().to_owned(), network)).collect())
 }
 
 /// The networks of the swarm. Only a manager knows them: the list of another node is empty.
@@ -145,9 +146,9 @@ pub(crate) async fn inspect(
     let network = control.get_network(swarm.call(v1::GetRequest { reference })).await?.into_inner();
     let mut out = network_out(&network);
     out["Containers"] = on_network(&containers.list().await, &network.id);
-    out["Peers"] = peers(&swarm, &network.id).await?;
+    out["Peers"] = peers(&swarm, network.id()).await?;
     if params.flag("verbose") {
-        out["Services"] = services(&swarm, &network.id).await?;
+        out["Services"] = services(&swarm, network.id()).await?;
     }
     Ok(Json(out))
 }
@@ -173,9 +174,9 @@ fn on_network(containers: &[Container], network_id: &str) -> Value {
 }
 
 /// The nodes that are connected to a network.
-async fn peers(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
+async fn peers(swarm: &Swarm, network_id: &NetworkId) -> Result<Value, ApiError> {
     let nodes = swarm.list_nodes().await?;
-    let peers = nodes.iter().filter(|node| node.attachments.iter().any(|a| a.network_id == network_id)).map(|node| {
+    let peers = nodes.iter().filter(|node| node.attachments.iter().any(|a| a.network_id() == network_id)).map(|node| {
         let description = node.description.clone().unwrap_or_default();
         let status = node.status.clone().unwrap_or_default();
         let address =
@@ -186,7 +187,7 @@ async fn peers(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
 }
 
 /// The services on a network with their tasks, for `network inspect --verbose`.
-async fn services(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
+async fn services(swarm: &Swarm, network_id: &NetworkId) -> Result<Value, ApiError> {
     let views = swarm.list_services().await?;
     let tasks = swarm.list_tasks(v1::ListTasksRequest::default()).await?;
     let mut found = Map::new();
@@ -196,12 +197,12 @@ async fn services(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
             .iter()
             .filter_map(|view| view.task.as_ref())
             .filter(|task| task.service_id == service.id && task.is_ready())
-            .flat_map(|task| task.networks.iter().filter(|n| n.network_id == network_id).map(move |n| (task, n)))
+            .flat_map(|task| task.networks.iter().filter(|n| n.network_id() == network_id).map(move |n| (task, n)))
             .map(|(task, network)| {
                 json!({ "Name": task.name, "EndpointID": task.id, "EndpointIP": network.address, "Info": {} })
             })
             .collect();
-        let address = endpoint.virtual_ips.iter().find(|v| v.network_id == network_id);
+        let address = endpoint.virtual_ips.iter().find(|v| v.network_id() == network_id);
         if members.is_empty() && address.is_none() {
             continue;
         }
@@ -223,13 +224,13 @@ async fn services(swarm: &Swarm, network_id: &str) -> Result<Value, ApiError> {
 }
 
 /// Users' containers on the network, on all nodes. They keep it in use, also while their node is down.
-async fn attachments(swarm: &Swarm, network_id: &str) -> Result<Vec<Value>, ApiError> {
+async fn attachments(swarm: &Swarm, network_id: &NetworkId) -> Result<Vec<Value>, ApiError> {
     let request = v1::ListTasksRequest { attachments: true, ..v1::ListTasksRequest::default() };
     let tasks = swarm.list_tasks(request).await?;
     let nodes = swarm.list_nodes().await?;
     let shown = |view: &v1::TaskView| {
         let task = view.task.as_ref().filter(|task| !task.observed().is_terminal() && !task.node_id.is_empty())?;
-        let place = task.networks.iter().find(|network| network.network_id == network_id)?;
+        let place = task.networks.iter().find(|network| network.network_id() == network_id)?;
         let spec = view.spec.as_ref().filter(|spec| !spec.attached_container_id.is_empty())?;
         let node = nodes.iter().find(|node| node.id == task.node_id).cloned().unwrap_or_default();
         let status = node.status.unwrap_or_default();

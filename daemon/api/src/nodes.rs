@@ -109,5 +109,5 @@ pub(crate) async fn remove(
 
 /// Replaces `self` with the id of this node.
 pub(super) async fn own(swarm: &Swarm, reference: String) -> String {
-    if reference == "self" { swarm.node.facts().await.swarm.node_id } else { reference }
+    if reference == "self" { swarm.node.facts().await.swarm.node_id.to_string() } else { reference }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::State;
 use skep_model::task::Task;
 use skep_plan::orchestrate::update;
+use skep_proto::id::{OwnedId, OwnedNodeId, OwnedServiceId};
 use skep_proto::v1::{self, service_spec::Mode};
 use tonic::Code;
 
@@ -27,20 +28,21 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     // `docker service update` asks for up-to-date tasks only, to watch the progress.
     let watched = if filters.flag("_up-to-date")? == Some(true) { Some(services_by_id(&swarm).await?) } else { None };
     // Most requests are for one service or node; then the manager sends only its tasks.
-    let single = |chosen: &Option<BTreeSet<String>>| {
-        chosen.as_ref().filter(|c| c.len() == 1).and_then(|c| c.first().cloned()).unwrap_or_default()
+    let request = v1::ListTasksRequest {
+        service_id: single(services.as_ref()),
+        node_id: single(nodes.as_ref()),
+        attachments: false,
     };
-    let request = v1::ListTasksRequest { service_id: single(&services), node_id: single(&nodes), attachments: false };
     let views = swarm.list_tasks(request).await?;
     let networks = networks::by_id(&swarm).await?;
     let ingress = networks.values().find(|n| n.spec().ingress).map(|n| n.id());
-    let current = |services: &BTreeMap<String, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
-        services.get(&task.service_id).is_some_and(|service| update::is_current(service, task, spec, ingress))
+    let current = |services: &BTreeMap<OwnedServiceId, v1::Service>, task: &v1::Task, spec: Option<&v1::TaskSpec>| {
+        services.get(task.service_id()).is_some_and(|service| update::is_current(service, task, spec, ingress))
     };
     let chosen = views.iter().filter(|view| {
         let Some(task) = &view.task else { return false };
-        services.as_ref().is_none_or(|s| s.contains(&task.service_id))
-            && nodes.as_ref().is_none_or(|n| n.contains(&task.node_id))
+        services.as_ref().is_none_or(|s| s.contains(task.service_id()))
+            && nodes.as_ref().is_none_or(|n| task.node_id().is_some_and(|id| n.contains(id)))
             && watched.as_ref().is_none_or(|w| current(w, task, view.spec.as_ref()))
             && matches_filters(task, view, &filters)
     });
@@ -49,7 +51,7 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
     // of the list. Without the ended tasks of removed services, it returns when the last task has ended.
     if filters.get("label").iter().any(|label| label.starts_with(STACK_LABEL)) {
         let existing = services_by_id(&swarm).await?;
-        let is_over = |task: &v1::Task| task.observed().is_terminal() && !existing.contains_key(&task.service_id);
+        let is_over = |task: &v1::Task| task.observed().is_terminal() && !existing.contains_key(task.service_id());
         chosen.retain(|view| !view.task.as_ref().is_some_and(is_over));
     }
     if let Some(services) = &watched {
@@ -59,17 +61,22 @@ pub(crate) async fn list(State(swarm): State<Swarm>, params: Params) -> Result<S
             task.slot = task.slot.saturating_sub(1);
         }
         let global = |s: &&v1::Service| matches!(s.spec().mode, Some(Mode::Global(_)));
-        let global: BTreeSet<&str> = services.values().filter(global).map(|service| service.id.as_str()).collect();
-        let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id.as_str()));
+        let global: BTreeSet<_> = services.values().filter(global).map(v1::Service::id).collect();
+        let awaited = |view: &&v1::TaskView| view.task.as_ref().is_some_and(|t| global.contains(t.service_id()));
         if views.iter().any(|view| awaited(&view)) {
             let nodes = swarm.list_nodes().await?;
             let ready = |node: &v1::Node| node.status.as_ref().is_some_and(|s| s.state() == v1::NodeState::Ready);
-            let ready = nodes.into_iter().filter(ready).map(|node| node.id).collect();
+            let ready = nodes.into_iter().filter(ready).map(|node| node.id.into()).collect();
             let to_come = successors(views.iter().filter(awaited), &chosen, &ready);
             chosen.extend(to_come);
         }
     }
     Ok(SortedJson(chosen.iter().map(|view| convert::task::task_out(view, &networks)).collect()))
+}
+
+/// The id for a request of the tasks of one object. Empty, which selects all tasks, unless exactly one is chosen.
+fn single<T>(chosen: Option<&BTreeSet<OwnedId<T>>>) -> String {
+    chosen.filter(|ids| ids.len() == 1).and_then(BTreeSet::first).map(ToString::to_string).unwrap_or_default()
 }
 
 /// Gives tasks that wait for their restart the last error of their slot. Clients read the error from the task that
@@ -99,14 +106,17 @@ fn inherit_errors(views: &mut [v1::TaskView]) {
 fn successors<'a>(
     all: impl Iterator<Item = &'a v1::TaskView>,
     current: &[v1::TaskView],
-    ready: &BTreeSet<String>,
+    ready: &BTreeSet<OwnedNodeId>,
 ) -> Vec<v1::TaskView> {
     let place = |task: &v1::Task| (task.service_id.clone(), task.node_id.clone());
     let mut served: BTreeSet<_> = current.iter().filter_map(|view| view.task.as_ref()).map(place).collect();
     let mut to_come = Vec::new();
     for view in all {
         let Some(task) = &view.task else { continue };
-        if !task.observed().is_terminal() && ready.contains(&task.node_id) && served.insert(place(task)) {
+        if !task.observed().is_terminal()
+            && task.node_id().is_some_and(|id| ready.contains(id))
+            && served.insert(place(task))
+        {
             let status = v1::TaskStatus { state: v1::TaskState::New.into(), ..v1::TaskStatus::default() };
             let desired_state = v1::TaskState::Running.into();
             let task = v1::Task { status: Some(status), desired_state, ..task.clone() };
@@ -125,7 +135,11 @@ fn matches_filters(task: &v1::Task, view: &v1::TaskView, filters: &Filters) -> b
 }
 
 /// The ids of the services in the filter `service`. An unknown name is an error, as clients expect.
-async fn services(swarm: &Swarm, control: &Control, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
+async fn services(
+    swarm: &Swarm,
+    control: &Control,
+    filters: &Filters,
+) -> Result<Option<BTreeSet<OwnedServiceId>>, ApiError> {
     if !filters.has("service") {
         return Ok(None);
     }
@@ -133,10 +147,10 @@ async fn services(swarm: &Swarm, control: &Control, filters: &Filters) -> Result
     for reference in filters.get("service") {
         let found = control.get_service(swarm.call(v1::GetRequest { reference: reference.clone() })).await;
         match found {
-            Ok(service) => ids.insert(service.into_inner().id),
+            Ok(service) => ids.insert(service.into_inner().id.into()),
             // A removed service whose tasks are still stopping can be selected by its id.
             Err(status) if status.code() == Code::NotFound && skep_proto::id::is_id(reference) => {
-                ids.insert(reference.clone())
+                ids.insert(reference.as_str().into())
             }
             Err(status) => return Err(status.into()),
         };
@@ -144,20 +158,20 @@ async fn services(swarm: &Swarm, control: &Control, filters: &Filters) -> Result
     Ok(Some(ids))
 }
 
-async fn chosen_nodes(swarm: &Swarm, filters: &Filters) -> Result<Option<BTreeSet<String>>, ApiError> {
+async fn chosen_nodes(swarm: &Swarm, filters: &Filters) -> Result<Option<BTreeSet<OwnedNodeId>>, ApiError> {
     if !filters.has("node") {
         return Ok(None);
     }
     let mut ids = BTreeSet::new();
     for reference in filters.get("node") {
-        ids.insert(swarm.get_node(reference.clone()).await?.id);
+        ids.insert(swarm.get_node(reference.clone()).await?.id.into());
     }
     Ok(Some(ids))
 }
 
 /// All services, except those that are being removed.
-async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<String, v1::Service>, ApiError> {
-    Ok(swarm.list_services().await?.into_iter().filter_map(|v| v.service).map(|s| (s.id.clone(), s)).collect())
+async fn services_by_id(swarm: &Swarm) -> Result<BTreeMap<OwnedServiceId, v1::Service>, ApiError> {
+    Ok(swarm.list_services().await?.into_iter().filter_map(|v| v.service).map(|s| (s.id().to_owned(), s)).collect())
 }
 
 pub(crate) async fn inspect(State(swarm): State<Swarm>, Path(reference): Path) -> Result<SortedJson<Task>, ApiError> {
@@ -205,7 +219,7 @@ mod tests {
         use v1::TaskState::{Failed, Running, Shutdown};
         let old =
             [view("a", Shutdown), view("b", Running), view("c", Running), view("d", Failed), view("away", Running)];
-        let ready = ["a", "b", "c", "d"].map(str::to_owned).into();
+        let ready = ["a", "b", "c", "d"].map(OwnedNodeId::from).into();
         let to_come = successors(old.iter(), &[view("a", Running), view("b", Running)], &ready);
         let nodes: Vec<_> = to_come.iter().filter_map(|view| view.task.as_ref()).collect();
         assert_eq!(nodes.iter().map(|task| task.node_id.as_str()).collect::<Vec<_>>(), ["c"]);

@@ -11,14 +11,14 @@ use skep_api::facilities::NodeChoices;
 use skep_common::Hinted;
 use skep_manager::backup::Backup;
 use skep_plan::validate;
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role};
 use skep_state::{FindError, State};
 
 /// The first manager of a restored swarm.
 #[derive(Debug)]
 pub(crate) struct NewManager {
-    pub(crate) node_id: String,
+    pub(crate) node_id: OwnedNodeId,
     pub(crate) raft_id: u64,
     /// `host:port`.
     pub(crate) address: String,
@@ -102,7 +102,7 @@ pub(crate) fn plan(
     let mut backup = backup.with_sole_manager(node, own.raft_id, &own.address).map_err(invalid)?;
     backup.renew_join_tokens().map_err(invalid)?;
     for node in &predecessors {
-        backup.move_volumes(&node.id, &own.node_id).map_err(invalid)?;
+        backup.move_volumes(node.id(), &own.node_id).map_err(invalid)?;
     }
     for node in state.nodes().filter(|node| !is_kept(node)) {
         backup.remove_node(node.id()).map_err(invalid)?;
@@ -217,7 +217,7 @@ fn first_node(own: &NewManager, former: NodeSpec) -> Node {
     let availability = if own.availability == Availability::Active { former.availability() } else { own.availability };
     let host = own.address.rsplit_once(':').map_or(own.address.as_str(), |(host, _)| host);
     Node {
-        id: own.node_id.clone(),
+        id: own.node_id.to_string(),
         spec: Some(NodeSpec {
             annotations: Some(former.annotations.unwrap_or_default()),
             role: Role::Manager.into(),

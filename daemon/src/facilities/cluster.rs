@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_image::Digest;
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1::{NetworkAssignment, PortConfig};
 use skep_registry::Distribution;
 
@@ -26,7 +27,7 @@ impl Cluster for ClusterFacility {
         extensions.insert(skep_manager::control::InProcess);
     }
 
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>> {
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>> {
         Box::pin(self.0.run_to_completion(Arc::clone(&self.0).init(request)))
     }
 
@@ -59,7 +60,7 @@ impl Cluster for ClusterFacility {
         Box::pin(async { super::ports::survey(&self.0, ports).await.unwrap_or_default() })
     }
 
-    fn network(&self, id: &str) -> NetworkAssignment {
+    fn network(&self, id: &NetworkId) -> NetworkAssignment {
         self.0.swarm_network(id)
     }
 
@@ -86,8 +87,8 @@ impl OtherNodes for ClusterFacility {
         super::engines::task_container(&self.0, reference)
     }
 
-    fn running_tasks(&self, service: &str) -> Option<Vec<String>> {
-        super::engines::running_tasks(&self.0, service)
+    fn running_tasks(&self, service_name: &str) -> Option<Vec<String>> {
+        super::engines::running_tasks(&self.0, service_name)
     }
 
     fn connect<'a>(&'a self, node: &'a EngineNode) -> BoxFuture<'a, Result<NodeConnection, ApiError>> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_api::ApiError;
 use skep_api::facilities::{EngineNode, NodeConnection, TaskContainer};
 use skep_common::{Hinted, text};
-use skep_proto::id::{ServiceId, task_container_id};
+use skep_proto::id::{NodeId, task_container_id};
 use skep_proto::v1::{self, Task, TaskState};
 use skep_state::FindError;
 use skep_worker::images::PORT;
@@ -31,13 +31,13 @@ pub(crate) fn nodes(node: &Node) -> Vec<EngineNode> {
     state.nodes().map(|node| engine_node(node, &own)).collect()
 }
 
-fn engine_node(node: &v1::Node, own_id: &str) -> EngineNode {
+fn engine_node(node: &v1::Node, own_id: &NodeId) -> EngineNode {
     let v1::NodeDescription { hostname, data_path_address, .. } = node.description();
     EngineNode {
-        id: node.id.clone(),
+        id: node.id().to_owned(),
         name: hostname.clone(),
         address: data_path_address.clone(),
-        is_self: node.id == own_id,
+        is_self: node.id() == own_id,
     }
 }
 
@@ -63,7 +63,8 @@ pub(crate) fn task_containers(node: &Node, prefix: &str) -> Vec<TaskContainer> {
     let state = manager.store().view().state;
     let containers = state.tasks().filter_map(|task| {
         let id = &task.status().container.as_ref()?.container_id;
-        id.starts_with(prefix).then(|| TaskContainer { node_id: task.node_id.clone(), container_id: id.clone() })
+        id.starts_with(prefix)
+            .then(|| TaskContainer { node_id: task.node_id.as_str().into(), container_id: id.clone() })
     });
     containers.collect()
 }
@@ -75,12 +76,12 @@ pub(crate) fn task_container(node: &Node, reference: &str) -> Option<TaskContain
 }
 
 /// The names of the running tasks of a service, in the order of their slots; `None` if no service has this name.
-pub(crate) fn running_tasks(node: &Node, service: &str) -> Option<Vec<String>> {
+pub(crate) fn running_tasks(node: &Node, service_name: &str) -> Option<Vec<String>> {
     let state = node.manager()?.store().view().state;
-    let id = &state.services().find(|known| known.name() == service)?.id;
+    let id = state.services().find(|known| known.name() == service_name)?.id();
     let is_running =
         |task: &Task| task.desired_state() <= TaskState::Running && task.status().state() == TaskState::Running;
-    let running = state.tasks_of_service(ServiceId::new(id)).filter(|task| is_running(task));
+    let running = state.tasks_of_service(id).filter(|task| is_running(task));
     // During an update that starts the new task first, a slot has two tasks and still one name.
     let slots: BTreeSet<(u64, &str)> = running.filter_map(|task| Some((task.slot, slot_name(task)?))).collect();
     Some(slots.into_iter().map(|(_, name)| name.to_owned()).collect())
@@ -106,11 +107,11 @@ fn find<'a>(tasks: impl Iterator<Item = &'a Task>, reference: &str) -> Option<Ta
         let is_running = status.state() == TaskState::Running && (is_wanted(task) || !has_successor);
         let is_named = task.name == reference
             || is_short(&task.id)
-            || (is_short(&container.container_id) && is_short(&task_container_id(&task.id)));
+            || (is_short(&container.container_id) && is_short(&task_container_id(task.id())));
         (is_named || is_running && in_slot(task)).then_some((is_running, task))
     });
     let (_, task) = found.max_by_key(|(is_running, task)| (*is_running, task.meta().created_ns))?;
-    Some(TaskContainer { node_id: task.node_id.clone(), container_id: task_container_id(&task.id) })
+    Some(TaskContainer { node_id: task.node_id.as_str().into(), container_id: task_container_id(task.id()) })
 }
 
 /// Opens a connection to the Engine API of another node.

@@ -9,7 +9,7 @@ use crate::addresses;
 use crate::host::docker_paths;
 use crate::node::Node;
 use skep_api::ApiError;
-use skep_api::facilities::{Counts, GatewayFacts, NodeFacts, NodeInfo, Software};
+use skep_api::facilities::{Counts, NodeFacts, NodeInfo, Software};
 
 /// Provides the node's information in the API's form.
 pub(crate) struct InfoFacility(pub(crate) Arc<Node>);
@@ -40,7 +40,7 @@ impl NodeInfo for InfoFacility {
                 ),
                 cgroup_version: machine.cgroup_version,
                 started_ns: node.started_ns(),
-                gateway: node.gateway().map(|(name, subnet, gateway)| GatewayFacts { name, subnet, gateway }),
+                gateway: node.gateway(),
                 swarm: node.swarm_facts(),
             }
         })

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_manager::logs::LogTasks;
+use skep_proto::id::{OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{LogBatch, LogOptions};
 use tokio_stream::StreamExt;
 
@@ -17,15 +18,14 @@ pub(crate) struct LogsFacility(pub(crate) Arc<Node>);
 impl TaskLogs for LogsFacility {
     fn task_logs(
         &self,
-        task_ids: Vec<String>,
-        service_id: Option<String>,
+        task_ids: Vec<OwnedTaskId>,
+        service_id: Option<OwnedServiceId>,
         options: LogOptions,
     ) -> BoxFuture<'_, Result<BoxStream<Result<LogBatch, ApiError>>, ApiError>> {
         Box::pin(async move {
             let manager = self.0.manager().ok_or_else(|| ApiError::unavailable("this node is not a swarm manager"))?;
             let failure = |status: tonic::Status| ApiError::unavailable(status.message());
-            let task_ids = task_ids.into_iter().map(Into::into).collect();
-            let tasks = LogTasks { task_ids, service_id: service_id.map(Into::into) };
+            let tasks = LogTasks { task_ids, service_id };
             let batches = manager.task_logs(tasks, options).map_err(failure)?;
             Ok(Box::pin(batches.map(move |batch| batch.map_err(failure))) as _)
         })

@@ -12,13 +12,11 @@ pub(crate) async fn survey(node: &Node, ports: Vec<PortConfig>) -> Option<PortSu
     let (member, manager) = (node.member()?, node.manager()?);
     let (worker, state, own) = (member.worker(), manager.store().view().state, member.node_id());
     let here = untrusted::port_facts(worker.port_owners(ports.clone()).await, &ports);
-    let others = state.nodes().filter(|other| other.id != own && other.status().state() == NodeState::Ready);
+    let others = state.nodes().filter(|other| own != other.id() && other.status().state() == NodeState::Ready);
     let others = others
         .map(|other| ImageHolder { node_id: other.id.clone(), address: other.description().data_path_address.clone() });
     let answers = worker.port_owners_on(others.collect(), &ports, untrusted::port_facts).await;
-    let name = |id: &str| {
-        state.node(NodeId::new(id)).map_or_else(|| id.to_owned(), |node| node.description().hostname.clone())
-    };
+    let name = |id: &NodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.description().hostname.clone());
     let places = answers.iter().map(|(id, facts)| (format!("node {}", name(id)), facts));
     let owner = std::iter::once(("this node".to_owned(), &here)).chain(places).find_map(|(place, facts)| {
         facts.owner.as_ref().map(|found| (found.port, format!("{} on {place}", found.owner)))

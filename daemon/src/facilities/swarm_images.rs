@@ -14,7 +14,7 @@ pub(crate) async fn find(node: &Node, name: &str) -> Option<Distribution> {
     let state = manager.store().view().state;
     let own = member.node_id();
     let ready = state.managers().filter(|other| {
-        other.id != own && other.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready)
+        own != other.id() && other.status.as_ref().is_some_and(|status| status.state() == NodeState::Ready)
     });
     let holders = ready.filter_map(|other| {
         let address = other.description.as_ref()?.data_path_address.clone();

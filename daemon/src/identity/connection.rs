@@ -24,12 +24,12 @@ pub(super) fn rights_lost(
     let (mut identity, mut removed) = (holder.watch(), holder.removed_nodes());
     let (node_id, chain) = (certificate.subject.node_id.clone(), chain.to_vec());
     // A node that was removed earlier needs its connection to learn that. Its calls are refused.
-    let was_removed = removed.borrow().contains(node_id.as_str());
+    let was_removed = removed.borrow().contains(&node_id);
     // A timer of the monotonic clock: a jump of the wall clock must not separate a leader from the managers that could replace it.
     let expired = tokio::time::sleep(certificate.not_after.duration_since(holder.clock().now()).unwrap_or_default());
     Box::pin(async move {
         let is_untrusted = async { identity.wait_for(|identity| !identity.trusts(&chain)).await.is_ok() };
-        let is_removed = async { removed.wait_for(|removed| removed.contains(node_id.as_str())).await.is_ok() };
+        let is_removed = async { removed.wait_for(|removed| removed.contains(&node_id)).await.is_ok() };
         tokio::select! {
             () = expired => "the certificate of the other node has expired",
             true = is_untrusted => "the root CA that issued the certificate of the other node was replaced",

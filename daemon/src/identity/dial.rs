@@ -106,7 +106,7 @@ impl Dialer {
     ///
     /// # Errors
     /// The address is not valid.
-    pub fn node_channel(&self, address: &str, node_id: &str, deadline: Duration) -> io::Result<Channel> {
+    pub fn node_channel(&self, address: &str, node_id: &NodeId, deadline: Duration) -> io::Result<Channel> {
         let endpoint = endpoint(address)?;
         let (holder, address, node_id) = (self.holder.clone(), address.to_owned(), node_id.to_owned());
         Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
@@ -123,7 +123,7 @@ impl Dialer {
 
     /// Reads the clock and the certificate of the node at `address`, whatever the clocks say. `node_id`: `None` accepts any node of
     /// the cluster. Returns `None` if the node does not answer. The caller sets the deadline.
-    pub(crate) async fn read_clock(&self, address: &str, node_id: Option<&str>) -> Option<NodeClock> {
+    pub(crate) async fn read_clock(&self, address: &str, node_id: Option<&NodeId>) -> Option<NodeClock> {
         let config = super::tls::for_clock(&self.holder.current(), node_id).ok()?;
         let stream = connect(address, config, Duration::from_secs(1)).await.ok()?;
         let certificate_expiry = certificate::read(stream.get_ref().1.peer_certificates()?.first()?).ok()?.not_after;
@@ -144,12 +144,12 @@ impl skep_manager::raft::Dialer for Dialer {
     }
 
     fn node_channel(&self, address: &str, node_id: &NodeId) -> io::Result<Channel> {
-        Dialer::node_channel(self, address, node_id.as_str(), Duration::from_secs(1))
+        Dialer::node_channel(self, address, node_id, Duration::from_secs(1))
     }
 
     fn read_clock(&self, address: &str, node_id: &NodeId) -> BoxFuture<'static, Option<NodeClock>> {
         let (dialer, address, node_id) = (self.clone(), address.to_owned(), node_id.to_owned());
-        Box::pin(async move { Dialer::read_clock(&dialer, &address, Some(node_id.as_str())).await })
+        Box::pin(async move { Dialer::read_clock(&dialer, &address, Some(&node_id)).await })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use skep_manager::ca::{certificate, root};
+use skep_proto::id::OwnedNodeId;
 
 /// Why an identity can't be created, read, written or used.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +49,7 @@ pub enum Error {
     )]
     Expired {
         /// Id of the node.
-        node_id: String,
+        node_id: OwnedNodeId,
         /// Last moment of its validity.
         until: String,
         /// This machine's clock.
@@ -60,7 +61,7 @@ pub enum Error {
     )]
     NotYetValid {
         /// Id of the node.
-        node_id: String,
+        node_id: OwnedNodeId,
         /// First moment of its validity.
         from: String,
         /// This machine's clock.
@@ -72,9 +73,9 @@ pub enum Error {
     )]
     OtherNode {
         /// The id of this node.
-        node_id: String,
+        node_id: OwnedNodeId,
         /// The node id in the new certificate.
-        new_node_id: String,
+        new_node_id: OwnedNodeId,
         /// The cluster id in the new certificate.
         new_cluster_id: String,
     },

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use skep_proto::id::OwnedNodeId;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
@@ -43,10 +44,10 @@ impl Identity {
     }
 
     /// The node id in the stored certificate. Needs neither the private key nor a valid certificate.
-    pub(crate) fn stored_node_id(dir: &Path) -> Option<String> {
+    pub(crate) fn stored_node_id(dir: &Path) -> Option<OwnedNodeId> {
         let chain = read(&dir.join(NODE_CERTIFICATE), &Seal::default()).ok()?;
         let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
-        Some(skep_manager::ca::certificate::read(&leaf).ok()?.subject.node_id.to_string())
+        Some(skep_manager::ca::certificate::read(&leaf).ok()?.subject.node_id)
     }
 
     /// Writes the identity to `dir` and replaces the previous one.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_proto::id::OwnedNodeId;
 use tokio::sync::{Notify, watch};
 
 use super::{Clock, Error, Identity};
@@ -21,7 +22,7 @@ struct Inner {
     clock: Clock,
     current: watch::Sender<Arc<Identity>>,
     /// The ids of the nodes that were removed from the swarm.
-    removed: watch::Sender<BTreeSet<String>>,
+    removed: watch::Sender<BTreeSet<OwnedNodeId>>,
     wake: Notify,
     seal: Seal,
     /// Held while the files are written.
@@ -58,11 +59,11 @@ impl Holder {
     }
 
     /// Sets the ids of the nodes that were removed from the swarm. Their open connections are closed.
-    pub(crate) fn set_removed_nodes(&self, ids: BTreeSet<String>) {
+    pub(crate) fn set_removed_nodes(&self, ids: BTreeSet<OwnedNodeId>) {
         self.0.removed.send_replace(ids);
     }
 
-    pub(super) fn removed_nodes(&self) -> watch::Receiver<BTreeSet<String>> {
+    pub(super) fn removed_nodes(&self) -> watch::Receiver<BTreeSet<OwnedNodeId>> {
         self.0.removed.subscribe()
     }
 
@@ -76,11 +77,7 @@ impl Holder {
         let (new, old) = (&identity.subject, &current.subject);
         if new.node_id != old.node_id || new.cluster_id != old.cluster_id {
             let (new_node_id, new_cluster_id) = (new.node_id.clone(), new.cluster_id.clone());
-            return Err(Error::OtherNode {
-                node_id: old.node_id.to_string(),
-                new_node_id: new_node_id.to_string(),
-                new_cluster_id,
-            });
+            return Err(Error::OtherNode { node_id: old.node_id.clone(), new_node_id, new_cluster_id });
         }
         identity.save_sealed(&self.0.dir, &self.0.seal)?;
         self.0.current.send_replace(Arc::new(identity));

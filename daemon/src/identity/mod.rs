@@ -164,9 +164,8 @@ impl Identity {
     /// [`Error::Expired`], [`Error::NotYetValid`].
     pub fn check(&self, now: SystemTime) -> Result<(), Error> {
         if now < self.not_before {
-            let node_id = self.subject.node_id.clone();
             return Err(Error::NotYetValid {
-                node_id: node_id.to_string(),
+                node_id: self.subject.node_id.clone(),
                 from: clock::text(self.not_before),
                 now: clock::text(now),
             });
@@ -180,9 +179,8 @@ impl Identity {
     /// [`Error::Expired`].
     pub fn check_expiry(&self, now: SystemTime) -> Result<(), Error> {
         if now > self.not_after {
-            let node_id = self.subject.node_id.clone();
             return Err(Error::Expired {
-                node_id: node_id.to_string(),
+                node_id: self.subject.node_id.clone(),
                 until: clock::text(self.not_after),
                 now: clock::text(now),
             });

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use skep_manager::ca::certificate;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::Role;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -106,13 +107,13 @@ pub async fn serve(serving: Serving, stop: CancellationToken) -> Result<(), Erro
     }
 }
 
-/// The open connections of each worker, by node id. Each connection has a clone of the value.
+/// The open connections of each worker. Each connection has a clone of the value.
 #[derive(Default)]
-struct WorkerConnections(HashMap<String, Arc<()>>);
+struct WorkerConnections(HashMap<OwnedNodeId, Arc<()>>);
 
 impl WorkerConnections {
     /// Counts a connection until the result is dropped. `None`: the worker has reached its limit.
-    fn count(&mut self, node_id: &str) -> Option<Arc<()>> {
+    fn count(&mut self, node_id: &NodeId) -> Option<Arc<()>> {
         // Workers without a connection are forgotten before the map grows.
         if self.0.len() == self.0.capacity() {
             self.0.retain(|_, open| Arc::strong_count(open) > 1);
@@ -138,7 +139,7 @@ fn connection(
         .filter(|read| read.subject.cluster_id == holder.current().subject.cluster_id);
     let revoked = match &certificate {
         Some(certificate) if certificate.subject.role == Role::Manager => rights_lost(holder, certificate, chain),
-        Some(certificate) => match workers.count(certificate.subject.node_id.as_str()) {
+        Some(certificate) => match workers.count(&certificate.subject.node_id) {
             Some(counted) => rights_lost(holder, certificate, chain).inspect(move |_| drop(counted)).boxed(),
             None => std::future::ready("the other node has too many connections").boxed(),
         },

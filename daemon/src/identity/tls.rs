@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use skep_proto::id::{NodeId, OwnedNodeId};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
@@ -64,14 +65,14 @@ pub(super) fn configs(
 }
 
 /// Client settings for a connection to a certain node.
-pub(super) fn for_node(identity: &Identity, node_id: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
+pub(super) fn for_node(identity: &Identity, node_id: &NodeId, clock: &Clock) -> Result<Arc<ClientConfig>, Error> {
     let own = (super::chain(&identity.chain_pem)?, identity.key_pem.as_str());
     client(Accepted::node(identity, Some(node_id)), Some(own), clock)
 }
 
 /// Client settings for reading the clock of a node, which must work with any clocks: the node's certificate may have expired, and
 /// this node shows none. `node_id`: `None` accepts any node of the cluster.
-pub(super) fn for_clock(identity: &Identity, node_id: Option<&str>) -> Result<Arc<ClientConfig>, Error> {
+pub(super) fn for_clock(identity: &Identity, node_id: Option<&NodeId>) -> Result<Arc<ClientConfig>, Error> {
     client(Accepted::node(identity, node_id), None, &Clock::new(|| SystemTime::UNIX_EPOCH))
 }
 
@@ -205,7 +206,7 @@ enum Accepted {
     /// like those of clients, and the node id is compared.
     Node {
         verifier: Arc<dyn ClientCertVerifier>,
-        node_id: Option<String>,
+        node_id: Option<OwnedNodeId>,
         cluster_id: String,
     },
     Any,
@@ -216,9 +217,9 @@ impl Accepted {
         WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map(Self::Managers).map_err(tls)
     }
 
-    fn node(identity: &Identity, node_id: Option<&str>) -> Self {
+    fn node(identity: &Identity, node_id: Option<&NodeId>) -> Self {
         let (verifier, cluster_id) = (Arc::clone(&identity.verifier), identity.subject.cluster_id.clone());
-        Self::Node { verifier, node_id: node_id.map(str::to_owned), cluster_id }
+        Self::Node { verifier, node_id: node_id.map(NodeId::to_owned), cluster_id }
     }
 }
 
@@ -238,8 +239,8 @@ impl ServerCertVerifier for Accepted {
             Self::Node { verifier, node_id, cluster_id } => {
                 verifier.verify_client_cert(leaf, chain, now)?;
                 let found = certificate::read(leaf).map_err(|e| rustls::Error::General(e.to_string()))?.subject;
-                let expected = node_id.as_deref().unwrap_or(found.node_id.as_str());
-                if found.node_id.as_str() == expected && found.cluster_id == *cluster_id {
+                let expected = node_id.as_deref().unwrap_or(&found.node_id);
+                if found.node_id == expected && found.cluster_id == *cluster_id {
                     return Ok(ServerCertVerified::assertion());
                 }
                 Err(rustls::Error::General(format!("node {} answers instead of node {expected}", found.node_id)))

@@ -8,7 +8,7 @@ use skep_api::ApiError;
 use skep_common::Hinted;
 use skep_manager::ca;
 use skep_manager::peer::require_manager;
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::manager_address_server::ManagerAddress;
 use skep_proto::v1::{AnnounceLeaderRequest, AnnounceLeaderResponse, CurrentManagerRequest, CurrentManagerResponse};
 use skep_worker::Worker;
@@ -28,8 +28,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Announced {
     leader: watch::Sender<AnnounceLeaderRequest>,
-    /// Its node id.
-    caller: watch::Sender<String>,
+    caller: watch::Sender<OwnedNodeId>,
     /// This node's manager has continued after the last announcement, although the caller's swarm replaces its own.
     manages_other_swarm: Arc<AtomicBool>,
 }
@@ -53,7 +52,7 @@ impl ManagerAddress for AnnouncementServer {
         if !ca::has_state(self.holder.current().authorities(), &peer.node_id, leader.raft_id, &leader.proof) {
             return Err(Status::permission_denied("the caller did not prove that it has the swarm's state"));
         }
-        self.announced.caller.send_replace(peer.node_id.to_string());
+        self.announced.caller.send_replace(peer.node_id);
         self.announced.leader.send_replace(leader);
         let manager_address = self.worker.connected().borrow().clone().unwrap_or_default();
         let manages_other_swarm = self.announced.manages_other_swarm.load(Ordering::Relaxed);
@@ -67,7 +66,7 @@ impl ManagerAddress for AnnouncementServer {
         require_manager(&request)?;
         let address = self.worker.connected().borrow().clone().unwrap_or_default();
         let mut removed_node_ids = request.into_inner().node_ids;
-        removed_node_ids.retain(|id| self.worker.was_removed(id));
+        removed_node_ids.retain(|id| self.worker.was_removed(NodeId::new(id)));
         let instance_id = self.worker.instance_id().to_owned();
         Ok(Response::new(CurrentManagerResponse { address, removed_node_ids, instance_id }))
     }
@@ -95,7 +94,7 @@ impl Member {
             let leader = announced.borrow_and_update().clone();
             if let Some(manager) = self.manager() {
                 let caller = self.announced.caller.borrow().clone();
-                manager.answer_predecessor(NodeId::new(&caller), &leader).await;
+                manager.answer_predecessor(&caller, &leader).await;
             }
             let mut connected = self.worker.connected();
             let replaced = self.manager().filter(|manager| manager.yield_to(&leader));

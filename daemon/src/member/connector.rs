@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use skep_proto::id::NodeId;
 use skep_proto::v1::NodeDescription;
 
 use crate::identity::{Dialer, Identity};
@@ -25,7 +26,7 @@ impl skep_worker::Connector for WorkerConnector {
     fn node(
         &self,
         address: &str,
-        node_id: &str,
+        node_id: &NodeId,
     ) -> Result<tonic::transport::Channel, Box<dyn std::error::Error + Send + Sync>> {
         self.0.node_channel(address, node_id, CONNECT_TIMEOUT).map_err(Into::into)
     }

@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_net_plan::Underlay;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::Role;
 use skep_registry::Registries;
 use skep_worker::Worker;
@@ -63,7 +64,7 @@ impl Dependencies {
     ) -> Result<skep_worker::Config> {
         let (config, address, identity) = (&self.config, membership.addresses.data_path, identity.current());
         Ok(skep_worker::Config {
-            node_id: identity.subject.node_id.to_string(),
+            node_id: identity.subject.node_id.clone(),
             run_dir: config.run_dir.clone(),
             underlay: Underlay { address, port: VXLAN_PORT, mtu: 0 },
             gateway: config.gateway_subnet.parse().context("gateway-subnet")?,
@@ -83,7 +84,7 @@ impl Dependencies {
 )]
 pub(crate) struct Removal {
     /// The id that was removed. This node may have joined again with another id.
-    pub(crate) node_id: String,
+    pub(crate) node_id: OwnedNodeId,
     /// The message of a manager.
     pub(crate) reason: String,
 }
@@ -236,8 +237,8 @@ impl Member {
         self.identity.clone()
     }
 
-    pub(crate) fn node_id(&self) -> String {
-        self.identity.current().subject.node_id.to_string()
+    pub(crate) fn node_id(&self) -> OwnedNodeId {
+        self.identity.current().subject.node_id.clone()
     }
 
     pub(crate) fn membership(&self) -> SwarmRecord {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use skep_proto::id::NodeId;
 use skep_proto::v1::Role;
 
 use super::Member;
@@ -119,7 +118,7 @@ impl Member {
         // The worker learns of an accepted demotion later than the caller. Without a quorum, no demotion is accepted.
         let _ = manager.raft().read_barrier(DEMOTION_TIMEOUT).await;
         let accepted = || {
-            let node = manager.store().view().state.node(NodeId::new(&self.node_id()));
+            let node = manager.store().view().state.node(&self.node_id());
             node.is_some_and(|node| node.spec.as_ref().is_some_and(|spec| spec.role() == Role::Worker))
         };
         let wanted = || self.worker.wanted_role() == Some(Role::Worker) || accepted();

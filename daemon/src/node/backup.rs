@@ -14,6 +14,7 @@ use skep_manager::backup::{Backup, FORMAT, Header};
 use skep_manager::ca::Issuer;
 use skep_manager::peer::Peer;
 use skep_plan::untrusted::{self, WorkerFacts};
+use skep_proto::id::NodeId;
 use skep_proto::v1::manager_address_client::ManagerAddressClient;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{self, CurrentManagerRequest, ProbeNodeRequest, Role};
@@ -71,7 +72,7 @@ impl Node {
         let addresses = self.addresses(&request.addresses)?;
         let listener = member::listen(addresses.listen).await.map_err(internal)?;
         let own = NewManager {
-            node_id: skep_proto::id::new(),
+            node_id: skep_proto::id::new().into(),
             raft_id: swarm_record::new_raft_id(),
             address: addresses.advertise.to_string(),
             description: self.host_info.description(&self.config, addresses.data_path),
@@ -99,7 +100,7 @@ impl Node {
         if let Some(member) = self.member() {
             member.record_init().map_err(internal)?;
         }
-        Ok(Restored { node_id: own.node_id, warnings })
+        Ok(Restored { node_id: own.node_id.to_string(), warnings })
     }
 }
 
@@ -176,7 +177,7 @@ async fn require_no_daemon(silent: Vec<Arc<v1::Node>>) -> Result<(), ApiError> {
 /// `None`: the node does not answer.
 async fn ask_node(dialer: Dialer, state: State, node: Arc<v1::Node>) -> Option<NodeAnswer> {
     let address = SocketAddr::new(node.description().data_path_address.parse().ok()?, PORT);
-    let channel = dialer.node_channel(&address.to_string(), &node.id, CONNECT_TIMEOUT).ok()?;
+    let channel = dialer.node_channel(&address.to_string(), node.id(), CONNECT_TIMEOUT).ok()?;
     let mut client = ManagerAddressClient::new(channel).max_decoding_message_size(untrusted::MAX_ANSWER_BYTES);
     let request = CurrentManagerRequest { node_ids: state.nodes().map(|node| node.id.clone()).collect() };
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, client.current_manager(request)).await.ok()?.ok()?.into_inner();
@@ -196,9 +197,9 @@ async fn is_manager(dialer: &Dialer, address: &str) -> bool {
 }
 
 /// A certificate for the new manager.
-fn issue(state: &State, node_id: &str) -> Result<Identity, ApiError> {
+fn issue(state: &State, node_id: &NodeId) -> Result<Identity, ApiError> {
     let cluster = state.cluster().ok_or_else(|| plan::invalid("it contains no swarm"))?;
     let issuer = Issuer::of(&cluster).map_err(plan::invalid)?;
-    let subject = Peer { node_id: node_id.into(), role: Role::Manager, cluster_id: cluster.id.clone() };
+    let subject = Peer { node_id: node_id.to_owned(), role: Role::Manager, cluster_id: cluster.id.clone() };
     Identity::issue(&issuer, &subject, cluster.certificate_lifetime(), &Clock::default()).map_err(internal)
 }

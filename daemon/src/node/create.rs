@@ -8,6 +8,7 @@ use skep_api::ApiError;
 use skep_api::facilities::{Import, Init, Refused};
 use skep_manager::ca::{self, RootCa};
 use skep_manager::peer::Peer;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Action, Annotations, ClusterSpec, Role};
 use tokio::net::TcpListener;
 
@@ -22,7 +23,7 @@ use crate::new_cluster::{self, NewCluster};
 
 impl Node {
     /// Creates a swarm. Validates the request and binds the port before it writes to the disk.
-    pub(crate) async fn init(self: Arc<Self>, request: Init) -> Result<String, ApiError> {
+    pub(crate) async fn init(self: Arc<Self>, request: Init) -> Result<OwnedNodeId, ApiError> {
         let _guard = self.changes.exclusive.lock().await;
         // A node without a swarm has no state to keep, so `--force-new-cluster` has no effect there.
         if request.force_new_cluster && self.require_no_swarm().is_err() {
@@ -36,7 +37,7 @@ impl Node {
         let auto_lock = request.spec.auto_lock;
         let cluster = NewCluster {
             cluster_id: skep_proto::id::new(),
-            node_id: skep_proto::id::new(),
+            node_id: skep_proto::id::new().into(),
             raft_id: swarm_record::new_raft_id(),
             address: addresses.advertise.to_string(),
             description: self.host_info.description(&self.config, addresses.data_path),
@@ -92,11 +93,8 @@ impl Node {
         addresses: Addresses,
         listener: TcpListener,
     ) -> Result<(), ApiError> {
-        let subject = Peer {
-            node_id: cluster.node_id.as_str().into(),
-            role: Role::Manager,
-            cluster_id: cluster.cluster_id.clone(),
-        };
+        let subject =
+            Peer { node_id: cluster.node_id.clone(), role: Role::Manager, cluster_id: cluster.cluster_id.clone() };
         let lifetime = match cluster.spec.certificate_expiry_ns {
             0 => ca::DEFAULT_LIFETIME,
             ns => skep_proto::time::duration(ns),

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use skep_proto::id::OwnedNodeId;
 use skep_worker::netdrv;
 
 use crate::config::Config;
@@ -28,10 +29,10 @@ pub(super) fn pending_swarm(data_dir: &Path) -> SwarmFacts {
         node_id: Identity::load(&data_dir.join("identity"), &Clock::default())
             .ok()
             .flatten()
-            .map(|identity| identity.subject.node_id.to_string())
+            .map(|identity| identity.subject.node_id)
             .unwrap_or_default(),
         node_address: membership.addresses.advertise.ip().to_string(),
-        managers: membership.managers.into_iter().map(|address| (String::new(), address)).collect(),
+        managers: membership.managers.into_iter().map(|address| (OwnedNodeId::default(), address)).collect(),
         ..SwarmFacts::default()
     }
 }
@@ -78,7 +79,7 @@ mod tests {
         swarm_record::save(dir.path(), &membership)?;
         let facts = pending_swarm(dir.path());
         assert_eq!((facts.state, facts.node_address.as_str()), (SwarmState::Pending, "10.0.0.1"));
-        assert_eq!(facts.managers, [(String::new(), "10.0.0.2:2377".to_owned())]);
+        assert_eq!(facts.managers, [(OwnedNodeId::default(), "10.0.0.2:2377".to_owned())]);
         swarm_record::forget(dir.path())?;
         assert_eq!(pending_swarm(dir.path()).state, SwarmState::Inactive);
         Ok(())

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use skep_proto::id::OwnedNodeId;
 
 use super::standing::Standing;
 use super::{Node, internal};
@@ -23,7 +24,7 @@ const LEADER_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 impl Node {
     /// Makes this manager the only one of a new cluster. Validates the request before it stops the member. Once `swarm.json` has
     /// `forcing`, this can't be cancelled: after a failure, the next start or the next request continues.
-    pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<String, ApiError> {
+    pub(super) async fn force_new_cluster(&self, request: &Init) -> Result<OwnedNodeId, ApiError> {
         let member = self.member();
         let (old, identity) = self.require_manager_state(member.as_deref())?;
         if let Some(manager) = member.as_ref().and_then(|m| m.manager())
@@ -59,7 +60,7 @@ impl Node {
             );
             self.set_standing(Standing::Failed(message));
         }
-        started.map(|()| node_id.to_string()).map_err(internal)
+        started.map(|()| node_id).map_err(internal)
     }
 
     /// This node's swarm record and identity. Fails unless the node is a manager that the swarm has not removed.
@@ -79,7 +80,7 @@ impl Node {
             }
         };
         if let Some(removal) =
-            self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id.as_str())
+            self.removed.borrow().as_ref().filter(|r| r.node_id == identity.current().subject.node_id)
         {
             return Err(ApiError::unavailable(removal));
         }

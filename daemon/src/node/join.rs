@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use skep_api::ApiError;
 use skep_api::facilities::{Join, SwarmFacts, SwarmState};
 use skep_common::record;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Availability, Role};
 use tokio_util::sync::CancellationToken;
 
@@ -250,7 +251,7 @@ impl JoinParameters {
         SwarmFacts {
             state: SwarmState::Pending,
             node_address: self.addresses.advertise.ip().to_string(),
-            managers: self.remotes.iter().map(|address| (String::new(), address.clone())).collect(),
+            managers: self.remotes.iter().map(|address| (OwnedNodeId::default(), address.clone())).collect(),
             ..SwarmFacts::default()
         }
     }

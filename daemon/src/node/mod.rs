@@ -25,9 +25,9 @@ use skep_common::Subnet;
 use skep_engine::Engine;
 use skep_image::Store;
 use skep_manager::Manager;
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::time::unix_ns;
-use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{AssignmentKind, NetworkAssignment};
+use skep_proto::v1::NetworkAssignment;
 use skep_registry::Registries;
 use skep_runtime::Runtime;
 use skep_worker::netdrv;
@@ -46,7 +46,7 @@ use crate::identity::{Clock, Holder, Identity};
 use crate::member::{Dependencies, ManagerStart, Member, Removal};
 use crate::servers::engine::EngineServer;
 use skep_api::ApiError;
-use skep_api::facilities::{SwarmFacts, SwarmState};
+use skep_api::facilities::{GatewayFacts, SwarmFacts, SwarmState};
 
 pub(crate) struct Node {
     config: Arc<Config>,
@@ -345,7 +345,7 @@ impl Node {
         let _guard = self.changes.exclusive.lock().await;
         let Some(member) = self.member().filter(|member| member.node_id() == removal.node_id) else { return };
         let message = removal.to_string();
-        tracing::error!(node.id = removal.node_id, error = message, "the tasks of this node are stopped");
+        tracing::error!(node.id = %removal.node_id, error = message, "the tasks of this node are stopped");
         // Before the tasks have stopped, so that `info` shows the error at once.
         self.set_standing(Standing::Failed(message));
         member.stop_after_removal().await;
@@ -445,23 +445,19 @@ impl Node {
     }
 
     /// The assignment of a network. If this node has none, an assignment with the id as the name.
-    pub(crate) fn swarm_network(&self, id: &str) -> NetworkAssignment {
-        let unknown = || NetworkAssignment { id: id.to_owned(), name: id.to_owned(), ..NetworkAssignment::default() };
-        let Some(member) = self.member() else { return unknown() };
-        match member.worker().assignments().get(AssignmentKind::Network, id) {
-            Some(Kind::Network(network)) => network.clone(),
-            _ => unknown(),
-        }
+    pub(crate) fn swarm_network(&self, id: &NetworkId) -> NetworkAssignment {
+        let unknown = || NetworkAssignment { id: id.to_string(), name: id.to_string(), ..NetworkAssignment::default() };
+        self.member().and_then(|member| member.worker().assignments().network(id).cloned()).unwrap_or_else(unknown)
     }
 
-    /// The name, subnet and address of the gateway bridge; `None` if this node is not in a swarm.
-    pub(crate) fn gateway(&self) -> Option<(String, String, String)> {
+    /// The gateway bridge; `None` if this node is not in a swarm.
+    pub(crate) fn gateway(&self) -> Option<GatewayFacts> {
         self.member()?;
         let subnet = self.config.gateway_subnet.clone();
         let bridge = netdrv::Config::new(self.config.run_dir.join("net")).gateway_bridge;
         let parsed: skep_net_plan::Ipv4Net = subnet.parse().ok()?;
         let gateway = parsed.trunc().host();
-        Some((bridge, subnet, gateway.to_string()))
+        Some(GatewayFacts { name: bridge, subnet, gateway: gateway.to_string() })
     }
 
     /// The state of the swarm for `info`.
@@ -481,10 +477,10 @@ impl Node {
             Some(manager) => {
                 let view = manager.store().view();
                 let listed =
-                    view.state.nodes().filter_map(|n| Some((n.id.clone(), n.manager.as_ref()?.address.clone())));
+                    view.state.nodes().filter_map(|n| Some((n.id().to_owned(), n.manager.as_ref()?.address.clone())));
                 listed.collect()
             }
-            None => membership.managers.iter().map(|address| (String::new(), address.clone())).collect(),
+            None => membership.managers.iter().map(|address| (OwnedNodeId::default(), address.clone())).collect(),
         };
         // The member continues: its containers run, and it connects again if only the clock was wrong.
         let refusal = member.certificate_error().or_else(|| member.worker().refusal());

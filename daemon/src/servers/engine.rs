@@ -74,12 +74,12 @@ pub(crate) struct EngineService {
 }
 
 impl EngineService {
-    fn is_proven<T>(&self, node_id: &str, request: &Request<T>) -> bool {
+    fn is_proven<T>(&self, node_id: &NodeId, request: &Request<T>) -> bool {
         let identity = self.holder.current();
         request.metadata().get_all_bin(PROOF_KEY).iter().take(MAX_PROOFS).any(|value| {
             let value = value.to_bytes().unwrap_or_default();
             value.split_first_chunk().is_some_and(|(raft_id, proof)| {
-                ca::has_state(identity.authorities(), NodeId::new(node_id), u64::from_be_bytes(*raft_id), proof)
+                ca::has_state(identity.authorities(), node_id, u64::from_be_bytes(*raft_id), proof)
             })
         })
     }
@@ -94,10 +94,10 @@ impl NodeApi for EngineService {
         request: Request<Streaming<ApiData>>,
     ) -> Result<Response<Self::OpenConnectionStream>, Status> {
         let caller = require_manager(&request)?.node_id;
-        let demoted = self.managers.demoted(caller.to_string());
-        if !self.is_proven(caller.as_str(), &request) {
+        let demoted = self.managers.demoted(caller.clone());
+        if !self.is_proven(&caller, &request) {
             // Managers of earlier versions send no proof.
-            self.worker.confirm_manager(caller.as_str()).await?;
+            self.worker.confirm_manager(&caller).await?;
         }
         self.engine.open(request.into_inner(), demoted)
     }

@@ -76,7 +76,7 @@ pub(crate) async fn run(address: IpAddr, services: NodeServices, holder: Holder,
     let ports = PortsServer::new(PortServer(worker.clone(), managers.clone()));
     let introductions = IntroductionsServer::new(IntroductionServer(worker.clone()));
     let check_worker = worker.clone();
-    let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(peer.node_id.as_str()) {
+    let peer_check: PeerCheck = Arc::new(move |peer| match check_worker.was_removed(&peer.node_id) {
         true => Err(skep_manager::peer::removed(peer)),
         false => Ok(()),
     });
@@ -102,13 +102,13 @@ struct ImageServer {
     managers: ManagerCheck,
     /// When a manager confirmed that a node may get an image. The key is the node id and the image digest.
     authorized: Mutex<HashMap<(OwnedNodeId, String), Instant>>,
-    /// By node id. Each transfer to the node has a clone.
-    transfers: parking_lot::Mutex<HashMap<String, Arc<()>>>,
+    /// Each transfer to a node has a clone.
+    transfers: parking_lot::Mutex<HashMap<OwnedNodeId, Arc<()>>>,
 }
 
 impl ImageServer {
     /// Counts a transfer to a node until the result is dropped.
-    fn begin_transfer(&self, node_id: String) -> Result<Arc<()>, Status> {
+    fn begin_transfer(&self, node_id: OwnedNodeId) -> Result<Arc<()>, Status> {
         let mut transfers = self.transfers.lock();
         transfers.retain(|_, running| Arc::strong_count(running) > 1);
         let running = transfers.entry(node_id).or_default();
@@ -126,7 +126,7 @@ impl ImageServer {
         if known(&self.authorized.lock()) {
             return Ok(());
         }
-        self.worker.authorize_image(key.0.as_str(), digest).await?;
+        self.worker.authorize_image(&key.0, digest).await?;
         let mut authorized = self.authorized.lock();
         authorized.retain(|_, since| since.elapsed() < AUTHORIZATION_TTL);
         if authorized.len() < MAX_AUTHORIZATIONS {
@@ -173,7 +173,7 @@ impl Images for ImageServer {
         let GetBlobRequest { image_digest, digest, offset } = request.get_ref().clone();
         self.authorize(&request, &image_digest).await?;
         let (image, blob) = (parse(&image_digest)?, parse(&digest)?);
-        let transfer = self.begin_transfer(require_node(&request)?.node_id.to_string())?;
+        let transfer = self.begin_transfer(require_node(&request)?.node_id)?;
         let reader = self
             .blocking(move |store| {
                 let layers = store.documents(&image)?.layers(&skep_image::Limits::default())?;

@@ -15,7 +15,7 @@ impl Introductions for IntroductionServer {
         let address =
             request.extensions().get::<Address>().ok_or_else(|| Status::internal("the call has no address"))?;
         let source = address.0.ip().to_canonical();
-        self.0.set_peer_source(caller.node_id.as_str(), source);
+        self.0.set_peer_source(&caller.node_id, source);
         Ok(Response::new(IntroduceResponse { source_address: source.to_string() }))
     }
 }

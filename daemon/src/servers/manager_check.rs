@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_manager::peer::require_manager;
+use skep_proto::id::OwnedNodeId;
 use skep_worker::Worker;
 use tokio::sync::watch;
 use tonic::{Code, Request, Status};
@@ -23,7 +24,7 @@ pub(crate) struct ManagerCheck {
 
 /// The callers that were confirmed since the list of managers has changed.
 struct ConfirmedManagers {
-    ids: BTreeSet<String>,
+    ids: BTreeSet<OwnedNodeId>,
     list: watch::Receiver<Vec<String>>,
 }
 
@@ -43,21 +44,21 @@ impl ManagerCheck {
                 confirmed.list.mark_unchanged();
                 confirmed.ids.clear();
             }
-            if confirmed.ids.contains(caller.as_str()) {
+            if confirmed.ids.contains(&caller) {
                 return Ok(());
             }
             confirmed.list.clone()
         };
-        match self.worker.confirm_manager(caller.as_str()).await {
+        match self.worker.confirm_manager(&caller).await {
             Err(status) if status.code() == Code::PermissionDenied => return Err(status),
-            Ok(()) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller.to_string())),
+            Ok(()) if !list.has_changed().unwrap_or(true) => drop(self.confirmed.lock().ids.insert(caller)),
             _ => {}
         }
         Ok(())
     }
 
     /// Returns when a manager says that this node is no manager any more.
-    pub(crate) fn demoted(&self, node_id: String) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn demoted(&self, node_id: OwnedNodeId) -> impl Future<Output = ()> + Send + use<> {
         let (worker, mut list) = (self.worker.clone(), self.worker.managers());
         async move {
             loop {

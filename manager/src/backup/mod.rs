@@ -169,7 +169,8 @@ impl Backup {
     ///
     /// # Errors
     /// The state refuses the change.
-    pub fn move_volumes(&mut self, from: &str, to: &str) -> Result<(), ChangeError> {
+    pub fn move_volumes(&mut self, from: &NodeId, to: &NodeId) -> Result<(), ChangeError> {
+        let (from, to) = (from.as_str(), to.as_str());
         let services = self.state.services().filter(|service| service.volume_nodes.values().any(|id| id == from));
         let actions = services.map(|service| {
             let mut service = service.as_ref().clone();

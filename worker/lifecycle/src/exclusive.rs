@@ -6,18 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_proto::id::{OwnedTaskId, TaskId};
+
 /// A set of exclusive resources. Each is identified by its description, for example `volume data of db.1`.
 pub type Exclusive = BTreeSet<String>;
 
-/// The first item of `wanted` that another task uses, and the id of that task. `used`: by task id.
+/// The first item of `wanted` that another task uses, and the id of that task.
 pub fn conflict<'a>(
-    task_id: &str,
+    task_id: &TaskId,
     wanted: &'a Exclusive,
-    used: &'a BTreeMap<String, Exclusive>,
-) -> Option<(&'a str, &'a str)> {
-    let others = || used.iter().filter(|(id, _)| id.as_str() != task_id);
+    used: &'a BTreeMap<OwnedTaskId, Exclusive>,
+) -> Option<(&'a str, &'a TaskId)> {
+    let others = || used.iter().filter(|(id, _)| **id != task_id);
     wanted.iter().find_map(|item| {
         let (id, _) = others().find(|(_, items)| items.contains(item))?;
-        Some((item.as_str(), id.as_str()))
+        Some((item.as_str(), &**id))
     })
 }

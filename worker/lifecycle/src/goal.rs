@@ -1,5 +1,6 @@
 //! What the owner of a container wants.
 
+use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::TaskState;
 
 use crate::Policy;
@@ -10,7 +11,7 @@ pub enum Owner {
     /// A user; the engine follows the container's restart policy.
     User,
     /// The task with this id. The managers decide, or the node while it has no session with a manager.
-    Task(String),
+    Task(OwnedTaskId),
 }
 
 impl Owner {

@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn containers_are_found_as_the_last_daemon_left_them() {
-        let (user, task) = (Owner::User, Owner::Task("t".to_owned()));
+        let (user, task) = (Owner::User, Owner::Task("t".into()));
         let (ran, unused) = (ShimState::Exited { was_started: true }, ShimState::Exited { was_started: false });
         for (seen, was_started, of_user, of_task) in [
             (ShimState::Missing, false, RecoveredState::NeverRan, RecoveredState::NeverRan),

@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_tasks_container_is_only_ever_stopped() {
-        let task = Owner::Task("t".to_owned());
+        let task = Owner::Task("t".into());
         let running = Phase::Running { pid: 1, started_ns: 1 };
         for (request, while_running, after_end) in [
             (Request::Start, Err(Refusal::OfTask), Err(Refusal::OfTask)),

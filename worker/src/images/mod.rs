@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use skep_image::reference::by_content;
 use skep_image::{Digest, Reference};
+use skep_proto::id::NodeId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::{
@@ -197,7 +198,7 @@ impl Images {
 
     /// A channel to the services that another node provides to its swarm.
     pub(crate) fn channel(&self, node: &ImageHolder) -> Result<Channel, FetchError> {
-        self.connector.node(&address_of(node)?, &node.node_id).map_err(FetchError::Connect)
+        self.connector.node(&address_of(node)?, node.node_id()).map_err(FetchError::Connect)
     }
 
     /// Copies an image from another node, and gives it a name.
@@ -212,10 +213,10 @@ impl Images {
     }
 
     /// Asks a manager whether another node may get an image.
-    pub(crate) async fn authorize(&self, node_id: &str, digest: &str) -> Result<(), Status> {
+    pub(crate) async fn authorize(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
         let mut manager =
             self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
-        let request = AuthorizeImageRequest { digest: digest.to_owned(), node_id: node_id.to_owned() };
+        let request = AuthorizeImageRequest { digest: digest.to_owned(), node_id: node_id.to_string() };
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, manager.authorize_image(request)).await;
         answer.map_err(|_| Status::unavailable("the manager does not answer"))?.map(drop)
     }

@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
+use skep_proto::id::{Id, NetworkId, NodeId, OwnedId, OwnedNetworkId, OwnedServiceId, OwnedTaskId, ServiceId, TaskId};
 use skep_proto::v1::assignment::Kind;
-use skep_proto::v1::{Assignment, NetworkAssignment};
+use skep_proto::v1::{Assignment, Network, NetworkAssignment, Node};
 
 use crate::assignments::{Items, Key};
 
 /// Assignments by the id of a network or a node.
-pub(super) type ById = BTreeMap<String, Arc<Assignment>>;
+pub(super) type ById<T> = BTreeMap<OwnedId<T>, Arc<Assignment>>;
 
 /// The assignments of one service.
 #[derive(Debug, Default)]
 pub(super) struct ServiceGroup {
     /// The service on each network.
-    pub(super) networks: ById,
+    pub(super) networks: ById<Network>,
     /// Its tasks by id, each with its endpoint on every network.
-    pub(super) endpoints: BTreeMap<String, ById>,
+    pub(super) endpoints: BTreeMap<OwnedTaskId, ById<Network>>,
 }
 
 /// The assignments of one network.
@@ -26,14 +27,14 @@ pub(super) struct ServiceGroup {
 struct NetworkGroup {
     network: Option<Arc<Assignment>>,
     /// The nodes on the network, including this one.
-    peers: ById,
+    peers: ById<Node>,
 }
 
 /// The networks and services with changed assignments.
 #[derive(Debug, Default)]
 pub(super) struct Changed {
-    pub(super) networks: BTreeSet<String>,
-    pub(super) services: BTreeSet<String>,
+    pub(super) networks: BTreeSet<OwnedNetworkId>,
+    pub(super) services: BTreeSet<OwnedServiceId>,
 }
 
 /// The current assignments, grouped by network and service.
@@ -41,8 +42,8 @@ pub(super) struct Changed {
 pub(super) struct Groups {
     /// The assignments that the groups were made of.
     items: Items,
-    networks: BTreeMap<String, NetworkGroup>,
-    services: BTreeMap<String, ServiceGroup>,
+    networks: BTreeMap<OwnedNetworkId, NetworkGroup>,
+    services: BTreeMap<OwnedServiceId, ServiceGroup>,
 }
 
 impl Groups {
@@ -74,7 +75,7 @@ impl Groups {
     }
 
     /// A network and its nodes.
-    pub(super) fn network(&self, id: &str) -> Option<(&NetworkAssignment, &ById)> {
+    pub(super) fn network(&self, id: &NetworkId) -> Option<(&NetworkAssignment, &ById<Node>)> {
         let group = self.networks.get(id)?;
         match &group.network.as_ref()?.kind {
             Some(Kind::Network(network)) => Some((network, &group.peers)),
@@ -83,40 +84,42 @@ impl Groups {
     }
 
     /// A service, or its tasks if the service is on no network of this node.
-    pub(super) fn service(&self, id: &str) -> Option<&ServiceGroup> {
+    pub(super) fn service(&self, id: &ServiceId) -> Option<&ServiceGroup> {
         self.services.get(id)
     }
 
     /// Adds or removes an item.
-    fn set(&mut self, (_, id, network): &Key, item: &Arc<Assignment>, present: bool, changed: &mut Changed) {
+    fn set(&mut self, Key { id, network, .. }: &Key, item: &Arc<Assignment>, present: bool, changed: &mut Changed) {
         match &item.kind {
             Some(Kind::Network(_)) => {
                 self.networks.entry(network.clone()).or_default().network = present.then(|| Arc::clone(item));
                 changed.networks.insert(network.clone());
             }
             Some(Kind::Peer(_)) => {
-                set(&mut self.networks.entry(network.clone()).or_default().peers, id, item, present);
+                set(&mut self.networks.entry(network.clone()).or_default().peers, NodeId::new(id), item, present);
                 changed.networks.insert(network.clone());
             }
             Some(Kind::Service(_)) => {
+                let id = OwnedServiceId::from(id.as_str());
                 set(&mut self.services.entry(id.clone()).or_default().networks, network, item, present);
-                changed.services.insert(id.clone());
+                changed.services.insert(id);
             }
             Some(Kind::Endpoint(endpoint)) => {
-                let endpoints = &mut self.services.entry(endpoint.service_id.clone()).or_default().endpoints;
-                let networks = endpoints.entry(id.clone()).or_default();
+                let endpoints = &mut self.services.entry(endpoint.service_id().to_owned()).or_default().endpoints;
+                let id = TaskId::new(id);
+                let networks = endpoints.entry(id.to_owned()).or_default();
                 set(networks, network, item, present);
                 if networks.is_empty() {
                     endpoints.remove(id);
                 }
-                changed.services.insert(endpoint.service_id.clone());
+                changed.services.insert(endpoint.service_id().to_owned());
             }
             Some(Kind::Node(_) | Kind::Task(_) | Kind::Secret(_) | Kind::Config(_)) | None => {}
         }
     }
 }
 
-fn set(items: &mut ById, id: &str, item: &Arc<Assignment>, present: bool) {
+fn set<T>(items: &mut ById<T>, id: &Id<T>, item: &Arc<Assignment>, present: bool) {
     if present {
         items.insert(id.to_owned(), Arc::clone(item));
     } else {

@@ -17,6 +17,7 @@ use skep_net_plan::{
     Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, Overlay, Peer,
     Protocol, PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
 };
+use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     self, Assignment, AssignmentKind, NetworkAssignment, PublishMode, ServiceEndpoint, TaskAssignment, TaskState,
@@ -31,15 +32,23 @@ use groups::{ById, Groups, ServiceGroup};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
     /// The node's id in its swarm.
-    pub node_id: String,
+    pub node_id: OwnedNodeId,
     /// The data-path address, port and MTU for VXLAN.
     pub underlay: Underlay,
     /// Subnet of the gateway bridge.
     pub gateway: Ipv4Net,
 }
 
-/// Sandboxes by task id, each with the assignment that it was computed from.
-type Sandboxes = BTreeMap<String, (Arc<Assignment>, Arc<Sandbox>)>;
+/// The sandboxes of tasks, each with the assignment that it was computed from.
+type Sandboxes = BTreeMap<OwnedTaskId, (Arc<Assignment>, Arc<Sandbox>)>;
+
+/// An IPv6 address that a user chose for the endpoint with an IPv4 address.
+#[derive(Debug)]
+struct ChosenAddress {
+    network: OwnedNetworkId,
+    ipv4: Ipv4Addr,
+    ipv6: Ipv6Addr,
+}
 
 /// Computes the desired network configuration for successive sets of assignments.
 #[derive(Debug)]
@@ -47,12 +56,12 @@ pub struct ConfigBuilder {
     facts: Facts,
     groups: Groups,
     /// `None`: the network's assignment is invalid.
-    networks: BTreeMap<String, Option<Arc<Network>>>,
+    networks: BTreeMap<OwnedNetworkId, Option<Arc<Network>>>,
+    /// By id, in the form of the network driver.
     services: BTreeMap<String, Arc<Service>>,
     /// Ports of services with limited source addresses.
-    restricted: BTreeMap<String, Vec<v1::PortConfig>>,
-    /// IPv6 addresses that users chose, by service id. Each has the id of its network and the IPv4 address.
-    chosen: BTreeMap<String, Vec<(String, Ipv4Addr, Ipv6Addr)>>,
+    restricted: BTreeMap<OwnedServiceId, Vec<v1::PortConfig>>,
+    chosen: BTreeMap<OwnedServiceId, Vec<ChosenAddress>>,
     sandboxes: Sandboxes,
 }
 
@@ -72,28 +81,28 @@ impl ConfigBuilder {
 
     /// The network configuration for these assignments. `sandboxes`: the tasks whose network namespace is open; only
     /// these are attached. Networks with invalid addresses are left out; the second value contains an error for each.
-    pub fn desired(&mut self, assignments: &Assignments, sandboxes: &[String]) -> (Desired, Vec<String>) {
+    pub fn desired(&mut self, assignments: &Assignments, sandboxes: &[OwnedTaskId]) -> (Desired, Vec<String>) {
         self.update_groups(assignments);
         self.attach_sandboxes(assignments, sandboxes);
-        let networks = self.networks.iter().filter_map(|(id, made)| Some((id.clone(), Arc::clone(made.as_ref()?))));
+        let networks = self.networks.iter().filter_map(|(id, made)| Some((id.to_string(), Arc::clone(made.as_ref()?))));
         let mut desired = Desired {
             // The engine fills in the node's resolvers and the proxies.
             resolvers: Vec::new(),
             proxies: BTreeMap::new(),
             generation: assignments.generation,
-            swarm: Some(self.facts.node_id.clone()),
+            swarm: Some(self.facts.node_id.to_string()),
             underlay: self.facts.underlay.clone(),
             peer_sources: BTreeSet::new(),
             gateway: self.facts.gateway,
             networks: networks.collect(),
             services: self.services.clone(),
-            attachments: self.sandboxes.iter().map(|(id, (_, made))| (id.clone(), Arc::clone(made))).collect(),
+            attachments: self.sandboxes.iter().map(|(id, (_, made))| (id.to_string(), Arc::clone(made))).collect(),
             bound_ports: bound_ports(assignments, sandboxes),
             sources: self.sources(assignments, sandboxes),
             callers: self.callers(assignments, sandboxes),
         };
-        self.chosen.values().flatten().for_each(|(network, ipv4, ipv6)| desired.choose_ipv6(network, *ipv4, *ipv6));
-        if let Some(Kind::Node(node)) = assignments.get(AssignmentKind::Node, "")
+        self.chosen.values().flatten().for_each(|at| desired.choose_ipv6(at.network.as_str(), at.ipv4, at.ipv6));
+        if let Some(node) = assignments.node()
             && let Ok(port) = u16::try_from(node.data_path_port)
             && port != 0
         {
@@ -104,7 +113,7 @@ impl ConfigBuilder {
     }
 
     /// The allowed source addresses for published ports of services and of this node's tasks.
-    fn sources(&self, assignments: &Assignments, open: &[String]) -> Sources {
+    fn sources(&self, assignments: &Assignments, open: &[OwnedTaskId]) -> Sources {
         // A task on the network `host` has no sandbox.
         let on_host = assignments.tasks().filter(|assigned| {
             on_host_network(assigned) && assigned.task.as_ref().is_some_and(|task| !task.observed().is_terminal())
@@ -118,24 +127,26 @@ impl ConfigBuilder {
     }
 
     /// Which containers may connect to this node's tasks and containers, according to the settings of their services.
-    fn callers(&self, assignments: &Assignments, open: &[String]) -> BTreeMap<String, Callers> {
+    fn callers(&self, assignments: &Assignments, open: &[OwnedTaskId]) -> BTreeMap<String, Callers> {
         let limited = assignments.tasks().filter_map(|assigned| {
             let task = assigned.task.as_ref()?;
             let callers = assignments.settings(task)?.callers.as_ref()?;
-            let sandbox = container_of(assigned).or_else(|| open.contains(&task.id).then_some(task.id.as_str()))?;
-            Some((sandbox.to_owned(), self.caller_addresses(callers, &task.service_id)))
+            let sandbox = container_of(assigned)
+                .or_else(|| open.iter().any(|id| *id == task.id()).then_some(task.id.as_str()))?;
+            Some((sandbox.to_owned(), self.caller_addresses(callers, task.service_id())))
         });
         limited.collect()
     }
 
     /// The addresses of the services in a list of callers. A service may always connect to itself.
-    fn caller_addresses(&self, callers: &labels::Callers, own_id: &str) -> Callers {
+    fn caller_addresses(&self, callers: &labels::Callers, own_id: &ServiceId) -> Callers {
         let only = callers.is_list_of_allowed();
         let is_listed = |service: &Service| {
             let aliases = service.networks.values().flat_map(|on| &on.aliases);
-            let groups = self.groups.service(&service.id).into_iter().flat_map(groups_of);
+            let id = ServiceId::new(&service.id);
+            let groups = self.groups.service(id).into_iter().flat_map(groups_of);
             let names = [&service.name].into_iter().chain(aliases).chain(groups).map(String::as_str);
-            (service.id == own_id || callers.admits(names)) == only
+            (id == own_id || callers.admits(names)) == only
         };
         let endpoints = self.services.values().filter(|service| is_listed(service)).flat_map(|s| &s.endpoints);
         Callers { addresses: endpoints.flat_map(|endpoint| endpoint.addresses.values().copied()).collect(), only }
@@ -155,8 +166,8 @@ impl ConfigBuilder {
         }
         for id in changed.services {
             match self.groups.service(&id).and_then(|group| service(&id, group, self.facts.underlay.address)) {
-                Some(made) => drop(self.services.insert(id.clone(), Arc::new(self.with_own_address(made)))),
-                None => drop(self.services.remove(&id)),
+                Some(made) => drop(self.services.insert(id.to_string(), Arc::new(self.with_own_address(made)))),
+                None => drop(self.services.remove(id.as_str())),
             }
             match self.groups.service(&id).map(chosen_addresses).filter(|chosen| !chosen.is_empty()) {
                 Some(chosen) => drop(self.chosen.insert(id.clone(), chosen)),
@@ -172,16 +183,17 @@ impl ConfigBuilder {
     /// After this node has got another address, the assignments have the old one until a manager sends new ones. The
     /// node's own tasks would count as those of another node.
     fn with_own_address(&self, mut service: Service) -> Service {
-        for endpoint in service.endpoints.iter_mut().filter(|endpoint| endpoint.node_id == self.facts.node_id) {
+        for endpoint in service.endpoints.iter_mut().filter(|endpoint| endpoint.node_id == self.facts.node_id.as_str())
+        {
             endpoint.underlay = self.facts.underlay.address;
         }
         service
     }
 
-    fn attach_sandboxes(&mut self, assignments: &Assignments, open: &[String]) {
+    fn attach_sandboxes(&mut self, assignments: &Assignments, open: &[OwnedTaskId]) {
         let last = std::mem::take(&mut self.sandboxes);
         for id in open {
-            let Some(item) = assignments.item(AssignmentKind::Task, id) else { continue };
+            let Some(item) = assignments.item(AssignmentKind::Task, id.as_str()) else { continue };
             let Some(Kind::Task(assigned)) = &item.kind else { continue };
             let Some(task) = &assigned.task else { continue };
             let before = last.get(id).filter(|(of, _)| Arc::ptr_eq(of, item)).map(|(_, made)| Arc::clone(made));
@@ -194,16 +206,13 @@ impl ConfigBuilder {
 /// The tasks whose sandboxes are open, with their ids.
 fn open_tasks<'a>(
     assignments: &'a Assignments,
-    open: &'a [String],
-) -> impl Iterator<Item = (&'a String, &'a TaskAssignment)> {
-    open.iter().filter_map(|id| match assignments.get(AssignmentKind::Task, id) {
-        Some(Kind::Task(assigned)) => Some((id, assigned)),
-        _ => None,
-    })
+    open: &'a [OwnedTaskId],
+) -> impl Iterator<Item = (&'a OwnedTaskId, &'a TaskAssignment)> {
+    open.iter().filter_map(|id| Some((id, assignments.task(id)?)))
 }
 
 /// The host-mode ports that are published on some addresses only, by task id.
-fn bound_ports(assignments: &Assignments, open: &[String]) -> BTreeMap<String, Vec<BoundPort>> {
+fn bound_ports(assignments: &Assignments, open: &[OwnedTaskId]) -> BTreeMap<String, Vec<BoundPort>> {
     let bound = |PublishedPort { address, protocol, published, target }| {
         Some(BoundPort { address: address?, port: HostPort { protocol, published, target } })
     };
@@ -212,7 +221,7 @@ fn bound_ports(assignments: &Assignments, open: &[String]) -> BTreeMap<String, V
     });
     let ports =
         |assigned: &TaskAssignment| assigned.bound_ports.iter().flat_map(on_each_address).filter_map(bound).collect();
-    tasks.map(|(id, assigned)| (id.clone(), ports(assigned))).collect()
+    tasks.map(|(id, assigned)| (id.to_string(), ports(assigned))).collect()
 }
 
 /// Whether the host-mode ports of a task accept new connections.
@@ -227,12 +236,12 @@ fn underlay_address(reported: &str, own: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns `None` if the subnet or this node's own address on it is invalid.
-fn network(assigned: &NetworkAssignment, peers: &ById, facts: &Facts) -> Option<Network> {
+fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &Facts) -> Option<Network> {
     let peers = peers.values().filter_map(|item| match &item.kind {
         Some(Kind::Peer(peer)) => Some(peer),
         _ => None,
     });
-    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == facts.node_id);
+    let (own, others): (Vec<_>, Vec<_>) = peers.partition(|peer| peer.node_id == facts.node_id.as_str());
     let peer = |p: &v1::NetworkPeer| {
         let peer = Peer {
             underlay: underlay_address(&p.data_path_address, facts.underlay.address)?,
@@ -269,19 +278,19 @@ fn network(assigned: &NetworkAssignment, peers: &ById, facts: &Facts) -> Option<
 }
 
 /// Returns `None` if no network of this node has the service, although tasks of it may be there.
-fn service(id: &str, group: &ServiceGroup, own: IpAddr) -> Option<Service> {
+fn service(id: &ServiceId, group: &ServiceGroup, own: IpAddr) -> Option<Service> {
     let assigned = group.networks.iter().filter_map(|(network, item)| match &item.kind {
         Some(Kind::Service(service)) => Some((network, service)),
         _ => None,
     });
     let assigned: Vec<_> = assigned.collect();
     let (_, first) = assigned.first()?;
-    let reached = |(network, on): &(&String, &v1::ServiceAssignment)| {
+    let reached = |(network, on): &(&OwnedNetworkId, &v1::ServiceAssignment)| {
         let reached = ServiceNetwork { vip: on.virtual_ip.parse().ok(), aliases: on.aliases.clone() };
-        ((*network).clone(), reached)
+        (network.to_string(), reached)
     };
     Some(Service {
-        id: id.to_owned(),
+        id: id.to_string(),
         name: first.name.clone(),
         networks: assigned.iter().map(reached).collect(),
         ports: first.all_ports().filter(|p| p.mode() == PublishMode::Ingress).flat_map(on_each_address).collect(),
@@ -298,12 +307,12 @@ fn groups_of(group: &ServiceGroup) -> impl Iterator<Item = &String> + Clone {
     first.into_iter().flatten()
 }
 
-/// The endpoints of a service with a chosen IPv6 address: network id, IPv4 address and IPv6 address.
-fn chosen_addresses(group: &ServiceGroup) -> Vec<(String, Ipv4Addr, Ipv6Addr)> {
+/// The endpoints of a service with a chosen IPv6 address.
+fn chosen_addresses(group: &ServiceGroup) -> Vec<ChosenAddress> {
     let chosen = group.endpoints.values().flatten().filter_map(|(network, item)| {
         let Some(Kind::Endpoint(endpoint)) = &item.kind else { return None };
         let ipv6 = endpoint.ipv6_address.parse().ok()?;
-        Some((network.clone(), endpoint.address.parse().ok()?, ipv6))
+        Some(ChosenAddress { network: network.clone(), ipv4: endpoint.address.parse().ok()?, ipv6 })
     });
     chosen.collect()
 }
@@ -324,7 +333,7 @@ fn ranges(port: &v1::PortConfig) -> Vec<IpNet> {
 }
 
 /// Combines the endpoints of one task on all its networks.
-fn endpoint(networks: &ById, own: IpAddr) -> Option<Endpoint> {
+fn endpoint(networks: &ById<v1::Network>, own: IpAddr) -> Option<Endpoint> {
     let mut found: Option<Endpoint> = None;
     for (network, item) in networks {
         let Some(Kind::Endpoint(assigned)) = &item.kind else { continue };
@@ -333,7 +342,7 @@ fn endpoint(networks: &ById, own: IpAddr) -> Option<Endpoint> {
             None => found.insert(endpoint_without_addresses(assigned, own)?),
         };
         if let Ok(address) = assigned.address.parse::<Ipv4Addr>() {
-            endpoint.addresses.insert(network.clone(), address);
+            endpoint.addresses.insert(network.to_string(), address);
         }
     }
     found
@@ -493,7 +502,7 @@ mod tests {
             let task = put(Kind::Task(TaskAssignment { task: Some(task), ..TaskAssignment::default() }));
             let network = network("n", "10.0.1.0/24", [vec![service], endpoints.to_vec()].concat());
             let assignments = Assignments::default().take(change(1, vec![task], &[network])).unwrap();
-            let names = NameTable::new(&builder().desired(&assignments, &["here".to_owned()]).0);
+            let names = NameTable::new(&builder().desired(&assignments, &["here".into()]).0);
             for name in ["web", "shop_web"] {
                 let answer = names.lookup(&Scope::on(&["n"]), name);
                 assert_eq!(
@@ -528,7 +537,7 @@ mod tests {
             let task = put(Kind::Task(TaskAssignment { task: Some(task), service_labels, ..Default::default() }));
             let network = network("n", "10.0.1.0/24", on_it.clone());
             let assignments = Assignments::default().take(change(1, vec![task], &[network])).unwrap();
-            let (desired, _) = builder().desired(&assignments, &["t".to_owned()]);
+            let (desired, _) = builder().desired(&assignments, &["t".into()]);
             let addresses = caller_addresses.iter().map(|address| address.parse().unwrap()).collect();
             assert_eq!(desired.callers, BTreeMap::from([("t".to_owned(), Callers { addresses, only })]), "{label}");
         }
@@ -537,7 +546,7 @@ mod tests {
     #[test]
     fn unchanged_objects_are_shared() {
         let mut held = builder();
-        let open = ["a".to_owned()];
+        let open = ["a".into()];
         let on_it = vec![
             assigned_service("s"),
             endpoint_of("s", "a", true, "10.0.1.9"),

@@ -7,7 +7,8 @@ use std::time::Duration;
 use skep_common::template::{self, Field};
 use skep_engine::{TaskContainer, task_container_id};
 use skep_lifecycle::{Condition, Delay, Desired, Exclusive, Policy};
-use skep_proto::network::{shown, subnet_of};
+use skep_proto::id::{NetworkId, OwnedTaskId, TaskId};
+use skep_proto::network::{is_encrypted, shown, subnet_of};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{
     self, Assignment, AssignmentKind, LocalAttachment, LocalContainer, LocalNetworkMode, MountType, NodeDescription,
@@ -29,7 +30,7 @@ pub(crate) struct Translator {
     node: NodeDescription,
     /// The additional permissions that services can get on this node.
     allowed: Vec<Permission>,
-    made: BTreeMap<String, CachedTranslation>,
+    made: BTreeMap<OwnedTaskId, CachedTranslation>,
 }
 
 /// A container, and the assignments that it was translated from.
@@ -60,12 +61,12 @@ impl Translator {
                 Arc::ptr_eq(&made.task, item)
                     && made.service.as_ref().map(Arc::as_ptr) == service.as_ref().map(Arc::as_ptr)
             };
-            let made = last.remove(&task.id).filter(same).unwrap_or_else(|| CachedTranslation {
+            let made = last.remove(task.id()).filter(same).unwrap_or_else(|| CachedTranslation {
                 task: Arc::clone(item),
                 service,
                 container: Arc::new(translate(assignments, assigned, task, &self.node, &self.allowed)),
             });
-            self.made.insert(task.id.clone(), made);
+            self.made.insert(task.id().to_owned(), made);
         }
         self.made.values().map(|made| Arc::clone(&made.container)).collect()
     }
@@ -79,12 +80,12 @@ fn translate(
     allowed: &[Permission],
 ) -> TaskContainer {
     let described = encryption(assignments, task, node).and_then(|()| describe(assigned, task, node, allowed));
-    let shown = |at: &LocalAttachment| match assignments.get(AssignmentKind::Network, &at.network_id) {
-        Some(Kind::Network(network)) => {
+    let shown = |at: &LocalAttachment| match assignments.network(NetworkId::new(&at.network_id)) {
+        Some(network) => {
             let subnet = subnet_of(&network.subnet, &network.more_subnets, &at.address);
             shown(network.ipv6.as_ref(), &subnet, &at.address)
         }
-        _ => Vec::new(),
+        None => Vec::new(),
     };
     let exclusive = described.as_ref().map(|container| exclusive(assigned, task, container)).unwrap_or_default();
     let (container, invalid) = match described {
@@ -92,11 +93,11 @@ fn translate(
             container.networks.iter_mut().for_each(|at| at.shown = shown(at).iter().map(ToString::to_string).collect());
             (container, None)
         }
-        Err(why) => (TaskContainer::unknown(&task.id).container, Some(why.to_string())),
+        Err(why) => (TaskContainer::unknown(task.id()).container, Some(why.to_string())),
     };
     let known = task.observed();
     TaskContainer {
-        task_id: task.id.clone(),
+        task_id: task.id().to_owned(),
         desired: Desired::from_state(task.desired_state()),
         container,
         exclusive,
@@ -110,11 +111,8 @@ fn translate(
 
 /// Refuses tasks with encrypted networks if the node can't encrypt.
 fn encryption(assignments: &Assignments, task: &Task, node: &NodeDescription) -> Result<(), InvalidTask> {
-    let encrypted = |id: &str| match assignments.get(AssignmentKind::Network, id) {
-        Some(Kind::Network(network)) => skep_proto::network::is_encrypted(&network.driver_options),
-        _ => false,
-    };
-    if node.tunnel_key.is_empty() && task.networks.iter().any(|network| encrypted(&network.network_id)) {
+    let mut networks = task.networks.iter().filter_map(|at| assignments.network(at.network_id()));
+    if node.tunnel_key.is_empty() && networks.any(|network| is_encrypted(&network.driver_options)) {
         return Err(InvalidTask::NoEncryption);
     }
     Ok(())
@@ -147,7 +145,7 @@ fn describe(
     };
     let wanted = assigned.spec.clone().unwrap_or_default();
     Ok(LocalContainer {
-        id: task_container_id(&task.id),
+        id: task_container_id(task.id()),
         name: task.name.clone(),
         spec: Some(spec),
         resources: wanted.resources,
@@ -196,8 +194,8 @@ fn restart(assigned: &TaskAssignment) -> Policy {
 }
 
 /// Whether all secrets and configs of a task have arrived.
-pub(crate) fn has_files(assignments: &Assignments, task_id: &str) -> bool {
-    let Some(Kind::Task(assigned)) = assignments.get(AssignmentKind::Task, task_id) else { return false };
+pub(crate) fn has_files(assignments: &Assignments, task_id: &TaskId) -> bool {
+    let Some(assigned) = assignments.task(task_id) else { return false };
     container::spec(assigned).is_none_or(|spec| container::files(assignments, spec).is_ok())
 }
 
@@ -205,12 +203,10 @@ pub(crate) fn has_files(assignments: &Assignments, task_id: &str) -> bool {
 /// template.
 pub(crate) fn files(
     assignments: &Assignments,
-    task_id: &str,
+    task_id: &TaskId,
     node: &NodeDescription,
 ) -> Result<Vec<InjectedFile>, InvalidTask> {
-    let Some(Kind::Task(assigned)) = assignments.get(AssignmentKind::Task, task_id) else {
-        return Err(InvalidTask::Unassigned(task_id.to_owned()));
-    };
+    let assigned = assignments.task(task_id).ok_or_else(|| InvalidTask::Unassigned(task_id.to_owned()))?;
     let (Some(task), Some(spec)) = (&assigned.task, container::spec(assigned)) else { return Ok(Vec::new()) };
     let files = container::files(assignments, spec)?;
     let value = |call: &str, argument: &str| secret_templates::value(assignments, spec, call, argument);

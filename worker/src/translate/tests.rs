@@ -1,5 +1,6 @@
 //! Tests of the translation from assignments to containers.
 #![allow(clippy::unwrap_used)]
+use skep_proto::id::TaskId;
 use skep_proto::v1::{AssignmentChange, ContainerSpec, ServiceAssignment, TaskNetwork, TaskSpec};
 
 use super::*;
@@ -53,7 +54,10 @@ fn containers_have_labels_and_are_shared_if_unchanged() {
     let before = Assignments::default().take(change(1, first)).unwrap();
     let one = translator.containers(&before);
     let described = one[0].container.spec.clone().unwrap();
-    assert_eq!((one[0].container.id.clone(), described.hostname.as_str()), (task_container_id("a"), "web.2.task-id"));
+    assert_eq!(
+        (one[0].container.id.clone(), described.hostname.as_str()),
+        (task_container_id(TaskId::new("a")), "web.2.task-id")
+    );
     let labels: Vec<_> = described.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(
         labels,

@@ -130,8 +130,7 @@ impl Containers {
         let paused = running && self.engine.runtime().is_paused(&record.id);
         let attached = |attachment: &LocalAttachment| {
             if let Owner::Task(task_id) = owner
-                && let Some((given, network)) =
-                    self.engine.networks().node_address_of_task(task_id, &attachment.network_id)
+                && let Some((given, network)) = self.engine.networks().node_address_of_task(task_id, attachment)
             {
                 let LocalAttachment { address, ipv6_address, .. } = given;
                 return Some(local_network(
@@ -198,7 +197,7 @@ impl Containers {
     }
 
     fn network(&self, attached: &TaskNetwork) -> ContainerNetwork {
-        let network = self.cluster.network(&attached.network_id);
+        let network = self.cluster.network(attached.network_id());
         let subnet = skep_proto::network::subnet_of(&network.subnet, &network.more_subnets, &attached.address);
         let (address, ipv6_address) =
             addresses(network.ipv6.as_ref(), &subnet, &attached.address, &attached.ipv6_address);

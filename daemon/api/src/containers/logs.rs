@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use skep_common::frames::{self, Output};
 use skep_engine::{ContainerLog, Engine};
+use skep_proto::id::{OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{self, Driver, LocalContainer, LogBatch, LogLine, LogOptions, TaskView};
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +87,7 @@ pub(crate) async fn of_service(Path(reference): Path, request: TaskLogRequest) -
     let of_service = v1::ListTasksRequest { service_id: service.id.clone(), ..v1::ListTasksRequest::default() };
     let tasks = request.swarm.list_tasks(of_service).await?;
     let tty = service.spec().task().container().tty;
-    of_tasks(request, tasks, Some(service.id), tty).await
+    of_tasks(request, tasks, Some(service.id.into()), tty).await
 }
 
 pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> Result<Response, ApiError> {
@@ -99,7 +100,7 @@ pub(crate) async fn of_task(Path(reference): Path, request: TaskLogRequest) -> R
 async fn of_tasks(
     TaskLogRequest { swarm, logs, version, params }: TaskLogRequest,
     tasks: Vec<TaskView>,
-    service_id: Option<String>,
+    service_id: Option<OwnedServiceId>,
     tty: bool,
 ) -> Result<Response, ApiError> {
     let options = options(&params)?;
@@ -107,15 +108,14 @@ async fn of_tasks(
     // Tasks that are created later have the attributes of the newest one.
     let newest = tasks.iter().max_by_key(|view| view.task.as_ref().map_or(0, |task| task.meta().created_ns));
     let of_later_tasks = newest.map(attributes_of_task).unwrap_or_default();
-    let attributes: BTreeMap<String, _> =
-        tasks.iter().filter_map(|view| Some((view.task.as_ref()?.id.clone(), attributes_of_task(view)))).collect();
-    let services: BTreeMap<String, String> =
-        tasks.into_iter().filter_map(|view| view.task).map(|task| (task.id, task.service_id)).collect();
-    let ids: Vec<String> = services.keys().cloned().collect();
-    let batches = logs.task_logs(ids, service_id.clone(), options).await?;
+    let attributes: BTreeMap<OwnedTaskId, _> =
+        tasks.iter().filter_map(|view| Some((view.task.as_ref()?.id().to_owned(), attributes_of_task(view)))).collect();
+    let services: BTreeMap<OwnedTaskId, OwnedServiceId> =
+        tasks.into_iter().filter_map(|view| view.task).map(|task| (task.id.into(), task.service_id.into())).collect();
+    let batches = logs.task_logs(services.keys().cloned().collect(), service_id.clone(), options).await?;
     let origin = move |line: &LogLine| {
-        let service = services.get(&line.task_id).or(service_id.as_ref()).map(String::as_str).unwrap_or_default();
-        let mut pairs = attributes.get(&line.task_id).unwrap_or(&of_later_tasks).clone();
+        let service = services.get(line.task_id()).or(service_id.as_ref()).map_or("", |id| id.as_str());
+        let mut pairs = attributes.get(line.task_id()).unwrap_or(&of_later_tasks).clone();
         let own = [("node", line.node_id.as_str()), ("service", service), ("task", line.task_id.as_str())];
         pairs.extend(own.map(|(kind, id)| (format!("com.docker.swarm.{kind}.id"), id.to_owned())));
         joined(&pairs)

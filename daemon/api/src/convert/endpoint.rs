@@ -108,7 +108,7 @@ pub(super) fn out(endpoint: Option<&v1::Endpoint>, spec: Option<&v1::ServiceSpec
         .filter(|vip| !vip.address.is_empty())
         .map(|vip| models::ServiceEndpointVirtualIps {
             network_id: Some(vip.network_id.clone()),
-            addr: network::with_prefix(networks, &vip.network_id, &vip.address).into_iter().next(),
+            addr: network::with_prefix(networks, vip.network_id(), &vip.address).into_iter().next(),
         })
         .collect();
     Endpoint {

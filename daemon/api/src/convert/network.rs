@@ -5,6 +5,7 @@ use std::hash::Hasher;
 
 use bollard_stubs::models;
 use serde_json::{Value, json};
+use skep_proto::id::{NetworkId, OwnedNetworkId};
 use skep_proto::network::subnet_of;
 use skep_proto::v1;
 
@@ -12,10 +13,10 @@ use super::{Error, lossless, map_in, map_out, some_map, some_text, write};
 use crate::protocol::clock::rfc3339;
 
 /// The swarm's networks by id.
-pub type Networks = BTreeMap<String, v1::Network>;
+pub type Networks = BTreeMap<OwnedNetworkId, v1::Network>;
 
 /// A task's addresses on a network, with prefix lengths as in `10.0.4.2/24`, IPv4 first.
-pub(super) fn with_prefix(networks: &Networks, network_id: &str, address: &str) -> Vec<String> {
+pub(super) fn with_prefix(networks: &Networks, network_id: &NetworkId, address: &str) -> Vec<String> {
     let network = networks.get(network_id);
     let subnet = |network: &v1::Network| subnet_of(&network.subnet, &network.more_subnets, address);
     let ipv6 = network.and_then(|network| network.ipv6.as_ref());

@@ -38,8 +38,8 @@ pub(crate) fn task_out(view: &v1::TaskView, networks: &Networks) -> Task {
 }
 
 fn attachment_out(attachment: &v1::TaskNetwork, networks: &Networks) -> NetworkAttachment {
-    let addresses = network::with_prefix(networks, &attachment.network_id, &attachment.address);
-    let Some(network) = networks.get(&attachment.network_id) else {
+    let addresses = network::with_prefix(networks, attachment.network_id(), &attachment.address);
+    let Some(network) = networks.get(attachment.network_id()) else {
         return NetworkAttachment { network: json!({ "ID": attachment.network_id }), addresses };
     };
     let out = network::network_out(network);

@@ -505,7 +505,7 @@ fn tasks_show_their_state_their_ports_and_their_addresses() {
         ..Default::default()
     };
     let network = v1::Network { id: "net".to_owned(), subnet: "10.0.1.0/26".to_owned(), ..Default::default() };
-    let out = write(&task::task_out(&view, &BTreeMap::from([("net".to_owned(), network)])));
+    let out = write(&task::task_out(&view, &Networks::from([("net".into(), network)])));
     assert_eq!((&out["Slot"], &out["DesiredState"]), (&json!(2), &json!("shutdown")));
     assert_eq!(out["Status"]["State"], json!("failed"));
     assert_eq!(out["Status"]["ContainerStatus"]["ExitCode"], json!(3));

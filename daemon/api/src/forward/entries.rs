@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use skep_model::usage::ContainerUsage;
 use skep_model::volume::Volume;
-use skep_proto::id::is_container_id;
+use skep_proto::id::{OwnedNodeId, is_container_id};
 
 use super::forwarder::Forwarder;
 use crate::facilities::EngineNode;
@@ -29,7 +29,7 @@ const MAX_AMOUNT: u64 = 1 << 48;
 const NODE_ID_LABEL: &str = "com.docker.swarm.node.id";
 
 /// The nodes of the containers that this manager knows without asking, by the short ids of the containers. `None`: this node.
-pub(super) struct Owners(HashMap<String, Option<String>>);
+pub(super) struct Owners(HashMap<String, Option<OwnedNodeId>>);
 
 impl Owners {
     /// The owners of the containers with the same short id as `id`; of all containers if it is empty.
@@ -73,7 +73,7 @@ pub(super) fn container(owners: &Owners, node: &EngineNode, entry: Value) -> Opt
         return None;
     }
     if let Some(node_id) = container.labels.as_mut().and_then(|labels| labels.get_mut(NODE_ID_LABEL)) {
-        node_id.clone_from(&node.id);
+        *node_id = node.id.to_string();
     }
     serde_json::to_value(container).ok()
 }
@@ -121,7 +121,7 @@ pub(super) fn event(forwarder: &Forwarder, node: &EngineNode, line: &str) -> Opt
         return None;
     }
     if let Some(node_id) = attributes.get_mut(NODE_ID_LABEL) {
-        node_id.clone_from(&node.id);
+        *node_id = node.id.to_string();
     }
     // A client that connects again continues after the newest time that it has seen.
     let shown_ns = at_ns.min(clock::now_ns()).max(0);

@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::{self, SelectAll, StreamExt};
 use http::Uri;
 use serde_json::json;
+use skep_proto::id::OwnedNodeId;
 use tokio::time::{Instant, Interval};
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
@@ -149,7 +150,7 @@ struct AllEvents {
     /// When the client's request arrived, in Unix nanoseconds.
     since_ns: i64,
     /// Ids of the nodes whose events are in `sources`.
-    known: HashSet<String>,
+    known: HashSet<OwnedNodeId>,
     look_for_nodes: Interval,
     sources: SelectAll<BoxStream<Bytes>>,
 }
@@ -215,7 +216,7 @@ impl NodeEvents {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             // The node may have another address now.
-            self.node = forwarder.others.node(&self.node.id).ok()?;
+            self.node = forwarder.others.node(self.node.id.as_str()).ok()?;
             let since = set_parameter(uri, "since", &clock::rfc3339(self.latest_ns.saturating_add(1)))?;
             match forward(forwarder, &self.node, version, &since, Request::new(Body::empty())).await {
                 Ok(answer) if answer.status().is_success() => self.lines = Some(lines(answer)),

@@ -9,6 +9,7 @@ use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
 use skep_engine::Engine;
+use skep_proto::id::{NodeId, OwnedNodeId};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
@@ -46,13 +47,13 @@ impl Forwarder {
 
 /// The nodes of the newest processes that were created through this manager. Other processes are looked up on all nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ExecNodes(Arc<Mutex<VecDeque<(String, String)>>>);
+pub(super) struct ExecNodes(Arc<Mutex<VecDeque<(String, OwnedNodeId)>>>);
 
 impl ExecNodes {
     /// Returns `false` if another node has a process with this id.
-    pub(super) fn insert(&self, exec_id: &str, node_id: &str) -> bool {
+    pub(super) fn insert(&self, exec_id: &str, node_id: &NodeId) -> bool {
         let mut known = self.0.lock();
-        if known.iter().any(|(id, owner)| id == exec_id && owner != node_id) {
+        if known.iter().any(|(id, owner)| id == exec_id && *owner != node_id) {
             return false;
         }
         known.truncate(MAX_EXECS - 1);
@@ -60,25 +61,25 @@ impl ExecNodes {
         true
     }
 
-    pub(super) fn get(&self, exec_id: &str) -> Option<String> {
+    pub(super) fn get(&self, exec_id: &str) -> Option<OwnedNodeId> {
         let known = self.0.lock();
         known.iter().find(|(id, _)| id == exec_id).map(|(_, node_id)| node_id.clone())
     }
 }
 
-/// The time and the error of recent failed connections, by node id. Commands such as `docker cp` ignore the error of
+/// The time and the error of recent failed connections. Commands such as `docker cp` ignore the error of
 /// their first request, and would wait twice.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SilentNodes(Arc<Mutex<HashMap<String, (Instant, String)>>>);
+pub(super) struct SilentNodes(Arc<Mutex<HashMap<OwnedNodeId, (Instant, String)>>>);
 
 impl SilentNodes {
-    pub(super) fn check(&self, node_id: &str, now: Instant) -> Result<(), ApiError> {
+    pub(super) fn check(&self, node_id: &NodeId, now: Instant) -> Result<(), ApiError> {
         let mut silent = self.0.lock();
         silent.retain(|_, (at, _)| now.duration_since(*at) < SILENCE);
         silent.get(node_id).map_or(Ok(()), |(_, error)| Err(ApiError::unavailable(error.clone())))
     }
 
-    pub(super) fn record(&self, node_id: &str, error: &str, began: Instant, now: Instant) {
+    pub(super) fn record(&self, node_id: &NodeId, error: &str, began: Instant, now: Instant) {
         if now.duration_since(began) > SILENCE {
             self.0.lock().insert(node_id.to_owned(), (now, error.to_owned()));
         }
@@ -97,8 +98,8 @@ mod tests {
             [(800, 810, "a", true), (800, 810, "b", false), (800, 1100, "a", false), (1, 2, "a", false)]
         {
             let nodes = SilentNodes::default();
-            nodes.record("a", "no answer", began, at(failed));
-            assert_eq!(nodes.check(node, at(asked)).is_err(), expected, "{failed} {asked} {node}");
+            nodes.record(NodeId::new("a"), "no answer", began, at(failed));
+            assert_eq!(nodes.check(NodeId::new(node), at(asked)).is_err(), expected, "{failed} {asked} {node}");
         }
     }
 }

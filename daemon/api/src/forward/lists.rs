@@ -135,7 +135,7 @@ async fn gather<T: DeserializeOwned>(
         match found {
             Ok(found) => {
                 let is_unique = forwarder.others.node(&node.name).is_ok_and(|named| named.id == node.id);
-                let prefix = if is_unique { node.name.clone() } else { node.id.clone() };
+                let prefix = if is_unique { node.name.clone() } else { node.id.to_string() };
                 let (listed, expected) = (Arc::new(ListedNode { node, prefix }), all.len() + found.len());
                 let check = |entry| {
                     if listed.node.is_self { serde_json::from_value(entry).ok() } else { check(&listed.node, entry) }

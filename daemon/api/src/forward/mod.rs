@@ -250,7 +250,7 @@ async fn locate(
         return Ok((None, container.to_owned()));
     }
     if let Some(task) = task {
-        return Ok((other(forwarder.others.node(&task.node_id)?), task.container_id));
+        return Ok((other(forwarder.others.node(task.node_id.as_str())?), task.container_id));
     }
     if !is_id(container) {
         return Ok((None, container.to_owned()));
@@ -297,7 +297,7 @@ async fn exec_place(forwarder: &Forwarder, version: ApiVersion, id: &str, uri: &
         return Ok(Destination::Here(None));
     }
     let node = match forwarder.execs.get(id) {
-        Some(node_id) => Some(forwarder.others.node(&node_id)?),
+        Some(node_id) => Some(forwarder.others.node(node_id.as_str())?),
         None => search::exec(forwarder, version, id).await?,
     };
     Ok(node.map_or(Destination::Here(None), |node| Destination::Node(node, uri.clone())))

@@ -127,7 +127,7 @@ pub fn read(body: Value) -> Result<Import, Error> {
             availability: convert::cluster::availability_in(&body.availability).map_err(Error::Availability)?,
             ..Init::default()
         },
-        node_id: body.node_id,
+        node_id: (!body.node_id.is_empty()).then(|| body.node_id.into()),
         cluster,
         skip_refused: body.skip_refused,
         nodes: convert_all(ObjectKind::Node, body.nodes, &mut refused, |object| {

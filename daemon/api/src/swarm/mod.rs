@@ -52,7 +52,7 @@ pub(crate) async fn init(
     }
     let node_id = swarm.cluster.init(request).await?;
     swarm.follower.catch_up().await;
-    Ok(with_warning(Json(node_id), swarm.node.address_warning().as_deref()))
+    Ok(with_warning(Json(node_id.to_string()), swarm.node.address_warning().as_deref()))
 }
 
 /// Removes `ForceRotate`: a new swarm has a new CA, so there is nothing to rotate.

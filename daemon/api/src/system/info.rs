@@ -67,7 +67,7 @@ fn engine(facts: &NodeFacts) -> Value {
 /// The part about the swarm. If the managers do not respond, their information is missing and `Error` has the reason.
 async fn membership(swarm: &Swarm, facts: &SwarmFacts) -> Value {
     let mut info = json!({
-        "NodeID": facts.node_id, "NodeAddr": facts.node_address, "LocalNodeState": state_name(facts.state),
+        "NodeID": facts.node_id.as_str(), "NodeAddr": facts.node_address, "LocalNodeState": state_name(facts.state),
         "ControlAvailable": false, "Error": facts.error,
         "RemoteManagers": managers(facts),
     });
@@ -96,7 +96,7 @@ fn managers(facts: &SwarmFacts) -> Value {
     if facts.managers.is_empty() {
         return Value::Null;
     }
-    facts.managers.iter().map(|(id, address)| json!({ "NodeID": id, "Addr": address })).collect()
+    facts.managers.iter().map(|(id, address)| json!({ "NodeID": id.as_str(), "Addr": address })).collect()
 }
 
 fn state_name(state: SwarmState) -> &'static str {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use skep_api::ApiError;
 use skep_api::facilities::*;
+use skep_proto::id::{NetworkId, OwnedNodeId};
 use skep_proto::v1;
 
 use super::{Fake, SECOND, State};
@@ -18,16 +19,16 @@ impl Cluster for Membership {
         manager.then(|| self.0.clone() as Arc<Control>)
     }
 
-    fn init(&self, request: Init) -> BoxFuture<'_, Result<String, ApiError>> {
+    fn init(&self, request: Init) -> BoxFuture<'_, Result<OwnedNodeId, ApiError>> {
         Box::pin(async move {
             let mut state = self.0.state();
             let id = skep_proto::id::new();
             state.swarm = SwarmFacts {
                 state: SwarmState::Active,
-                node_id: id.clone(),
+                node_id: id.as_str().into(),
                 node_address: "10.9.8.7".to_owned(),
                 manager: true,
-                managers: vec![(id.clone(), "10.9.8.7:2377".to_owned())],
+                managers: vec![(id.as_str().into(), "10.9.8.7:2377".to_owned())],
                 ..SwarmFacts::default()
             };
             let meta = state.meta(None);
@@ -89,7 +90,7 @@ impl Cluster for Membership {
                 ..Default::default()
             };
             state.networks.insert(ingress.id.clone(), ingress);
-            Ok(id)
+            Ok(id.into())
         })
     }
 
@@ -137,7 +138,7 @@ impl Cluster for Membership {
         Box::pin(async { Default::default() })
     }
 
-    fn network(&self, _: &str) -> v1::NetworkAssignment {
+    fn network(&self, _: &NetworkId) -> v1::NetworkAssignment {
         v1::NetworkAssignment::default()
     }
 }

@@ -3,6 +3,7 @@
 use futures::future::BoxFuture;
 use skep_api::ApiError;
 use skep_api::facilities::*;
+use skep_proto::id::{NodeId, OwnedServiceId, OwnedTaskId, TaskId};
 use skep_proto::v1;
 
 use super::{Fake, SECOND, now_ns};
@@ -54,10 +55,10 @@ impl ImageResolver for Fake {
     }
 }
 
-fn two_lines(task_id: &str, node_id: &str) -> v1::LogBatch {
+fn two_lines(task_id: &TaskId, node_id: &NodeId) -> v1::LogBatch {
     let line = |stderr: bool, data: &'static str| v1::LogLine {
-        task_id: task_id.to_owned(),
-        node_id: node_id.to_owned(),
+        task_id: task_id.to_string(),
+        node_id: node_id.to_string(),
         at_ns: 1_700_000_000 * SECOND,
         stderr,
         data: bytes::Bytes::from_static(data.as_bytes()),
@@ -68,8 +69,8 @@ fn two_lines(task_id: &str, node_id: &str) -> v1::LogBatch {
 impl TaskLogs for Fake {
     fn task_logs(
         &self,
-        task_ids: Vec<String>,
-        _: Option<String>,
+        task_ids: Vec<OwnedTaskId>,
+        _: Option<OwnedServiceId>,
         _: v1::LogOptions,
     ) -> BoxFuture<'_, Result<BoxStream<Result<v1::LogBatch, ApiError>>, ApiError>> {
         Box::pin(async move {

@@ -33,9 +33,9 @@ async fn the_error_names_the_expired_certificate_on_either_side() {
 
     // Its clock and its certificate can still be read, but only as those of this node.
     let (dialer, old) = (Dialer::new(own), expired.holder.current());
-    let clock = dialer.read_clock(&expired.address, Some(old.subject.node_id.as_str())).await.unwrap();
+    let clock = dialer.read_clock(&expired.address, Some(&old.subject.node_id)).await.unwrap();
     assert!(clock.certificate_expiry == old.not_after && clock.time > Some(old.not_after), "{clock:?}");
-    assert_eq!(dialer.read_clock(&expired.address, Some("another")).await, None);
+    assert_eq!(dialer.read_clock(&expired.address, Some(NodeId::new("another"))).await, None);
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn a_stream_ends_when_the_other_node_loses_its_rights() {
                     let new_root = State::new(DAY).issuer();
                     own.replace(Identity::issue(&new_root, &own.current().subject, DAY, &clock).unwrap()).unwrap();
                 }
-                Loss::Removal => own.set_removed_nodes([other.current().subject.node_id.to_string()].into()),
+                Loss::Removal => own.set_removed_nodes([other.current().subject.node_id.clone()].into()),
             }
             let ended = async { while let Some(Ok(_)) = stream.next().await {} };
             let ended = tokio::time::timeout(Duration::from_secs(30), ended).await;

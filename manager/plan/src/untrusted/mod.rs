@@ -162,7 +162,7 @@ fn task_status(status: TaskStatus, task: &Task, now: UnixTime) -> Option<TaskSta
     let TaskStatus { at_ns, state, message, error, container, unready, lost, unhealthy } = status;
     let known = TaskState::try_from(state).ok()?;
     let container = container.map(|ContainerStatus { container_id: _, pid, exit_code, oom_killed }| ContainerStatus {
-        container_id: id::task_container_id(&task.id),
+        container_id: id::task_container_id(task.id()),
         pid: pid.max(0),
         exit_code,
         oom_killed,

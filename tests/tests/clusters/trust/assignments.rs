@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use proptest::prelude::*;
 use skep_net_plan::{Ipv4Net, Underlay};
 use skep_plan::assignment::{Delta, NodeAssignments, encoded_network};
-use skep_proto::id::NetworkId;
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{AssignmentChange, Task, TaskAssignment};
 use skep_state::State;
@@ -46,16 +46,16 @@ impl Sessions {
                 let mut part = NodeAssignments::new(node.id());
                 let held =
                     Assignments::default().take(with_generation(part.complete(&self.state, encoded), world)).unwrap();
-                WorkerState { part, held, builder: builder(&node.id) }
+                WorkerState { part, held, builder: builder(node.id()) }
             });
             if let Some(change) = session.part.update(state, &step, encoded) {
                 session.held = session.held.take(with_generation(change, world)).unwrap();
             }
             assert_eq!(without_reports(&session.held), without_reports(&complete), "{}", node.id);
-            let open: Vec<String> = state.tasks_of_node(node.id()).map(|task| task.id.clone()).collect();
+            let open: Vec<_> = state.tasks_of_node(node.id()).map(|task| task.id().to_owned()).collect();
             let (mut desired, problems) = session.builder.desired(&session.held, &open);
             desired.generation = complete.generation;
-            assert_eq!((desired, problems), builder(&node.id).desired(&complete, &open), "{}", node.id);
+            assert_eq!((desired, problems), builder(node.id()).desired(&complete, &open), "{}", node.id);
         }
         self.state = state.clone();
     }
@@ -77,7 +77,7 @@ fn without_reports(held: &Assignments) -> Vec<Kind> {
     kinds.collect()
 }
 
-fn builder(node_id: &str) -> ConfigBuilder {
+fn builder(node_id: &NodeId) -> ConfigBuilder {
     ConfigBuilder::new(Facts {
         node_id: node_id.to_owned(),
         underlay: Underlay { address: Ipv4Addr::LOCALHOST.into(), port: 4789, mtu: 0 },

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use futures::stream::{self, StreamExt as _};
 use skep_daemon::identity::{Clock, Dialer, Holder, Identity};
 use skep_net_kernel::ns::Namespace;
+use skep_proto::id::NodeId;
 use skep_proto::v1;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
 use skep_proto::v1::control_client::ControlClient;
@@ -68,7 +69,8 @@ impl CopiedKey {
         let worker_id = skep(cluster, "n3", "info --format {{.Swarm.NodeID}}")?;
         let entered = runtime.enter();
         let manager = dialer.channel(&lab.address("n1")?, DEADLINE)?;
-        let worker = dialer.node_channel(&format!("{}:7946", lab.address("n3")?), worker_id.trim(), DEADLINE)?;
+        let worker =
+            dialer.node_channel(&format!("{}:7946", lab.address("n3")?), NodeId::new(worker_id.trim()), DEADLINE)?;
         drop(entered);
         let mut control = ControlClient::new(manager.clone());
         let opened = runtime.spawn(async move {

@@ -161,7 +161,7 @@ impl ContainerEntry {
     pub(crate) fn sandbox_id(&self) -> String {
         match &self.owner {
             Owner::User => self.record().id.clone(),
-            Owner::Task(task_id) => task_id.clone(),
+            Owner::Task(task_id) => task_id.to_string(),
         }
     }
 

@@ -178,7 +178,7 @@ pub(crate) fn restore(
     }
     let mut swarm_attachments = BTreeMap::new();
     for on_swarm in record.swarm_networks.iter().filter(|attachment| !attachment.network_id.is_empty()) {
-        swarm_attachments.insert(on_swarm.network_id.clone(), on_swarm.service_id.clone());
+        swarm_attachments.insert(on_swarm.network_id().to_owned(), on_swarm.service_id().to_owned());
         // The address comes from the managers, and is filled in when the configuration is merged.
         let attachment =
             Attachment { address: Ipv4Addr::UNSPECIFIED, mac: None, link: on_swarm.link, aliases: Vec::new() };

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_net_plan::{Attachment, BoundPort, HostPort, Network, Protocol, Sandbox};
+use skep_proto::id::{OwnedNetworkId, OwnedServiceId, OwnedTaskId};
 
 use crate::network::ipv6;
 
@@ -19,13 +20,12 @@ pub(crate) struct Local {
     pub(crate) bound_ports: BTreeMap<String, Vec<BoundPort>>,
     /// The allowed client subnets of published ports, by container id.
     pub(crate) sources: BTreeMap<String, skep_net_plan::Sources>,
-    /// For containers on overlay networks: the id of the hidden service that holds the address, by container id and network
-    /// id.
-    pub(crate) swarm_attachments: BTreeMap<String, BTreeMap<String, String>>,
+    /// For containers on overlay networks: the hidden services that hold their addresses, by container id.
+    pub(crate) swarm_attachments: BTreeMap<String, BTreeMap<OwnedNetworkId, OwnedServiceId>>,
     /// Attachments of tasks to networks whose addresses this node chooses, by task id and network id.
-    pub(crate) tasks: BTreeMap<String, BTreeMap<String, Attachment>>,
+    pub(crate) tasks: BTreeMap<OwnedTaskId, BTreeMap<String, Attachment>>,
     /// Task ids by container id, for tasks whose networks a user has changed. Their entries in `sandboxes` extend the task's sandbox.
-    pub(crate) task_ids: BTreeMap<String, String>,
+    pub(crate) task_ids: BTreeMap<String, OwnedTaskId>,
     /// Addresses on the node's networks with IPv6, by the key of the container in `sandboxes` or `tasks`.
     pub(crate) ipv6_addresses: BTreeMap<String, Vec<ipv6::Allocated>>,
 }

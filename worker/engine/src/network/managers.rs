@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{LocalContainer, SwarmAttachment};
 
 use crate::error::Result;
@@ -20,5 +21,5 @@ pub trait SwarmNetworks: Send + Sync + std::fmt::Debug {
 
     /// Detaches a container. A failure is not reported: the call is repeated when a manager next assigns the attachment to this
     /// node.
-    fn leave(&self, service_id: String) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+    fn leave(&self, service_id: &ServiceId) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }

@@ -15,6 +15,7 @@ use skep_net_plan::{
     Upstream,
 };
 use skep_netdrv::{Config, Driver, Namespace, NamespaceError, SandboxState};
+use skep_proto::id::{NetworkId, OwnedNetworkId, OwnedServiceId, OwnedTaskId};
 use skep_proto::v1::{LocalContainer, SwarmAttachment};
 use tokio::sync::watch;
 
@@ -58,8 +59,8 @@ impl SwarmPart {
     }
 }
 
-/// Addresses of users' containers on networks of the swarm, by the id of the hidden service that holds them and by network id.
-pub type SwarmAddresses = BTreeMap<String, BTreeMap<String, Ipv4Addr>>;
+/// Addresses of users' containers on networks of the swarm, by the hidden service that holds them.
+pub type SwarmAddresses = BTreeMap<OwnedServiceId, BTreeMap<OwnedNetworkId, Ipv4Addr>>;
 
 /// The parts from which the desired configuration is merged.
 #[derive(Debug, Default)]
@@ -148,6 +149,7 @@ fn merge(parts: &Parts) -> Option<Desired> {
     local.ipv6_addresses.values().flatten().for_each(|at| desired.choose_ipv6(&at.network_id, at.ipv4, at.ipv6));
     let sandboxes = local.sandboxes.iter().map(|(id, sandbox)| {
         let address = |network: &String| {
+            let network = NetworkId::new(network);
             let service = local.swarm_attachments.get(id)?.get(network)?;
             parts.swarm_addresses.get(service)?.get(network).copied()
         };
@@ -156,11 +158,12 @@ fn merge(parts: &Parts) -> Option<Desired> {
     let mut added_to_tasks = BTreeMap::new();
     for (id, sandbox) in sandboxes {
         match local.task_ids.get(&id) {
-            Some(task_id) => added_to_tasks.insert(task_id.clone(), sandbox),
+            Some(task_id) => added_to_tasks.insert(task_id.to_string(), sandbox),
             None => desired.attachments.insert(id, sandbox),
         };
     }
-    for (id, attachments) in &local.tasks {
+    for (task_id, attachments) in &local.tasks {
+        let id = task_id.as_str();
         if let Some(sandbox) = desired.attachments.get_mut(id) {
             join(Arc::make_mut(sandbox), attachments, desired.bound_ports.contains_key(id));
         }
@@ -273,8 +276,8 @@ impl NodeNetwork {
     }
 
     /// Tasks whose network namespace is pinned.
-    pub fn task_sandboxes(&self) -> Vec<String> {
-        open_in(&self.0.sandboxes).into_iter().filter(|id| !is_local(id)).collect()
+    pub fn task_sandboxes(&self) -> Vec<OwnedTaskId> {
+        open_in(&self.0.sandboxes).into_iter().filter(|id| !is_local(id)).map(OwnedTaskId::from).collect()
     }
 
     /// Sets the swarm's part, and the addresses that users' containers have on its networks. The `swarm` field has to be set.
@@ -340,7 +343,7 @@ impl NodeNetwork {
 
     /// The address of a user's container on a network of the swarm.
     pub fn address_of(&self, attachment: &SwarmAttachment) -> Option<Ipv4Addr> {
-        self.parts().swarm_addresses.get(&attachment.service_id)?.get(&attachment.network_id).copied()
+        self.parts().swarm_addresses.get(attachment.service_id())?.get(attachment.network_id()).copied()
     }
 
     /// Waits until a container has addresses on all of its swarm networks.
@@ -543,14 +546,14 @@ mod tests {
             let plain = Overlay::new("near", "near", 1, subnet, Ipv4Addr::new(10, 0, 1, 2));
             Arc::new(Network::Overlay(Overlay { internal, ..plain }))
         };
-        let services = ["near", "late"].map(|network| (network.to_owned(), format!("service-{network}")));
+        let services = ["near", "late"].map(|network| (network.into(), format!("service-{network}").into()));
         let local = Local {
             sandboxes: BTreeMap::from([("c".to_owned(), Arc::new(sandbox))]),
             swarm_attachments: BTreeMap::from([("c".to_owned(), services.into())]),
             ..Local::default()
         };
         let address = Ipv4Addr::new(10, 0, 1, 9);
-        let given = BTreeMap::from([("service-near".to_owned(), BTreeMap::from([("near".to_owned(), address)]))]);
+        let given = SwarmAddresses::from([("service-near".into(), BTreeMap::from([("near".into(), address)]))]);
         for internal in [false, true] {
             let networks = BTreeMap::from([("near".to_owned(), overlay(internal))]);
             let swarm = SwarmPart::Known(Arc::new(Desired { networks, ..Desired::default() }));

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use skep_net_plan::Attachment;
+use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{LocalAttachment, LocalContainer, LocalNetwork};
 
 use crate::error::{Error, Result};
@@ -16,7 +17,7 @@ use crate::network::networks::Networks;
 
 impl Networks {
     /// Gives a task its addresses on these networks.
-    pub(crate) fn join_node_networks(&self, task_id: &str, wanted: &[LocalAttachment]) -> Result<()> {
+    pub(crate) fn join_node_networks(&self, task_id: &TaskId, wanted: &[LocalAttachment]) -> Result<()> {
         let mut networks: Vec<LocalAttachment> = wanted.iter().filter(|at| at.config.is_some()).cloned().collect();
         if networks.is_empty() {
             return Ok(());
@@ -29,48 +30,52 @@ impl Networks {
         for at in &mut networks {
             allocate(&self.local, &by_task, at)?;
         }
-        let record = LocalContainer { id: task_id.to_owned(), networks, ..LocalContainer::default() };
-        tasks.records.save(task_id, &record)?;
+        let record = LocalContainer { id: task_id.to_string(), networks, ..LocalContainer::default() };
+        tasks.records.save(&record.id, &record)?;
         self.node.set_local(|local, _| add_to_desired(local, &record, &self.local))?;
         by_task.insert(task_id.to_owned(), record);
         Ok(())
     }
 
-    /// The addresses that this node has given to a task on a network, and the node's configuration of that network.
-    pub fn node_address_of_task(&self, task_id: &str, network_id: &str) -> Option<(LocalAttachment, LocalNetwork)> {
+    /// The addresses that this node has given to a task on the network of an attachment, and the node's configuration of that network.
+    pub fn node_address_of_task(
+        &self,
+        task_id: &TaskId,
+        wanted: &LocalAttachment,
+    ) -> Option<(LocalAttachment, LocalNetwork)> {
         let networks = self.tasks.by_task().get(task_id)?.networks.clone();
-        let at = networks.into_iter().find(|at| at.network_id == network_id)?;
+        let at = networks.into_iter().find(|at| at.network_id == wanted.network_id)?;
         let (_, network) = of_node(&self.local, &at).ok()?;
         Some((at, network))
     }
 
     /// The task's network namespace is gone.
-    pub(crate) fn leave_node_networks(&self, task_id: &str) {
+    pub(crate) fn leave_node_networks(&self, task_id: &TaskId) {
         let tasks = &self.tasks;
         if tasks.by_task().remove(task_id).is_none() {
             return;
         }
         self.node.set_local(|local, _| {
             local.tasks.remove(task_id);
-            local.ipv6_addresses.remove(task_id);
+            local.ipv6_addresses.remove(task_id.as_str());
             crate::network::attach::forget_unused(local);
         });
-        if let Err(error) = tasks.records.remove(task_id) {
-            tracing::warn!(task.id = task_id, %error, "the record of the task's addresses stays until the daemon starts again");
+        if let Err(error) = tasks.records.remove(task_id.as_str()) {
+            tracing::warn!(task.id = %task_id, %error, "the record of the task's addresses stays until the daemon starts again");
         }
     }
 
     /// Recovers the attachments of an earlier daemon's tasks whose network namespaces still exist.
     pub(crate) fn recover_node_networks(&self, local: &mut Local) {
-        let open: BTreeSet<String> = self.node.task_sandboxes().into_iter().collect();
+        let open: BTreeSet<_> = self.node.task_sandboxes().into_iter().collect();
         let tasks = &self.tasks;
         tasks.by_task().retain(|task_id, record| {
             let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.local));
             if let Some(Err(error)) = &shown {
-                tracing::error!(task.id = task_id, %error, "the task's network can't be restored");
+                tracing::error!(task.id = %task_id, %error, "the task's network can't be restored");
             }
             if !matches!(shown, Some(Ok(()))) {
-                drop(tasks.records.remove(task_id));
+                drop(tasks.records.remove(task_id.as_str()));
             }
             matches!(shown, Some(Ok(())))
         });
@@ -99,7 +104,7 @@ fn of_node(networks: &LocalNetworks, at: &LocalAttachment) -> Result<(Arc<LocalN
 
 fn allocate(
     networks: &LocalNetworks,
-    by_task: &BTreeMap<String, LocalContainer>,
+    by_task: &BTreeMap<OwnedTaskId, LocalContainer>,
     at: &mut LocalAttachment,
 ) -> Result<()> {
     let (config, _) = of_node(networks, at)?;
@@ -126,7 +131,7 @@ fn add_to_desired(local: &mut Local, record: &LocalContainer, networks: &LocalNe
         attachments.insert(network.id.clone(), Attachment { address, mac: None, link: 0, aliases: Vec::new() });
         local.networks.insert(network.id, Arc::new(shown));
     }
-    local.tasks.insert(record.id.clone(), attachments);
+    local.tasks.insert(record.id.as_str().into(), attachments);
     local.ipv6_addresses.insert(record.id.clone(), ipv6_addresses);
     Ok(())
 }

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use parking_lot::{Mutex, MutexGuard};
+use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::LocalContainer;
 
 use crate::error::Result;
 use crate::records::Records;
 
-/// Attachments of tasks to networks whose addresses this node chooses, by task id. They are also on disk, because the next daemon must not give their
+/// Attachments of tasks to networks whose addresses this node chooses. They are also on disk, because the next daemon must not give their
 /// addresses to other tasks.
 #[derive(Debug)]
 pub(crate) struct TaskAttachments {
     pub(super) records: Records<LocalContainer>,
-    by_task: Mutex<BTreeMap<String, LocalContainer>>,
+    by_task: Mutex<BTreeMap<OwnedTaskId, LocalContainer>>,
 }
 
 impl TaskAttachments {
@@ -27,11 +28,11 @@ impl TaskAttachments {
             );
             records.remove(&task_id)?;
         }
-        let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.clone(), record)).collect());
+        let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.as_str().into(), record)).collect());
         Ok(Self { records, by_task })
     }
 
-    pub(super) fn by_task(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
+    pub(super) fn by_task(&self) -> MutexGuard<'_, BTreeMap<OwnedTaskId, LocalContainer>> {
         self.by_task.lock()
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::Owner;
+use skep_proto::id::{OwnedTaskId, ServiceId};
 use skep_proto::v1::LocalContainer;
 
 use crate::container::Containers;
@@ -63,8 +64,8 @@ impl TaskChanges {
     }
 
     /// Whether a task uses the attachment that this hidden service represents. Also works before the task is registered.
-    pub(crate) fn uses_attachment(&self, service_id: &str) -> bool {
-        self.lock().values().flat_map(|stored| &stored.swarm_networks).any(|at| at.service_id == service_id)
+    pub(crate) fn uses_attachment(&self, service_id: &ServiceId) -> bool {
+        self.lock().values().flat_map(|stored| &stored.swarm_networks).any(|at| at.service_id() == service_id)
     }
 
     fn remove(&self, id: &str) {
@@ -93,7 +94,7 @@ impl Containers {
     pub(crate) fn recover_task_changes(&self, local: &mut Local) {
         let tasks =
             self.0.networks.node.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
-        let mut tasks: BTreeMap<String, String> = tasks.collect();
+        let mut tasks: BTreeMap<String, OwnedTaskId> = tasks.collect();
         let all = self.0.task_changes.lock().clone();
         for (id, stored) in all {
             let Some(task_id) = tasks.remove(&id) else {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 use skep_lifecycle::{Command, Container, Desired, Facts, Failure, Goal, Lifecycle, Sandbox};
+use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::TaskStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,7 +38,7 @@ pub(super) struct TaskContext {
     pub(super) permits: Permits,
     pub(super) reservations: Reservations,
     /// Tasks whose network namespace is open.
-    pub(super) sandboxes: watch::Sender<Vec<String>>,
+    pub(super) sandboxes: watch::Sender<Vec<OwnedTaskId>>,
     pub(super) stop: CancellationToken,
 }
 
@@ -121,7 +122,7 @@ impl ManagerLink {
             };
             let id = &task.container.task_id;
             if self.wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
-                tracing::warn!(task.id = id, %error, "the task's state is unreadable; removing its container");
+                tracing::warn!(task.id = %id, %error, "the task's state is unreadable; removing its container");
                 let failure = Some(Failure { message: error.to_string(), ..Failure::default() });
                 return Some(Facts {
                     container: Container::Created,
@@ -130,7 +131,7 @@ impl ManagerLink {
                     ..Facts::default()
                 });
             }
-            tracing::warn!(task.id = id, %error, "the task's state is unreadable; trying again");
+            tracing::warn!(task.id = %id, %error, "the task's state is unreadable; trying again");
             tokio::select! {
                 () = sleep(pauses.next().unwrap_or(RETRY_MAX)) => {}
                 changed = self.wanted.changed() => changed.ok()?,

@@ -18,6 +18,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
+use skep_proto::id::{OwnedTaskId, TaskId};
 use skep_proto::v1::{ContainerSpec, LocalContainer, TaskStatus};
 use skep_runtime::InjectedFile;
 use tokio::sync::watch;
@@ -43,7 +44,7 @@ pub(crate) use steps::TaskSteps;
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskContainer {
     /// Id of the task. Its network namespace has this name.
-    pub task_id: String,
+    pub task_id: OwnedTaskId,
     /// Its desired state.
     pub desired: Desired,
     /// The container, described like those of users. Its id is [`task_container_id`].
@@ -64,7 +65,7 @@ pub struct TaskContainer {
 
 impl TaskContainer {
     /// A container of which only the task's id is known.
-    pub fn unknown(task_id: &str) -> Self {
+    pub fn unknown(task_id: &TaskId) -> Self {
         Self {
             task_id: task_id.to_owned(),
             desired: Desired::Gone,
@@ -82,19 +83,20 @@ impl TaskContainer {
 /// The functions of the agent that the engine calls.
 pub trait Agent: Send + Sync + 'static {
     /// Receives the newest status of a task. Must not block.
-    fn report(&self, task_id: &str, status: TaskStatus);
+    fn report(&self, task_id: &TaskId, status: TaskStatus);
     /// Discards the status of a removed task.
-    fn forget(&self, task_id: &str);
+    fn forget(&self, task_id: &TaskId);
     /// Brings the image of a container to this node, if it is not here.
     fn image<'a>(&'a self, spec: &'a ContainerSpec) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
     /// Describes why the image transfer is delayed, if there is an unusual reason.
     fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String>;
     /// The files of a task's secrets and configs, once this node has them; an error names one that did not come in time.
-    fn files<'a>(&'a self, task_id: &'a str) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>>;
+    fn files<'a>(&'a self, task_id: &'a TaskId)
+    -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>>;
 }
 
 /// The channels that pass each task's desired state to its supervisor.
-type Wanted = HashMap<String, watch::Sender<Arc<TaskContainer>>>;
+type Wanted = HashMap<OwnedTaskId, watch::Sender<Arc<TaskContainer>>>;
 
 /// The supervisors of one swarm's tasks.
 pub(crate) struct Supervisors<S> {
@@ -130,9 +132,9 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
 
     /// Starts supervisors for new tasks, and marks tasks that are no longer assigned for removal.
     fn reconcile(&self, tasks: &[Arc<TaskContainer>]) {
-        let ids: BTreeSet<&str> = tasks.iter().map(|task| task.task_id.as_str()).collect();
+        let ids: BTreeSet<_> = tasks.iter().map(|task| &task.task_id).collect();
         let mut wanted = self.wanted();
-        for (_, sender) in wanted.iter().filter(|(id, _)| !ids.contains(id.as_str())) {
+        for (_, sender) in wanted.iter().filter(|(id, _)| !ids.contains(id)) {
             let gone = |task: &mut Arc<TaskContainer>| {
                 let changed = task.desired != Desired::Gone;
                 if changed {
@@ -168,7 +170,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         for id in left {
             let mut wanted = self.wanted();
             if !wanted.contains_key(&id) {
-                tracing::info!(task.id = id, "container of a task that is assigned no more: removing it");
+                tracing::info!(task.id = %id, "container of a task that is assigned no more: removing it");
                 self.supervise(&mut wanted, Arc::new(TaskContainer::unknown(&id)));
             }
         }
@@ -193,7 +195,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         let id = task.task_id.clone();
         let goal = Goal::new(Owner::Task(id.clone()), task.desired);
         let entry = Arc::new(ContainerEntry::new(goal.owner.clone(), task.container.clone()));
-        let span = tracing::info_span!(parent: None, "task", task.id = id, container.name = task.container.name);
+        let span = tracing::info_span!(parent: None, "task", task.id = %id, container.name = task.container.name);
         let (sender, receiver) = watch::channel(task);
         wanted.insert(id.clone(), sender);
         let mut link = ManagerLink::new(receiver, self.connected.clone(), Arc::clone(&self.context));
@@ -271,7 +273,7 @@ impl Tasks {
     }
 
     /// Tasks whose network namespace is open: their networks have to be connected.
-    pub fn sandboxes(&self) -> watch::Receiver<Vec<String>> {
+    pub fn sandboxes(&self) -> watch::Receiver<Vec<OwnedTaskId>> {
         self.supervisors.context.sandboxes.subscribe()
     }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_lifecycle::{Exclusive, conflict};
+use skep_proto::id::{OwnedTaskId, TaskId};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::sleep;
 
@@ -23,14 +24,14 @@ pub(super) struct Reservations {
 
 #[derive(Debug, Default)]
 struct ReservedResources {
-    by_task: BTreeMap<String, Exclusive>,
+    by_task: BTreeMap<OwnedTaskId, Exclusive>,
     /// Tasks that ended before the loading finished. Their loaded reservations are stale.
-    ended: BTreeSet<String>,
+    ended: BTreeSet<OwnedTaskId>,
 }
 
 impl Reservations {
     /// Waits until no other task uses the resources, and reserves them.
-    pub(super) async fn take(&self, steps: &impl TaskSteps, task_id: &str, wanted: &Exclusive) {
+    pub(super) async fn take(&self, steps: &impl TaskSteps, task_id: &TaskId, wanted: &Exclusive) {
         self.found.get_or_init(|| self.find(steps)).await;
         let mut used = self.used.subscribe();
         loop {
@@ -66,7 +67,7 @@ impl Reservations {
     }
 
     /// Releases the resources of a task that has ended.
-    pub(super) fn release(&self, task_id: &str) {
+    pub(super) fn release(&self, task_id: &TaskId) {
         self.used.send_if_modified(|used| {
             if !self.found.initialized() {
                 used.ended.insert(task_id.to_owned());
@@ -76,7 +77,7 @@ impl Reservations {
     }
 
     /// Describes the conflict that a task waits for.
-    pub(super) fn blocker(&self, task_id: &str, wanted: &Exclusive) -> Option<String> {
+    pub(super) fn blocker(&self, task_id: &TaskId, wanted: &Exclusive) -> Option<String> {
         let used = self.used.borrow();
         let (item, other) = conflict(task_id, wanted, &used.by_task)?;
         Some(format!("{item} is in use until task {other} has ended"))

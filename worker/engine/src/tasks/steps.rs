@@ -10,6 +10,7 @@ use skep_image::reference::by_content;
 use skep_image::{Image, ImageConfig};
 use skep_lifecycle::{Container, Exclusive, Facts, Sandbox};
 use skep_netdrv::{Namespace, NamespaceError};
+use skep_proto::id::OwnedTaskId;
 use skep_proto::time::timestamp_ns;
 use skep_proto::v1::{ContainerSpec, LocalContainer, MountType, PortConfig, Protocol, PublishMode};
 use skep_runtime::State;
@@ -47,9 +48,9 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Probes once whether the process accepts connections on the required ports.
     fn is_ready(&self, task: &TaskContainer) -> impl Future<Output = bool> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
-    fn leftovers(&self) -> impl StepFuture<Vec<String>>;
-    /// The exclusive resources of tasks that have not ended, by task id.
-    fn in_use(&self) -> impl StepFuture<BTreeMap<String, Exclusive>>;
+    fn leftovers(&self) -> impl StepFuture<Vec<OwnedTaskId>>;
+    /// The exclusive resources of tasks that have not ended.
+    fn in_use(&self) -> impl StepFuture<BTreeMap<OwnedTaskId, Exclusive>>;
 }
 
 impl TaskSteps for NodeSteps {
@@ -116,7 +117,7 @@ impl TaskSteps for NodeSteps {
         if task.ready_at.is_empty() {
             return true;
         }
-        let (path, addresses) = (self.0.0.networks.node.sandboxes().join(&task.task_id), task.ready_at.clone());
+        let (path, addresses) = (self.0.0.networks.node.sandboxes().join(task.task_id.as_str()), task.ready_at.clone());
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
@@ -129,14 +130,14 @@ impl TaskSteps for NodeSteps {
         match tokio::task::spawn_blocking(probe).await {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
-                tracing::debug!(task.id = task.task_id, error = error_chain(&error), "the readiness probe failed");
+                tracing::debug!(task.id = %task.task_id, error = error_chain(&error), "the readiness probe failed");
                 false
             }
             Err(_) => false,
         }
     }
 
-    async fn leftovers(&self) -> Result<Vec<String>> {
+    async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
         let runtime = &self.0.0.runtime;
         let mut left = Vec::new();
         for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
@@ -149,11 +150,10 @@ impl TaskSteps for NodeSteps {
             left.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
         }
         // The sandboxes of users' containers are named after the container id.
-        left.retain(|id| !is_local(id));
-        Ok(left)
+        Ok(left.into_iter().filter(|id| !is_local(id)).map(OwnedTaskId::from).collect())
     }
 
-    async fn in_use(&self) -> Result<BTreeMap<String, Exclusive>> {
+    async fn in_use(&self) -> Result<BTreeMap<OwnedTaskId, Exclusive>> {
         let runtime = &self.0.0.runtime;
         let mut used = BTreeMap::new();
         for id in runtime.list().await.map_err(|e| Error::Failed(error_chain(&e)))? {
@@ -163,7 +163,7 @@ impl TaskSteps for NodeSteps {
             let (Some(task), Some(items)) = (label(spec::TASK_LABEL), label(EXCLUSIVE_LABEL)) else { continue };
             let ended = matches!(runtime.state(&id).await, Ok(State::Exited(_) | State::Missing));
             if !ended || self.0.0.networks.node.sandboxes().join(task).exists() {
-                used.insert(task.to_owned(), items.lines().map(str::to_owned).collect());
+                used.insert(task.into(), items.lines().map(str::to_owned).collect());
             }
         }
         Ok(used)
@@ -250,7 +250,7 @@ impl Containers {
         }
         let mut container = LocalContainer::clone(&entry.record());
         for at in &mut container.networks {
-            if let Some((given, _)) = self.0.networks.node_address_of_task(task_id, &at.network_id) {
+            if let Some((given, _)) = self.0.networks.node_address_of_task(task_id, at) {
                 at.address = given.address;
             }
         }

@@ -38,7 +38,7 @@ struct Fake {
     never_stops: bool,
     done: Mutex<Vec<&'static str>>,
     health: Option<watch::Receiver<Health>>,
-    in_use: BTreeMap<String, Exclusive>,
+    in_use: BTreeMap<OwnedTaskId, Exclusive>,
     /// The container that was created last.
     created: Mutex<Option<Arc<ContainerEntry>>>,
 }
@@ -64,11 +64,11 @@ impl TaskSteps for Fake {
     async fn is_ready(&self, _: &TaskContainer) -> bool {
         !self.deaf.load(Ordering::Relaxed)
     }
-    async fn leftovers(&self) -> Result<Vec<String>> {
+    async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
         let running = self.found.container == Container::Running;
-        Ok(running.then(|| "t".to_owned()).into_iter().collect())
+        Ok(running.then(|| "t".into()).into_iter().collect())
     }
-    async fn in_use(&self) -> Result<BTreeMap<String, Exclusive>> {
+    async fn in_use(&self) -> Result<BTreeMap<OwnedTaskId, Exclusive>> {
         Ok(self.in_use.clone())
     }
 }
@@ -140,14 +140,14 @@ struct Memory(Mutex<Vec<Action>>);
 
 impl Observer for Memory {
     fn event(&self, event: Event) {
-        assert_eq!(event.container.id, task_container_id("t"));
+        assert_eq!(event.container.id, task_container_id(TaskId::new("t")));
         self.0.lock().push(event.action);
     }
 }
 
 /// The newest status of each task.
 struct Statuses {
-    latest: Mutex<HashMap<String, TaskStatus>>,
+    latest: Mutex<HashMap<OwnedTaskId, TaskStatus>>,
     news: watch::Sender<()>,
 }
 
@@ -159,7 +159,7 @@ impl Default for Statuses {
 
 impl Statuses {
     fn get(&self, task_id: &str) -> Option<TaskStatus> {
-        self.latest.lock().get(task_id).cloned()
+        self.latest.lock().get(TaskId::new(task_id)).cloned()
     }
 
     fn news(&self) -> watch::Receiver<()> {
@@ -168,12 +168,12 @@ impl Statuses {
 }
 
 impl Agent for Statuses {
-    fn report(&self, task_id: &str, status: TaskStatus) {
+    fn report(&self, task_id: &TaskId, status: TaskStatus) {
         self.latest.lock().insert(task_id.to_owned(), status);
         self.news.send_replace(());
     }
 
-    fn forget(&self, task_id: &str) {
+    fn forget(&self, task_id: &TaskId) {
         self.latest.lock().remove(task_id);
     }
 
@@ -185,7 +185,7 @@ impl Agent for Statuses {
         None
     }
 
-    fn files<'a>(&'a self, _: &'a str) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>> {
+    fn files<'a>(&'a self, _: &'a TaskId) -> Pin<Box<dyn Future<Output = Result<Vec<InjectedFile>>> + Send + 'a>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
@@ -315,7 +315,7 @@ async fn a_container_that_can_not_be_created_again_has_failed_for_that_reason() 
     world.want(Some(TaskState::Running));
     world.reach(TaskState::Running).await;
     let known = world.statuses.get("t").and_then(|s| s.container).map(|c| c.container_id);
-    assert_eq!(known, Some(task_container_id("t")), "what inspecting a container takes");
+    assert_eq!(known, Some(task_container_id(TaskId::new("t"))), "what inspecting a container takes");
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
@@ -410,7 +410,7 @@ fn task(id: &str, state: TaskState) -> Arc<TaskContainer> {
         desired: Desired::from_state(state),
         restart: Policy { condition: Condition::Always, attempts: None, delay: Delay::Fixed(Duration::from_secs(1)) },
         ready_within: Some(Duration::from_secs(10)),
-        ..TaskContainer::unknown(id)
+        ..TaskContainer::unknown(TaskId::new(id))
     })
 }
 
@@ -581,7 +581,7 @@ async fn a_successor_starts_after_the_task_that_had_its_volume_has_ended() {
         Arc::new(TaskContainer { exclusive: data.clone(), ..TaskContainer::clone(&wanted) })
     };
     // An earlier daemon started the first task. Its assignment arrives after that of its successor.
-    let in_use = BTreeMap::from([("t0".to_owned(), data.clone())]);
+    let in_use = BTreeMap::from([("t0".into(), data.clone())]);
     let world = World::quiet(Fake { in_use, ..Fake::default() });
     let (old, new) = (with_data("t0", TaskState::Running), with_data("t1", TaskState::Running));
     world.supervisors.reconcile(std::slice::from_ref(&new));

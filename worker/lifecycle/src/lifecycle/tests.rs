@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use skep_proto::id::TaskId;
 use skep_proto::v1::TaskState;
 
 use super::*;
@@ -20,7 +21,7 @@ struct Next {
 }
 
 fn task(desired: Desired, facts: Facts) -> Lifecycle {
-    Lifecycle { goal: Goal::new(Owner::Task("t".to_owned()), desired), facts }
+    Lifecycle { goal: Goal::new(Owner::Task("t".into()), desired), facts }
 }
 
 fn next_of(task: &Lifecycle) -> Next {
@@ -177,8 +178,8 @@ fn assigned_states_become_desired_states() {
 fn a_task_waits_for_what_another_one_uses_alone() {
     let items = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Exclusive>();
     let used = BTreeMap::from([
-        ("old".to_owned(), items(&["volume data of db.1", "port 80/tcp of this node"])),
-        ("other".to_owned(), items(&["volume data of db.2"])),
+        ("old".into(), items(&["volume data of db.1", "port 80/tcp of this node"])),
+        ("other".into(), items(&["volume data of db.2"])),
     ]);
     for (task, wanted, expected) in [
         ("new", &["volume data of db.1"][..], Some(("volume data of db.1", "old"))),
@@ -192,7 +193,8 @@ fn a_task_waits_for_what_another_one_uses_alone() {
         // A later daemon finds what the task has already.
         ("old", &["volume data of db.1"], None),
     ] {
-        assert_eq!(conflict(task, &items(wanted), &used), expected, "{task} {wanted:?}");
+        let expected = expected.map(|(item, other)| (item, TaskId::new(other)));
+        assert_eq!(conflict(TaskId::new(task), &items(wanted), &used), expected, "{task} {wanted:?}");
     }
 }
 

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use futures::stream::{self, BoxStream, StreamExt};
 use skep_daemon::identity::{self, Clock, Dialer, Holder, Identity, Serving};
 use skep_net_kernel::ns::Namespace;
+use skep_proto::id::NodeId;
 use skep_proto::v1::certificate_authority_server::{CertificateAuthority, CertificateAuthorityServer};
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_server::{Images, ImagesServer};
@@ -141,7 +142,7 @@ impl Impostor {
     /// A new connection to the port that all nodes have.
     pub(super) fn node_channel(&self, address: &str, node_id: &str) -> Result<Channel> {
         let _entered = self.runtime.enter();
-        Ok(self.dialer.node_channel(&format!("{address}:7946"), node_id, DEADLINE)?)
+        Ok(self.dialer.node_channel(&format!("{address}:7946"), NodeId::new(node_id), DEADLINE)?)
     }
 
     /// A new connection to the port of a manager.

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use impostor::{ESCAPES, Impostor, Reply};
 use serde_json::{Value, json};
 use skep_lab::layout::OUTSIDE;
+use skep_proto::id::TaskId;
 use skep_proto::v1::certificate_authority_client::CertificateAuthorityClient;
 use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::introductions_client::IntroductionsClient;
@@ -73,7 +74,7 @@ impl Scene {
             let place = format!("--constraint node.id=={id} --network open --publish {port}:80");
             skep_ok(&cluster, &format!("service create -d --name {name} {place} whoami"))?;
             let task = cluster.wait_for_tasks("n1", name, 1)?.into_keys().next().context("no task")?;
-            anyhow::Ok(Ids { container: skep_proto::id::task_container_id(&task), task })
+            anyhow::Ok(Ids { container: skep_proto::id::task_container_id(TaskId::new(&task)), task })
         };
         let (db, own) = (service("db", "n2", 8080)?, service("own", "n3", 8081)?);
         let mine = cluster.skep("n2", &["run", "--detach", "--name", "mine", "whoami"])?.trim().to_owned();

@@ -2,6 +2,7 @@
 //! the requests on.
 
 use skep_common::labels::Callers;
+use skep_proto::id::ServiceId;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
 
 use crate::container::Containers;
@@ -17,8 +18,8 @@ fn aliases(record: &LocalContainer, attachment: &SwarmAttachment) -> Vec<String>
 
 impl Containers {
     /// Whether a container of this node has the attachment that this hidden service represents.
-    pub fn uses_attachment(&self, service_id: &str) -> bool {
-        let has_it = |attachment: &SwarmAttachment| attachment.service_id == service_id;
+    pub fn uses_attachment(&self, service_id: &ServiceId) -> bool {
+        let has_it = |attachment: &SwarmAttachment| attachment.service_id() == service_id;
         self.0.task_changes.uses_attachment(service_id)
             || self.all().iter().any(|entry| entry.record().swarm_networks.iter().any(has_it))
     }
@@ -123,7 +124,7 @@ impl Containers {
             self.apply_networks(entry).await?;
         }
         if !attachment.service_id.is_empty() {
-            self.release_attachment(attachment.service_id);
+            self.release_attachment(attachment.service_id());
         }
         Ok(())
     }
@@ -136,8 +137,9 @@ impl Containers {
 
     /// Releases the attachments of a container that has ended.
     pub(crate) fn leave_swarm_networks(&self, entry: &ContainerEntry) {
-        let services: Vec<String> = entry.record().swarm_networks.iter().map(|at| at.service_id.clone()).collect();
-        if services.iter().all(String::is_empty) {
+        let before = entry.record();
+        let joined: Vec<_> = before.swarm_networks.iter().filter(|at| !at.service_id.is_empty()).collect();
+        if joined.is_empty() {
             return;
         }
         let forgotten = self.change(entry, |record| {
@@ -149,13 +151,13 @@ impl Containers {
         if let Err(error) = forgotten {
             tracing::warn!(container.id = entry.record().id, %error, "the container's record still has attachments to networks that it has left");
         }
-        for service_id in services.into_iter().filter(|id| !id.is_empty()) {
-            self.release_attachment(service_id);
+        for attachment in joined {
+            self.release_attachment(attachment.service_id());
         }
     }
 
     /// Releases an attachment that no container uses. `service_id`: the hidden service that represents it.
-    pub fn release_attachment(&self, service_id: String) {
+    pub fn release_attachment(&self, service_id: &ServiceId) {
         if let Some(managers) = self.0.networks.node.managers() {
             self.0.jobs.tasks.spawn(managers.leave(service_id));
         }

@@ -260,7 +260,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
             if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
                 tracing::warn!(
-                    task.id = task.task_id,
+                    task.id = %task.task_id,
                     "receives traffic, but not every published port accepts connections"
                 );
                 return Readiness::TimedOut;

@@ -212,7 +212,7 @@ impl Steps for NodeSteps {
         let closed = self.0.0.networks.node.driver().close_sandbox(&entry.sandbox_id()).await;
         // The managers give the task's addresses away after this step, so it is repeated until it succeeds.
         closed.map_err(|e| Error::failed("the container's network namespace can't be removed", &e))?;
-        self.0.0.networks.leave_node_networks(&entry.sandbox_id());
+        self.0.0.networks.leave_node_networks(&task.container.task_id);
         self.0.discard_task_changes(entry);
         Ok(())
     }
@@ -324,7 +324,7 @@ mod tests {
         let reason = "mount source /x: No such file or directory (os error 2)".to_owned();
         let error = skep_runtime::Error::Failed { id: "0123".to_owned(), reason: reason.clone() };
         for (owner, text) in [
-            (Owner::Task("t".to_owned()), format!("{reason} (creating the container)")),
+            (Owner::Task("t".into()), format!("{reason} (creating the container)")),
             (Owner::User, "failed to create the container: mount source /x: no such file or directory".to_owned()),
         ] {
             let entry = ContainerEntry::new(owner, LocalContainer::default());

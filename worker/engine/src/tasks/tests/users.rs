@@ -17,7 +17,12 @@ struct Supervised {
 impl Supervised {
     fn new(fake: Fake, condition: LocalRestartCondition) -> Self {
         let restart = Some(LocalRestartPolicy { condition: condition.into(), max_attempts: 0 });
-        let record = LocalContainer { id: task_container_id("t"), restart, wanted: true, ..LocalContainer::default() };
+        let record = LocalContainer {
+            id: task_container_id(TaskId::new("t")),
+            restart,
+            wanted: true,
+            ..LocalContainer::default()
+        };
         let entry = Arc::new(ContainerEntry::new(Owner::User, record));
         let (steps, memory, stop) = (Arc::new(fake), Arc::new(Memory::default()), CancellationToken::new());
         let executor = Executor::new(Arc::clone(&steps), Arc::clone(&memory) as _, Arc::clone(&entry));
