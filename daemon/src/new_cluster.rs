@@ -1,9 +1,11 @@
 //! The first objects of a new cluster. Pure: the caller generates the ids.
 
 use skep_manager::ca::{self, RootCa};
+use skep_plan::defaults;
 use skep_plan::validate;
 use skep_proto::formats;
 use skep_proto::id::{NetworkId, OwnedNodeId};
+use skep_proto::time::duration_ns;
 use skep_proto::v1::{
     Action, Annotations, Availability, Cluster, ClusterSpec, Command, JoinTokens, ManagerInfo, Node, NodeDescription,
     NodeSpec, NodeState, NodeStatus, Object, Role, action, object,
@@ -18,8 +20,6 @@ pub(crate) const DEFAULT_POOL: &str = "10.0.0.0/8";
 const SUBNET_SIZE: u32 = 24;
 /// Finished tasks that are kept in each slot.
 const TASK_HISTORY: u32 = 5;
-/// The heartbeat interval. A node is down after three missed heartbeats.
-const HEARTBEAT_NS: i64 = 1_000_000_000;
 /// Raft log entries between snapshots.
 const SNAPSHOT_INTERVAL: u64 = 10_000;
 
@@ -105,8 +105,8 @@ pub(crate) fn cluster_and_node(cluster_settings: &NewCluster, root: &RootCa) -> 
 /// Fills in the defaults, so that `info` and `inspect` show them.
 pub(crate) fn with_defaults(mut spec: ClusterSpec) -> ClusterSpec {
     spec.task_history_limit.get_or_insert(TASK_HISTORY);
-    spec.heartbeat_ns = or(spec.heartbeat_ns, HEARTBEAT_NS);
-    spec.certificate_expiry_ns = or(spec.certificate_expiry_ns, skep_proto::time::duration_ns(ca::DEFAULT_LIFETIME));
+    spec.heartbeat_ns = or(spec.heartbeat_ns, duration_ns(defaults::HEARTBEAT));
+    spec.certificate_expiry_ns = or(spec.certificate_expiry_ns, duration_ns(ca::DEFAULT_LIFETIME));
     spec.snapshot_interval = or(spec.snapshot_interval, SNAPSHOT_INTERVAL);
     spec
 }

@@ -30,6 +30,9 @@ pub const AUTHOR: &str = "skep-author";
 /// Id of the network `host`, on which tasks use the network of their node. The state has no object for it.
 pub const HOST_NETWORK: &str = "4077f8cc7eaf4d6ff01945412cb92c82218ea823c17090d92e9a8dcfb72d4f44";
 
+/// One whole processor in the fields `nano_cpus`.
+pub const ONE_CPU: i64 = 1_000_000_000;
+
 /// Generated messages and services of package `skep.v1`.
 #[expect(missing_docs, clippy::all, reason = "generated; the .proto files carry the documentation")]
 pub mod v1 {

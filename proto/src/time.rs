@@ -3,6 +3,9 @@
 use std::ops::{Add, Sub};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// For fields in nanoseconds that may be negative, and so are no [`Duration`].
+pub const NS_PER_SECOND: i64 = 1_000_000_000;
+
 /// A moment, with the range of the fields of messages. Arithmetic saturates, because those fields may have any value.
 ///
 /// ```
@@ -30,6 +33,11 @@ impl UnixTime {
     /// The value for a field of a message.
     pub const fn as_ns(self) -> i64 {
         self.0
+    }
+
+    /// Whole Unix seconds, rounded towards 1970.
+    pub const fn as_secs(self) -> i64 {
+        self.0 / NS_PER_SECOND
     }
 
     /// The time since another moment. `None`: that one is later.

@@ -1,6 +1,7 @@
 //! Reads the host name and resources of the machine, once at the start.
 
 use procfs::{Current as _, Meminfo};
+use skep_proto::ONE_CPU;
 use skep_proto::v1::{NodeDescription, Platform, Resources};
 
 use crate::config::Config;
@@ -29,7 +30,7 @@ pub(crate) fn read() -> HostInfo {
         operating_system: pretty_name(&std::fs::read_to_string("/etc/os-release").unwrap_or_default()),
         architecture: text(uname.machine()),
         resources: Resources {
-            nano_cpus: i64::try_from(cpus).unwrap_or(1) * 1_000_000_000,
+            nano_cpus: i64::try_from(cpus).unwrap_or(1) * ONE_CPU,
             memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total.cast_signed()),
         },
         cgroup_version: if std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { 2 } else { 1 },

@@ -9,14 +9,14 @@ use skep_state::State;
 
 /// Number of ended tasks that are kept for each slot.
 const HISTORY: u32 = 5;
-/// Period of a node's heartbeat.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+/// Period of a node's heartbeat. A node is down after three missed heartbeats.
+pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Delay before an ended task is replaced.
-const RESTART_DELAY: Duration = Duration::from_secs(5);
+pub const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Monitoring period of updated tasks.
-const MONITOR: Duration = Duration::from_secs(5);
+pub const MONITOR: Duration = Duration::from_secs(5);
 /// Time between the stop signal and `SIGKILL`.
-const STOP_GRACE: Duration = Duration::from_secs(10);
+pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of tasks on a node: each has a port on the gateway bridge, and a bridge has at most 1,023 ports.
 pub(crate) const TASKS_PER_NODE: u32 = 1000;
 /// VXLAN port.

@@ -12,7 +12,7 @@ mod allocate;
 pub mod assignment;
 pub mod cluster;
 mod constraint;
-mod defaults;
+pub mod defaults;
 mod dirty;
 mod draft;
 mod drain;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use skep_build::{CacheOptions, Limits, Options, StepNetwork};
 use skep_image::{Platform, Reference};
+use skep_proto::ONE_CPU;
 
 use crate::ApiError;
 use crate::protocol::params::Params;
@@ -54,7 +55,7 @@ fn limits(params: &Params) -> Result<Limits, ApiError> {
     };
     let positive = |name: &str| number(name).map(|value| value.and_then(|value| u64::try_from(value).ok()));
     let period = positive("cpuperiod")?.unwrap_or(100_000);
-    let quota = positive("cpuquota")?.map(|quota| quota.saturating_mul(1_000_000_000) / period);
+    let quota = positive("cpuquota")?.map(|quota| quota.saturating_mul(ONE_CPU.unsigned_abs()) / period);
     Ok(Limits {
         memory: positive("memory")?,
         memory_swap: number("memswap")?,

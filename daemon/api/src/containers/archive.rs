@@ -12,6 +12,7 @@ use futures::StreamExt;
 use http::{HeaderName, StatusCode, header};
 use serde_json::{Value, json};
 use skep_engine::{Engine, FileChange, PathStat};
+use skep_proto::time::NS_PER_SECOND;
 
 use crate::ApiError;
 use crate::convert::inspect;
@@ -95,7 +96,7 @@ pub(crate) async fn changes(State(engine): State<Engine>, Path(name): Path) -> R
 fn encode_stat(stat: &PathStat) -> String {
     let document = json!({
         "name": stat.name, "size": stat.size, "mode": file_mode::to_go(stat.mode),
-        "mtime": clock::rfc3339(stat.modified.saturating_mul(1_000_000_000)), "linkTarget": stat.link,
+        "mtime": clock::rfc3339(stat.modified.saturating_mul(NS_PER_SECOND)), "linkTarget": stat.link,
     });
     STANDARD.encode(document.to_string())
 }

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use skep_engine::{Health, HealthStatus};
 use skep_image::ImageConfig;
 use skep_image::reference::Parts;
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
 use skep_proto::v1;
 
 use super::convert::inspect;
@@ -179,7 +180,7 @@ fn state_name(state: ContainerState) -> &'static str {
 
 /// `Up 5 minutes`, `Exited (1) 3 seconds ago`.
 fn status_text(container: &Container, now_ns: i64) -> String {
-    let since = |ns: i64| clock::human_duration((now_ns - ns) / 1_000_000_000);
+    let since = |ns: i64| clock::human_duration((now_ns - ns) / NS_PER_SECOND);
     match container.status.state {
         ContainerState::Created => "Created".to_owned(),
         ContainerState::Paused => format!("Up {} (Paused)", since(container.status.started_ns)),
@@ -206,7 +207,8 @@ pub(super) fn summary(container: &Container, size: Option<(u64, u64)>) -> Value 
     let mut summary = json!({
         "Id": container.record.id, "Names": [format!("/{}", container.record.name)], "Image": container.image,
         "ImageID": container.record.image_id, "Command": command_line(&container.command),
-        "Created": container.record.created_ns / 1_000_000_000, "Ports": port_list(&container.ports),
+        "Created": UnixTime::from_ns(container.record.created_ns).as_secs(),
+        "Ports": port_list(&container.ports),
         "Labels": container.labels, "State": state_name(container.status.state),
         "Status": status_text(container, clock::now_ns()), "HostConfig": short_host_config(container),
         "NetworkSettings": { "Networks": networks(container) }, "Mounts": mounts(container),

@@ -13,6 +13,7 @@ use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats};
 use serde_json::{Map, Value, json};
 use skep_engine::{ContainerInfo, Engine, Phase};
+use skep_proto::time::duration_ns;
 use skep_proto::v1::LocalContainer;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +25,6 @@ use crate::protocol::stream::json_stream;
 
 /// Interval between two messages of the statistics stream.
 const STATS_PERIOD: Duration = Duration::from_secs(1);
-const STATS_PERIOD_NS: i64 = 1_000_000_000;
 
 /// Resource usage of one container.
 #[derive(Clone, Debug, Default)]
@@ -144,7 +144,7 @@ async fn reading(
     let devices: Vec<Value> = devices.collect();
     let line = json!({
         "id": container.id, "name": format!("/{}", container.name), "read": clock::rfc3339(clock::now_ns()),
-        "preread": clock::rfc3339(before.as_ref().map_or(0, |_| clock::now_ns() - STATS_PERIOD_NS)),
+        "preread": clock::rfc3339(before.as_ref().map_or(0, |_| clock::now_ns() - duration_ns(STATS_PERIOD))),
         "pids_stats": { "current": now.used.pids }, "num_procs": 0,
         "cpu_stats": cpu(&now), "precpu_stats": cpu(&before.unwrap_or_default()),
         "memory_stats": { "usage": now.used.memory_bytes, "limit": now.memory_limit_bytes, "stats": {} },

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bollard_stubs::models;
 use serde_json::{Map, Value, json};
 use skep_image::{Healthcheck, ImageConfig};
+use skep_proto::time::NS_PER_SECOND;
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode};
 
 use super::container_spec::{health_out, mount_out, ulimit_out};
@@ -79,7 +80,7 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
         config["Entrypoint"] = json!([]);
     }
     let stop_signal = first(&spec.stop_signal, image.stop_signal.as_deref().unwrap_or_default());
-    let stop_timeout = spec.stop_grace_period_ns.map(|grace| grace / 1_000_000_000);
+    let stop_timeout = spec.stop_grace_period_ns.map(|grace| grace / NS_PER_SECOND);
     let members = [
         ("ExposedPorts", set(&exposed)),
         ("Healthcheck", health(spec.healthcheck.as_ref(), image.healthcheck.as_ref())),

@@ -7,6 +7,8 @@ use bollard_stubs::models;
 use skep_common::Mac;
 use skep_common::container::selinux_option;
 use skep_common::labels::{self, Labels, Object};
+use skep_proto::ONE_CPU;
+use skep_proto::time::NS_PER_SECOND;
 use skep_proto::v1::{
     self, LocalAttachment, LocalContainer, LocalNetworkMode, LocalRestartCondition, LocalRestartPolicy, PortConfig,
     PublishMode,
@@ -215,7 +217,7 @@ fn spec_in(body: &mut models::ContainerCreateBody, host: &mut models::HostConfig
         show_system_paths,
         fine_limits: Some(fine_limits_in(host)?),
         stop_signal: body.stop_signal.take().unwrap_or_default(),
-        stop_grace_period_ns: body.stop_timeout.take().map(|seconds| seconds.saturating_mul(1_000_000_000)),
+        stop_grace_period_ns: body.stop_timeout.take().map(|seconds| seconds.saturating_mul(NS_PER_SECOND)),
         hosts: host.extra_hosts.take().iter().flatten().map(|host| host_in(host)).collect::<Result<_, _>>()?,
         dns: Some(dns),
         init: host.init.take(),
@@ -378,7 +380,7 @@ pub(super) fn resources_in(host: &mut models::HostConfig) -> Result<v1::Resource
     };
     let quota = match (host.cpu_quota.take().unwrap_or(0), host.cpu_period.unwrap_or(0)) {
         (quota, _) if quota <= 0 => 0,
-        (quota, period) => quota.saturating_mul(1_000_000_000) / if period > 0 { period } else { 100_000 },
+        (quota, period) => quota.saturating_mul(ONE_CPU) / if period > 0 { period } else { 100_000 },
     };
     let nano_cpus = positive("HostConfig.NanoCpus", host.nano_cpus.take())?;
     let limits = v1::Resources {

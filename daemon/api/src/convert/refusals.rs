@@ -1,9 +1,11 @@
 //! Refuses create requests whose values are invalid or exclude each other, with Docker's texts. Pure.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bollard_stubs::models::{ContainerCreateBody, HealthConfig, HostConfig, MountType, ResourcesBlkioWeightDevice};
 use skep_common::container::MIN_MEMORY;
+use skep_proto::time::duration_ns;
 
 use super::Error;
 
@@ -12,8 +14,8 @@ const MIN_CPU_TIME: i64 = 1_000;
 const MAX_CPU_PERIOD: i64 = 1_000_000;
 /// Names of the default runtime.
 const RUNTIMES: [&str; 3] = ["", "runc", "io.containerd.runc.v2"];
-/// The shortest interval of a health check, in nanoseconds.
-const MIN_HEALTH_INTERVAL: i64 = 1_000_000;
+/// The shortest interval of a health check.
+const MIN_HEALTH_INTERVAL: Duration = Duration::from_millis(1);
 
 fn refuse_if(refused: bool, why: impl Into<String>) -> Result<(), Error> {
     if refused { Err(Error::Refused(why.into())) } else { Ok(()) }
@@ -155,7 +157,7 @@ fn health(check: &HealthConfig) -> Result<(), Error> {
         ("StartPeriod", check.start_period),
         ("StartInterval", check.start_interval),
     ] {
-        let too_short = duration.is_some_and(|duration| duration != 0 && duration < MIN_HEALTH_INTERVAL);
+        let too_short = duration.is_some_and(|duration| duration != 0 && duration < duration_ns(MIN_HEALTH_INTERVAL));
         refuse_if(too_short, format!("{name} in Healthcheck cannot be less than 1ms"))?;
     }
     refuse_if(check.retries.is_some_and(|retries| retries < 0), "Retries in Healthcheck cannot be negative")

@@ -4,6 +4,8 @@ use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_model::service::{Progress, Revision, Service, TaskProgress};
+use skep_plan::defaults;
+use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
 
 use super::network::Networks;
@@ -239,7 +241,8 @@ fn status_out(status: &v1::UpdateStatus) -> Option<models::ServiceUpdateStatus> 
 /// The spec with defaults for everything that it leaves out.
 fn with_defaults(spec: &v1::ServiceSpec) -> v1::ServiceSpec {
     let mut spec = spec.clone();
-    let update = v1::UpdateConfig { parallelism: 1, monitor_ns: 5_000_000_000, ..v1::UpdateConfig::default() };
+    let update =
+        v1::UpdateConfig { parallelism: 1, monitor_ns: duration_ns(defaults::MONITOR), ..v1::UpdateConfig::default() };
     if !spec.is_job() {
         spec.update.get_or_insert(update);
         spec.rollback.get_or_insert(update);

@@ -1,6 +1,8 @@
 //! Converts the task template of a service.
 
 use bollard_stubs::models;
+use skep_plan::defaults;
+use skep_proto::time::duration_ns;
 use skep_proto::v1;
 
 use super::{Error, container_spec, map_in, signed, some_each, some_list, some_map, some_number, some_text, unsigned};
@@ -232,9 +234,9 @@ fn attachment_out(attachment: &v1::NetworkAttachmentConfig) -> models::NetworkAt
 /// Adds defaults for everything that a spec leaves out.
 pub(super) fn fill_defaults(spec: &mut v1::TaskSpec) {
     let container = spec.container.get_or_insert_default();
-    container.stop_grace_period_ns.get_or_insert(10_000_000_000);
+    container.stop_grace_period_ns.get_or_insert(duration_ns(defaults::STOP_GRACE));
     container.dns.get_or_insert_default();
     spec.resources.get_or_insert_default();
-    spec.restart.get_or_insert_default().delay_ns.get_or_insert(5_000_000_000);
+    spec.restart.get_or_insert_default().delay_ns.get_or_insert(duration_ns(defaults::RESTART_DELAY));
     spec.placement.get_or_insert_default();
 }

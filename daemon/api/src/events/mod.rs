@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::StreamExt;
 use serde_json::{Value, json};
+use skep_proto::time::UnixTime;
 use tokio_util::sync::CancellationToken;
 
 use super::facilities::BoxStream;
@@ -120,7 +121,7 @@ pub(super) fn out(event: &Event) -> Value {
     let mut value = json!({
         "Type": event.kind.name(), "Action": event.action,
         "Actor": { "ID": event.id, "Attributes": event.attributes },
-        "scope": scope_name(event.scope), "time": event.at_ns / 1_000_000_000, "timeNano": event.at_ns,
+        "scope": scope_name(event.scope), "time": UnixTime::from_ns(event.at_ns).as_secs(), "timeNano": event.at_ns,
     });
     // Older clients read these members.
     if matches!(event.kind, EventKind::Container | EventKind::Image) {

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use skep_build::Pattern;
 use skep_engine::ContainerInfo;
 use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
+use skep_proto::time::UnixTime;
 
 use super::facilities::Upload;
 use super::{ApiError, ApiVersion, EventKind};
@@ -126,7 +127,7 @@ pub(super) fn summary(image: &Image, containers: &[ContainerInfo], shared: Optio
     let shared = shared.map(|sizes| sizes.get(&image.id).copied().unwrap_or(0));
     json!({
         "Id": image.id, "ParentId": image.parent, "RepoTags": image.references, "RepoDigests": image.digests,
-        "Created": created_ns(image) / 1_000_000_000, "Size": image.size, "VirtualSize": image.size,
+        "Created": UnixTime::from_ns(created_ns(image)).as_secs(), "Size": image.size, "VirtualSize": image.size,
         "SharedSize": shared.map_or(json!(-1), |size| json!(size)), "Labels": image.config.labels,
         "Containers": containers.iter().filter(|c| c.record.image_id == image.id).count(),
     })
@@ -381,7 +382,8 @@ fn history(image: &Image, layers: &[Layer]) -> Vec<Value> {
         .map(|(index, (step, size))| {
             let top = index == newest;
             json!({
-                "Id": if top { image.id.as_str() } else { "<missing>" }, "Created": unix_ns(step.created) / 1_000_000_000,
+                "Id": if top { image.id.as_str() } else { "<missing>" },
+                "Created": UnixTime::from_ns(unix_ns(step.created)).as_secs(),
                 "CreatedBy": step.created_by, "Tags": if top { json!(image.references) } else { Value::Null },
                 "Size": size, "Comment": step.comment,
             })

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimePrinter;
-use skep_proto::time::unix_ns;
+use skep_proto::time::{NS_PER_SECOND, unix_ns};
 
 use crate::ApiError;
 
@@ -52,7 +52,7 @@ fn unix(text: &str) -> Option<i64> {
         return None;
     }
     let nanos: i64 = format!("{fraction:0<9}").parse().ok()?;
-    seconds.checked_mul(1_000_000_000)?.checked_add(nanos)
+    seconds.checked_mul(NS_PER_SECOND)?.checked_add(nanos)
 }
 
 fn iso(text: &str) -> Option<i64> {

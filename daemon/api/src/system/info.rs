@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
+use skep_proto::ONE_CPU;
 use skep_proto::v1;
 
 use crate::facilities::{Counts, NodeFacts, SwarmFacts, SwarmState};
@@ -30,7 +31,7 @@ fn machine(facts: &NodeFacts) -> Value {
     json!({
         "ID": facts.engine_id, "Name": facts.hostname, "SystemTime": clock::rfc3339(clock::now_ns()),
         "KernelVersion": facts.software.kernel, "OperatingSystem": facts.software.operating_system, "OSVersion": "", "OSType": "linux",
-        "Architecture": facts.architecture, "NCPU": facts.resources.nano_cpus / 1_000_000_000,
+        "Architecture": facts.architecture, "NCPU": facts.resources.nano_cpus / ONE_CPU,
         "MemTotal": facts.resources.memory_bytes, "CgroupDriver": "cgroupfs",
         "CgroupVersion": facts.cgroup_version.to_string(), "MemoryLimit": true, "SwapLimit": true,
         "CpuCfsPeriod": true, "CpuCfsQuota": true, "CPUShares": true, "CPUSet": true, "PidsLimit": true,

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use skep_common::timer;
 use skep_engine::{Engine, Phase};
 use skep_model::usage::{self, ContainerUsage, UsageQuery};
+use skep_proto::time::{UnixTime, duration};
 use skep_proto::v1::LocalContainer;
 
 use crate::ApiError;
@@ -23,8 +24,8 @@ use crate::protocol::params::Params;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The readings of one hour.
 const MAX_READINGS: usize = 120;
-/// Rates are averages over at least this time, in nanoseconds.
-const MIN_RATE_PERIOD_NS: i64 = 1_000_000_000;
+/// Rates are averages over at least this time.
+const MIN_RATE_PERIOD: Duration = Duration::from_secs(1);
 /// Label of a task's container: the name of its service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 
@@ -126,12 +127,12 @@ pub(crate) async fn usage(
 
 /// CPU time in percent of one CPU, and bytes received and sent per second. Zero without an earlier reading.
 fn rates<'a>(newest: Reading, mut earlier: impl Iterator<Item = &'a Reading>) -> (f64, [u64; 2]) {
-    let Some(before) = earlier.find(|before| newest.at_ns - before.at_ns >= MIN_RATE_PERIOD_NS) else {
+    let Some(before) = earlier.find(|before| duration(newest.at_ns - before.at_ns) >= MIN_RATE_PERIOD) else {
         return (0.0, [0, 0]);
     };
     let elapsed_ns = u64::try_from(newest.at_ns - before.at_ns).unwrap_or(u64::MAX).max(1);
     let per_second = |now: u64, before: u64| {
-        let bytes = u128::from(now.saturating_sub(before)) * 1_000_000_000 / u128::from(elapsed_ns);
+        let bytes = u128::from(now.saturating_sub(before)) * Duration::from_secs(1).as_nanos() / u128::from(elapsed_ns);
         u64::try_from(bytes).unwrap_or(u64::MAX)
     };
     // Hundredths of a percent are exact enough, and fit into the type without loss.
@@ -163,7 +164,7 @@ fn entry(
 }
 
 fn reading_out(&Reading { at_ns, cpu_ns, memory, network: [received, sent] }: &Reading) -> usage::Reading {
-    let at = u32::try_from(at_ns / 1_000_000_000).unwrap_or_default();
+    let at = u32::try_from(UnixTime::from_ns(at_ns).as_secs()).unwrap_or_default();
     usage::Reading { at, cpu_ns, memory, received, sent }
 }
 

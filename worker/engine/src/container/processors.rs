@@ -13,7 +13,7 @@ const ONLINE: [&str; 2] = ["/sys/devices/system/cpu/online", "/sys/devices/syste
 /// Refuses more processor time than the node has.
 pub(super) fn check_share(nano_cpus: i64) -> Result<()> {
     let all = std::thread::available_parallelism().map_or(i64::MAX, |n| i64::try_from(n.get()).unwrap_or(i64::MAX));
-    if nano_cpus <= all.saturating_mul(1_000_000_000) {
+    if nano_cpus <= all.saturating_mul(skep_proto::ONE_CPU) {
         return Ok(());
     }
     Err(Error::Invalid(format!("Range of CPUs is from 0.01 to {all}.00, as there are only {all} CPUs available")))

@@ -31,7 +31,7 @@ pub const MOUNTED_LABEL: &str = "io.skep.image.mounted";
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// Time between the stop signal and the kill, unless the specification says otherwise.
-const DEFAULT_GRACE_NS: i64 = 10_000_000_000;
+const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
 /// Stands for the address of the node among additional hosts.
 pub(super) const HOST_GATEWAY: &str = "host-gateway";
@@ -465,7 +465,7 @@ pub(crate) fn label<'a>(labels: &'a [(String, String)], name: &str) -> Option<&'
 pub(crate) fn grace(record: &v1::LocalContainer) -> Duration {
     let own = record.spec.as_ref().and_then(|spec| spec.stop_grace_period_ns);
     // A negative time means no limit.
-    u64::try_from(own.unwrap_or(DEFAULT_GRACE_NS)).map_or(Duration::MAX, Duration::from_nanos)
+    own.map_or(DEFAULT_GRACE, |ns| u64::try_from(ns).map_or(Duration::MAX, Duration::from_nanos))
 }
 
 #[cfg(test)]
