@@ -10,6 +10,7 @@ pub mod image;
 mod job;
 mod labels;
 pub mod meta;
+mod namespace;
 pub mod network;
 mod placeholder;
 mod port;
@@ -18,6 +19,7 @@ pub mod time;
 pub mod volume;
 
 pub use certificate::DEFAULT_CERTIFICATE_LIFETIME;
+pub use namespace::NamespaceMode;
 pub use placeholder::placeholder;
 pub use port::{PublishedPort, set_host_ips, set_sources};
 

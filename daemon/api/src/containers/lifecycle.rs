@@ -10,6 +10,7 @@ use bollard_stubs::models::{ContainerCreateBody, ContainerUpdateBody, ResourcesB
 use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::{ContainerInfo, Engine, WaitCondition};
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{LocalAttachment, MountType};
 
 use super::exec::terminal_size;
@@ -100,7 +101,7 @@ pub(crate) async fn create(
         container.network_container.clone_from(&other.record.id);
     }
     for mode in container.spec.iter_mut().flat_map(|spec| [&mut spec.pid_mode, &mut spec.ipc_mode]) {
-        if let Some(name) = mode.strip_prefix("container:")
+        if let Some(name) = NamespaceMode::of(mode).container()
             && let Ok(other) = engine.containers().inspect(name)
         {
             *mode = format!("container:{}", other.record.id);

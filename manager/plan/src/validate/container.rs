@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skep_common::container as rules;
 use skep_common::template;
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
@@ -169,7 +170,10 @@ fn check_kernel(container: &ContainerSpec) -> Result<(), Error> {
 
 /// Refuses kernel parameters in namespaces that the container shares with the node.
 pub(super) fn check_node_parameters(container: &ContainerSpec, on_host_network: bool) -> Result<(), Error> {
-    let shared = rules::NodeNamespaces { network: on_host_network, ipc: container.ipc_mode == "host" };
+    let shared = rules::NodeNamespaces {
+        network: on_host_network,
+        ipc: NamespaceMode::of(&container.ipc_mode) == NamespaceMode::Host,
+    };
     let checked = container.sysctls.keys().try_for_each(|name| shared.check_sysctl(name));
     checked.map_err(|why| invalid(field("Sysctls"), why))
 }

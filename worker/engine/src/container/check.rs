@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_common::container::NodeNamespaces;
 use skep_image::Image;
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
 use tokio::task::spawn_blocking;
 
@@ -22,7 +23,7 @@ pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
     if let Some(spec) = &record.spec {
         processors::check_sets(spec.fine_limits.as_ref().unwrap_or(&FineLimits::default()))?;
         let network = record.network_mode() == LocalNetworkMode::Host;
-        let shared = NodeNamespaces { network, ipc: spec.ipc_mode == "host" };
+        let shared = NodeNamespaces { network, ipc: NamespaceMode::of(&spec.ipc_mode) == NamespaceMode::Host };
         spec.sysctls.keys().try_for_each(|name| shared.check_sysctl(name)).map_err(Error::Invalid)?;
     }
     let mut mounts = Vec::new();
@@ -59,7 +60,7 @@ impl Containers {
     /// Refuses a container that shares namespaces with one that does not exist, or is linked to it.
     pub(super) fn check_references(&self, record: &LocalContainer) -> Result<()> {
         let modes = record.spec.iter().flat_map(|spec| [&spec.pid_mode, &spec.ipc_mode]);
-        let shared = modes.filter_map(|mode| mode.strip_prefix("container:"));
+        let shared = modes.filter_map(|mode| NamespaceMode::of(mode).container());
         let linked = record.links.iter().map(|link| link.split_once(':').map_or(link.as_str(), |(name, _)| name));
         for name in shared.chain(linked) {
             // Not `NotFound`: clients would assume that the image is missing, and pull it.

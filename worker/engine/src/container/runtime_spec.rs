@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use skep_image::Image;
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{self, LocalContainer, LocalNetworkMode, MountType};
 use skep_runtime::{Namespace, Namespaces, State};
 use tokio::task::spawn_blocking;
@@ -163,12 +164,12 @@ impl Containers {
     }
 
     async fn namespace(&self, mode: &str, kind: &str) -> Result<Namespace> {
-        Ok(match mode.split_once(':') {
-            Some(("container", other)) => {
+        Ok(match NamespaceMode::of(mode) {
+            NamespaceMode::Container(other) => {
                 Namespace::Of(PathBuf::from(format!("/proc/{}/ns/{kind}", self.process_of(other).await?)))
             }
-            _ if mode == "host" => Namespace::Host,
-            _ => Namespace::Own,
+            NamespaceMode::Host => Namespace::Host,
+            NamespaceMode::Own | NamespaceMode::WithoutShm => Namespace::Own,
         })
     }
 

@@ -10,6 +10,7 @@ use skep_common::log_driver::Address;
 use skep_common::units;
 use skep_image::{Healthcheck, ImageConfig};
 use skep_lifecycle::Check;
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{self, MountType};
 use skep_runtime::{
     Device, DeviceRate, FileSystem, LogOptions, Mount, Names, Namespaces, ProcessSpec, Propagation, Relabel, Resources,
@@ -412,8 +413,8 @@ pub(crate) fn of_container(record: &v1::LocalContainer, given: SpecInputs<'_>) -
             files: Vec::new(),
             read_only: wanted.read_only,
             keep_hostname_file: false,
-            shm_size: match wanted.ipc_mode.as_str() {
-                "none" => Some(0),
+            shm_size: match NamespaceMode::of(&wanted.ipc_mode) {
+                NamespaceMode::WithoutShm => Some(0),
                 _ => u64::try_from(wanted.shm_size_bytes).ok().filter(|size| *size > 0),
             },
         },

@@ -1,6 +1,7 @@
 //! What a user's container needs for its start besides this node: the managers for networks of the swarm, and other containers whose
 //! namespaces it joins or to which it is linked. A restart by the restart policy waits for them, because no user would see its error.
 
+use skep_proto::NamespaceMode;
 use skep_proto::v1::{LocalContainer, LocalNetworkMode};
 
 use crate::container::Containers;
@@ -44,7 +45,7 @@ impl Containers {
 fn needed_containers(record: &LocalContainer) -> Vec<&str> {
     let network = (record.network_mode() == LocalNetworkMode::Container).then_some(record.network_container.as_str());
     let modes = record.spec.iter().flat_map(|spec| [&spec.pid_mode, &spec.ipc_mode, &spec.uts_mode]);
-    let shared = modes.filter_map(|mode| mode.strip_prefix("container:"));
+    let shared = modes.filter_map(|mode| NamespaceMode::of(mode).container());
     let linked = record.links.iter().map(|link| link.split_once(':').map_or(link.as_str(), |(name, _)| name));
     network.into_iter().chain(shared).chain(linked).collect()
 }
