@@ -78,10 +78,10 @@ impl Control for ControlService {
         if exporters.is_empty() && !request.exporter_deprecated.is_empty() {
             exporters.push(Exporter { r#type: request.exporter_deprecated, attrs: request.exporter_attrs_deprecated });
         }
-        export::check(&exporters)?;
+        let outputs = export::exports(exporters)?;
         let exports = request.cache.into_iter().flat_map(|cache| cache.exports);
         let allow_host_network = allows_host_network(request.entitlements.iter().map(String::as_str));
-        let mut build = Build::new(&request.r#ref, request.session, exporters);
+        let mut build = Build::new(&request.r#ref, request.session, outputs);
         build.allow_host_network = allow_host_network?;
         build.inline_cache = exports.into_iter().any(|export| export.r#type == "inline");
         let build = Arc::new(build);

@@ -28,53 +28,74 @@ const FILE_CHUNK: usize = 32 << 10;
 /// Capacity of message channels.
 const CHANNEL_CAPACITY: usize = 16;
 
-/// Refuses unsupported exporters before the build starts.
-pub(super) fn check(exporters: &[Exporter]) -> Result<(), Status> {
-    for exporter in exporters {
+/// An output that the client wants of a build.
+#[derive(Debug)]
+pub(super) struct Export {
+    kind: ExportKind,
+    /// The names of the image, separated by commas.
+    pub(super) names: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum ExportKind {
+    /// The image stays in the node's store.
+    Store,
+    ImageArchive,
+    FileArchive,
+    Directory,
+}
+
+/// Reads the exporters of a request. Refuses unsupported ones before the build starts.
+pub(super) fn exports(exporters: Vec<Exporter>) -> Result<Vec<Export>, Status> {
+    let export = |mut exporter: Exporter| {
         let pushes = exporter.attrs.get("push").is_some_and(|push| push == "true");
-        match exporter.r#type.as_str() {
-            // The client pushes the image itself after the build, as with Docker.
-            "moby" => {}
-            "image" if !pushes => {}
-            "docker" | "oci" | "tar" | "local" => {}
-            "image" => {
+        let kind = match exporter.r#type.as_str() {
+            "image" if pushes => {
                 return Err(Status::unimplemented("push the image when it is built, with \"docker push\""));
             }
+            // With `moby`, the client pushes the image itself after the build, as with Docker.
+            "moby" | "image" => ExportKind::Store,
+            "docker" | "oci" => ExportKind::ImageArchive,
+            "tar" => ExportKind::FileArchive,
+            "local" => ExportKind::Directory,
             other => {
                 let text = format!("the output type {other} is not supported: use image, docker, oci, tar or local");
                 return Err(Status::unimplemented(text));
             }
-        }
-    }
-    Ok(())
+        };
+        Ok(Export { kind, names: exporter.attrs.remove("name") })
+    };
+    exporters.into_iter().map(export).collect()
 }
 
 /// Exports an image, which already has its references. Returns the response attributes for the client.
 pub(super) async fn image(builder: &Builder, build: &Build, id: &str) -> Result<HashMap<String, String>, Status> {
-    let Some(exporter) = build.exporters.first() else {
+    let Some(export) = build.exports.first() else {
         // Without an exporter the client only fills the build cache.
         return Ok(HashMap::new());
     };
-    let names = exporter.attrs.get("name").cloned().unwrap_or_default();
-    let (task, sent) = match exporter.r#type.as_str() {
-        "docker" | "oci" => {
+    let names = export.names.clone().unwrap_or_default();
+    let (task, sent) = match export.kind {
+        ExportKind::ImageArchive => {
             let references: Vec<String> = names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
             let references = if references.is_empty() { vec![id.to_owned()] } else { references };
             let task = build.progress.start_task("exporting to an image archive");
             let archive = builder.images.save(references).await.map_err(Status::from);
             (task, send(builder, build, archive).await)
         }
-        "tar" => {
+        ExportKind::FileArchive => {
             let task = build.progress.start_task("exporting to client tarball");
             let archive = builder.archive(id.to_owned()).await.map_err(Status::from);
             (task, send(builder, build, archive).await)
         }
-        "local" => (build.progress.start_task("exporting to client directory"), send_files(builder, build, id).await),
-        _ => (build.progress.start_task("exporting to image"), Ok(())),
+        ExportKind::Directory => {
+            (build.progress.start_task("exporting to client directory"), send_files(builder, build, id).await)
+        }
+        ExportKind::Store => (build.progress.start_task("exporting to image"), Ok(())),
     };
     task.end(&sent);
     sent?;
-    if matches!(exporter.r#type.as_str(), "tar" | "local") {
+    if matches!(export.kind, ExportKind::FileArchive | ExportKind::Directory) {
         discard(builder, id).await;
     }
     Ok(answer(id, &names))

@@ -40,9 +40,8 @@ pub(crate) async fn build(builder: Builder, params: &Params, request: Request) -
         return deliver_context(&builder.active, id, request).await;
     }
     let attributes = attributes(params)?;
-    let exporters = exporters(params)?;
-    export::check(&exporters).map_err(|status| ApiError::unsupported(status.message()))?;
-    let mut build = Build::new(id, params.text("session").to_owned(), exporters);
+    let exports = export::exports(exporters(params)?).map_err(|status| ApiError::unsupported(status.message()))?;
+    let mut build = Build::new(id, params.text("session").to_owned(), exports);
     if params.text("remote").is_empty() && !request.body().is_end_stream() {
         let dockerfile = attributes.get("filename").map_or("Dockerfile", String::as_str).to_owned();
         let body = SharedBody::new(request);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use bollard_buildkit_proto::moby::buildkit::v1::Exporter;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::export::Export;
 use super::progress::ProgressSender;
 use crate::build::builder::BuildContext;
 
@@ -17,7 +17,7 @@ pub(super) struct Build {
     /// The build context, if it was in the body of the client's request.
     pub(super) context: Option<Result<BuildContext, Status>>,
     /// Destinations of the result.
-    pub(super) exporters: Vec<Exporter>,
+    pub(super) exports: Vec<Export>,
     pub(super) progress: Arc<ProgressSender>,
     /// Whether the image includes cache metadata (`type=inline`).
     pub(super) inline_cache: bool,
@@ -30,11 +30,11 @@ pub(super) struct Build {
 }
 
 impl Build {
-    pub(super) fn new(id: &str, session: String, exporters: Vec<Exporter>) -> Self {
+    pub(super) fn new(id: &str, session: String, exports: Vec<Export>) -> Self {
         Self {
             session,
             context: None,
-            exporters,
+            exports,
             progress: Arc::new(ProgressSender::new(id)),
             inline_cache: false,
             allow_host_network: false,
@@ -45,7 +45,7 @@ impl Build {
 
     /// References for the image, separated by commas.
     pub(super) fn names(&self) -> String {
-        let names = self.exporters.iter().filter_map(|exporter| exporter.attrs.get("name"));
+        let names = self.exports.iter().filter_map(|export| export.names.as_ref());
         names.map(String::as_str).collect::<Vec<_>>().join(",")
     }
 
