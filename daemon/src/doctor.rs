@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use skep_doctor::{Finding, Protocol, Settings, Severity};
+use skep_doctor::{Finding, NeededPort, Protocol, Settings, Severity};
 use skep_net_plan::Ipv4Net;
 
 use crate::config::{self, Config, Options};
@@ -34,12 +34,16 @@ fn settings(config: &Config) -> Settings {
         port => port,
     };
     let mut ports = vec![
-        (listen, Protocol::Tcp, "for managers"),
-        (skep_worker::images::PORT, Protocol::Tcp, "for other nodes"),
-        (data_path, Protocol::Udp, "for overlay networks"),
-        (data_path.saturating_add(1), Protocol::Udp, "for encrypted networks"),
+        NeededPort { port: listen, protocol: Protocol::Tcp, purpose: "for managers" },
+        NeededPort { port: skep_worker::images::PORT, protocol: Protocol::Tcp, purpose: "for other nodes" },
+        NeededPort { port: data_path, protocol: Protocol::Udp, purpose: "for overlay networks" },
+        NeededPort { port: data_path.saturating_add(1), protocol: Protocol::Udp, purpose: "for encrypted networks" },
     ];
-    ports.extend(config.api.tcp.iter().map(|address| (address.port(), Protocol::Tcp, "for clients")));
+    ports.extend(config.api.tcp.iter().map(|address| NeededPort {
+        port: address.port(),
+        protocol: Protocol::Tcp,
+        purpose: "for clients",
+    }));
     let gateway = config.gateway_subnet.parse::<Ipv4Net>().ok().map(|subnet| ("gateway-subnet", subnet));
     let default = config.networks.default_gateway.map(|subnet| ("bip", subnet));
     let mtu = config.networks.options.get(BRIDGE_MTU_OPTION).and_then(|mtu| mtu.parse().ok());

@@ -66,8 +66,8 @@ async fn clean(policy: Policy, node: &Node, images: &Images) -> anyhow::Result<(
     let (referenced, last_used) = tokio::task::spawn_blocking(move || read(&store)).await??;
     wanted.extend(referenced);
     let now = SystemTime::now();
-    let candidates = last_used.into_iter().filter(|(id, ..)| !wanted.contains(id));
-    let candidates = candidates.map(|(id, size, used)| {
+    let candidates = last_used.into_iter().filter(|image| !wanted.contains(&image.id));
+    let candidates = candidates.map(|skep_image::ImageUse { id, size, used }| {
         let unused = now.duration_since(used).unwrap_or_default();
         Candidate { id, unused, size }
     });

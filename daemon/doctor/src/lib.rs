@@ -19,13 +19,24 @@ pub use machine::{
     Uplink, UsedPort,
 };
 
+/// A port on which the daemon listens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NeededPort {
+    /// Its number.
+    pub port: u16,
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// A phrase for messages: `for managers`.
+    pub purpose: &'static str,
+}
+
 /// The settings of the daemon that the checks depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The directory for persistent state.
     pub data_dir: PathBuf,
-    /// The ports that the daemon needs, each with its purpose.
-    pub ports: Vec<(u16, Protocol, &'static str)>,
+    /// The ports that the daemon needs.
+    pub ports: Vec<NeededPort>,
     /// The configured subnets of this node, by the names of their settings.
     pub subnets: Vec<(&'static str, Ipv4Net)>,
     /// Where overlay networks get their subnets from.

@@ -504,6 +504,13 @@ pub struct PublishedPort {
     pub target: u16,
 }
 
+impl PublishedPort {
+    /// The node's side of it.
+    pub fn on_node(self) -> NodePort {
+        NodePort { address: self.address, protocol: self.protocol, port: self.published }
+    }
+}
+
 /// A task of a service, on any node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
@@ -587,6 +594,17 @@ pub struct BoundPort {
     pub port: HostPort,
 }
 
+/// A port of the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodePort {
+    /// The address that it is bound to; `None`: all addresses.
+    pub address: Option<IpAddr>,
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// Its number.
+    pub port: u16,
+}
+
 /// A port of all addresses of this node that is forwarded to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
@@ -596,6 +614,13 @@ pub struct HostPort {
     pub published: u16,
     /// The port in the container.
     pub target: u16,
+}
+
+impl HostPort {
+    /// The node's side of it, on one address or on all.
+    pub fn on(self, address: Option<IpAddr>) -> NodePort {
+        NodePort { address, protocol: self.protocol, port: self.published }
+    }
 }
 
 /// The DNS servers to which the resolver of a sandbox forwards queries for names outside the cluster. Queries are sent from the node's own namespace.

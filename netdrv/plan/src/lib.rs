@@ -23,7 +23,7 @@ pub use build::{
 };
 pub use desired::{
     Attachment, BoundPort, Bridge, BridgeLink, Callers, Desired, Direct, Endpoint, HostPort, Ipv6, IpvlanMode,
-    MacvlanMode, Naming, Network, Overlay, Peer, Protocol, PublishedPort, Reached, Routing, Sandbox, Service,
+    MacvlanMode, Naming, Network, NodePort, Overlay, Peer, Protocol, PublishedPort, Reached, Routing, Sandbox, Service,
     ServiceNetwork, Sharing, SourceAddress, Sources, Underlay, Upstream,
 };
 pub use diff::{Op, Phase, Step, VirtualServiceChange, diff};

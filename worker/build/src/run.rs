@@ -248,13 +248,16 @@ fn secret_file(mount: &Mount, id: &str, target: &Path, content: Vec<u8>) -> Secr
 
 /// Opens a cache directory. A new one gets initial files if the mount has `from`.
 async fn cache(context: &Context, mount: &Mount, id: &str, files: Option<Files>) -> Result<CacheMount, StepError> {
-    let (uid, gid, mode) =
-        (mount.access.uid.unwrap_or(0), mount.access.gid.unwrap_or(0), mount.access.mode.unwrap_or(0o755));
+    let access = skep_image::DirectoryAccess {
+        uid: mount.access.uid.unwrap_or(0),
+        gid: mount.access.gid.unwrap_or(0),
+        mode: mount.access.mode.unwrap_or(0o755),
+    };
     let (private, alone) = (mount.sharing == Sharing::Private, mount.sharing == Sharing::Locked);
     loop {
         let (workspace, id) = (context.workspace.clone(), id.to_owned());
         let opened = blocking(move || {
-            let opened = workspace.cache_mount(&id, private, alone, (uid, gid, mode));
+            let opened = workspace.cache_mount(&id, private, alone, access);
             opened.map_err(StepError::from)
         });
         match opened.await? {

@@ -47,7 +47,7 @@ mod transfer;
 mod unpack;
 
 pub use adopt::{Adoption, UnpackedLayer};
-pub use cache::mount::CacheMount;
+pub use cache::mount::{CacheMount, DirectoryAccess};
 pub use cache::{CacheEntry, CacheItem, Pruned};
 pub use config::{Healthcheck, History, ImageConfig, host_architecture};
 pub use digest::{Digest, chain_ids};
@@ -60,7 +60,7 @@ pub use reference::Reference;
 pub use skep_tree::check_room;
 pub use snapshot::{CancelOnDrop, Snapshot, Workspace, digest_of, extract_files, is_archive, pack_files};
 pub use store::remove::{Collected, Removed};
-pub use store::usage::Layer;
+pub use store::usage::{ImageUse, Layer};
 pub use store::{Image, Loaded, Store};
 pub use transfer::download::Download;
 pub use transfer::fetched::Fetched;

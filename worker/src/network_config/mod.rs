@@ -12,10 +12,9 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_common::labels;
-use skep_engine::listeners::NodePort;
 use skep_net_plan::{
-    Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, Overlay, Peer,
-    Protocol, PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
+    Attachment, BoundPort, Callers, Desired, Endpoint, HostPort, Ipv4Net, Ipv6, Naming, Network, NodePort, Overlay,
+    Peer, Protocol, PublishedPort, Sandbox, Service, ServiceNetwork, Sources, Underlay, Upstream,
 };
 use skep_proto::id::{OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, ServiceId};
 use skep_proto::v1::assignment::Kind;
@@ -408,7 +407,7 @@ fn published_port(port: &v1::PortConfig) -> Option<(Protocol, u16)> {
 
 /// The same for each of its addresses.
 pub(crate) fn node_ports(port: &v1::PortConfig) -> impl Iterator<Item = NodePort> + '_ {
-    on_each_address(port).map(|port| (port.address, port.protocol, port.published))
+    on_each_address(port).map(PublishedPort::on_node)
 }
 
 /// The ports of a service that every node publishes.

@@ -10,7 +10,7 @@ use utoipa::OpenApi;
 
 use super::route::{Access, Forwarding, Merged, Route};
 use super::table;
-use super::target::pattern;
+use super::target::{PathPattern, pattern};
 use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, swarm, system, volumes};
 
 /// The routes that Skep has in addition to those of the Docker Engine API.
@@ -85,7 +85,7 @@ fn document() -> Value {
             let (required, schema) = (place == "path", json!({ "type": "string" }));
             json!({ "name": name, "in": place, "required": required, "description": description, "schema": schema })
         };
-        if let Some((_, name, _)) = pattern(route.path) {
+        if let Some(PathPattern { name, .. }) = pattern(route.path) {
             parameters.insert(0, parameter(name, "path", "The id or name of the object."));
         }
         if matches!(route.forwarding, Forwarding::Node(..) | Forwarding::Volume(..)) {

@@ -46,22 +46,32 @@ impl Target {
     /// The path of the same request about the object with this id or name on its own node.
     pub(crate) fn path_with(&self, name: &str) -> String {
         match pattern(self.route.path) {
-            Some((before, _, after)) => format!("{before}{name}{after}"),
+            Some(PathPattern { before, after, .. }) => format!("{before}{name}{after}"),
             None => self.route.path.to_owned(),
         }
     }
 }
 
-/// Splits the path of a route into the text before its variable, the variable's name, and the text after it.
-pub(super) fn pattern(path: &str) -> Option<(&str, &str, &str)> {
+/// The path of a route, split at its variable.
+pub(super) struct PathPattern<'a> {
+    before: &'a str,
+    /// The name of the variable.
+    pub(super) name: &'a str,
+    after: &'a str,
+}
+
+/// `None`: the path has no variable.
+pub(super) fn pattern(path: &str) -> Option<PathPattern<'_>> {
     let (before, rest) = path.split_once('{')?;
     let (name, after) = rest.split_once('}')?;
-    Some((before, name, after))
+    Some(PathPattern { before, name, after })
 }
 
 /// The value of a route's variable in a path; empty if it has none. `None`: the path is not one of this route.
 fn variable<'a>(route: &Route, path: &'a str) -> Option<&'a str> {
-    let Some((before, name, after)) = pattern(route.path) else { return (route.path == path).then_some("") };
+    let Some(PathPattern { before, name, after }) = pattern(route.path) else {
+        return (route.path == path).then_some("");
+    };
     let value = path.strip_prefix(before)?.strip_suffix(after)?;
     let has_slashes =
         name.starts_with('*') || matches!(route.forwarding, Forwarding::Container(..) | Forwarding::Volume(..));

@@ -12,8 +12,8 @@ const SMALLEST_MTU: u32 = 1280 + 50;
 pub(super) fn ports(used: &[UsedPort], settings: &Settings) -> Vec<Finding> {
     let protocol = |protocol: Protocol| if protocol == Protocol::Tcp { "tcp" } else { "udp" };
     let problems = used.iter().map(|used| {
-        let wanted = settings.ports.iter().find(|(port, of, _)| *port == used.port && *of == used.protocol);
-        let purpose = wanted.map_or("", |(_, _, purpose)| *purpose);
+        let wanted = settings.ports.iter().find(|needed| needed.port == used.port && needed.protocol == used.protocol);
+        let purpose = wanted.map_or("", |needed| needed.purpose);
         let (program, advice) = match &used.program {
             Some((name, pid)) if name == "dockerd" => {
                 let advice = "Docker is in a swarm here. To take that swarm over, begin with: skep migrate --check";
@@ -25,7 +25,8 @@ pub(super) fn ports(used: &[UsedPort], settings: &Settings) -> Vec<Finding> {
         let port = format!("{}/{}", used.port, protocol(used.protocol));
         finding("ports", Error, format!("port {port}, {purpose}, is used by {program}"), advice)
     });
-    let mut all: Vec<String> = settings.ports.iter().map(|(port, of, _)| format!("{port}/{}", protocol(*of))).collect();
+    let mut all: Vec<String> =
+        settings.ports.iter().map(|needed| format!("{}/{}", needed.port, protocol(needed.protocol))).collect();
     let last = all.pop().unwrap_or_default();
     or_ok("ports", problems.collect(), format!("{} and {last} are free or used by Skep", all.join(", ")))
 }

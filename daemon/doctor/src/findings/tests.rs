@@ -8,8 +8,8 @@ use anyhow::Result;
 use super::*;
 use crate::Severity::{Error, Note, Ok as Fine, Warning};
 use crate::{
-    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Memory, Protocol, Uplink,
-    UsedPort,
+    CgroupVersion, Clock, Disk, DropChain, Feature, Firewall, Hook, HostRoute, Kernel, Memory, NeededPort, Protocol,
+    Uplink, UsedPort,
 };
 
 /// Changes a healthy machine.
@@ -18,7 +18,10 @@ type Change = Box<dyn Fn(&mut Machine)>;
 fn settings() -> Result<Settings> {
     Ok(Settings {
         data_dir: "/var/lib/skep".into(),
-        ports: vec![(2377, Protocol::Tcp, "for managers"), (4789, Protocol::Udp, "for VXLAN")],
+        ports: vec![
+            NeededPort { port: 2377, protocol: Protocol::Tcp, purpose: "for managers" },
+            NeededPort { port: 4789, protocol: Protocol::Udp, purpose: "for VXLAN" },
+        ],
         subnets: vec![("gateway-subnet", "172.19.0.0/16".parse()?)],
         overlay_pool: "10.0.0.0/8".parse()?,
         bridge_mtu: 1500,

@@ -3,13 +3,14 @@
 use procfs::net::{self, TcpState};
 use procfs::process::{FDTarget, Process};
 
+use crate::NeededPort;
 use crate::machine::{Protocol, UsedPort};
 
 /// The name of this program's processes. Its own daemon is no conflict.
 const OWN: &str = "skep";
 
 /// The wanted ports that other programs use.
-pub(super) fn used(wanted: &[(u16, Protocol, &'static str)]) -> Vec<UsedPort> {
+pub(super) fn used(wanted: &[NeededPort]) -> Vec<UsedPort> {
     let tcp =
         [net::tcp(), net::tcp6()].into_iter().flatten().flatten().filter(|socket| socket.state == TcpState::Listen);
     let udp = [net::udp(), net::udp6()].into_iter().flatten().flatten();
@@ -17,14 +18,14 @@ pub(super) fn used(wanted: &[(u16, Protocol, &'static str)]) -> Vec<UsedPort> {
     let sockets: Vec<_> =
         tcp.chain(udp.map(|socket| ((socket.local_address.port(), Protocol::Udp), socket.inode))).collect();
     let mut used = Vec::new();
-    for (port, protocol, _) in wanted {
-        let Some(&(_, inode)) = sockets.iter().find(|(at, _)| *at == (*port, *protocol)) else { continue };
+    for &NeededPort { port, protocol, .. } in wanted {
+        let Some(&(_, inode)) = sockets.iter().find(|(at, _)| *at == (port, protocol)) else { continue };
         let program = owner(inode);
         let is_own = program.as_ref().is_some_and(|(name, _)| name == OWN);
         // The kernel has UDP sockets without a program: those of VXLAN and WireGuard.
-        let is_kernels = program.is_none() && *protocol == Protocol::Udp;
+        let is_kernels = program.is_none() && protocol == Protocol::Udp;
         if !is_own && !is_kernels {
-            used.push(UsedPort { port: *port, protocol: *protocol, program });
+            used.push(UsedPort { port, protocol, program });
         }
     }
     used
@@ -47,7 +48,7 @@ mod tests {
     fn the_owner_of_a_port_is_found() -> anyhow::Result<()> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         let port = listener.local_addr()?.port();
-        let used = used(&[(port, Protocol::Tcp, "")]);
+        let used = used(&[NeededPort { port, protocol: Protocol::Tcp, purpose: "" }]);
         let program = used.first().and_then(|used| used.program.as_ref());
         assert_eq!(program.map(|(_, pid)| *pid), Some(std::process::id()), "{used:?}");
         Ok(())

@@ -11,7 +11,7 @@ use skep_common::{Mac, Subnet};
 use skep_nftables::{Chain, ChainType, Chains, Family, Hook, Rule, Set, Table, Type, Value};
 
 use super::{Topology, bridge, ipv6_on, set_element, substitute};
-use crate::desired::{Protocol, Sandbox, addresses};
+use crate::desired::{NodePort, Protocol, Sandbox, addresses};
 use crate::namespace::{FdbKey, Link, LinkKind, NamespaceId, NamespaceState, PeerEnd, PortFlags};
 use crate::nft::rules::host::{self as rules, BOUND_PORTS, HOST_PORTS, OPEN_PORTS, PEERS, PUBLISHED_PORTS};
 use crate::nft::{key, table_id};
@@ -166,11 +166,13 @@ pub(super) fn update_published_port(
     }
 }
 
-/// A port of the node: the address that it is bound to (`None` = all), protocol and number.
-pub(super) type NodePort = (Option<IpAddr>, Protocol, u16);
-
-/// A port of a container: its address, protocol and number.
-pub(super) type OpenPort = (IpAddr, Protocol, u16);
+/// A port at a container's own address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct OpenPort {
+    pub(super) address: IpAddr,
+    pub(super) protocol: Protocol,
+    pub(super) port: u16,
+}
 
 /// Forwards a port of the node to a port of a container with these addresses. Without addresses, the port is the node's
 /// own again.
@@ -178,9 +180,10 @@ pub(super) fn update_host_port(namespace: &mut NamespaceState, from: NodePort, c
     for family in [Family::Ip, Family::Ip6] {
         let to = container.iter().find(|address| Family::of(**address) == family);
         let to = to.map(|address| Value::Bytes(key::addr_port(*address, target)));
-        match from {
-            (None, protocol, port) => set_element(namespace, family, HOST_PORTS, key::proto_port(protocol, port), to),
-            (Some(address), protocol, port) if Family::of(address) == family => {
+        let NodePort { address, protocol, port } = from;
+        match address {
+            None => set_element(namespace, family, HOST_PORTS, key::proto_port(protocol, port), to),
+            Some(address) if Family::of(address) == family => {
                 set_element(namespace, family, BOUND_PORTS, key::addr_proto_port(address, protocol, port), to);
             }
             _ => {}
@@ -189,7 +192,11 @@ pub(super) fn update_host_port(namespace: &mut NamespaceState, from: NodePort, c
 }
 
 /// Allows or forbids that other machines reach a port at the container's own address.
-pub(super) fn update_open_port(namespace: &mut NamespaceState, (address, protocol, port): OpenPort, open: bool) {
+pub(super) fn update_open_port(
+    namespace: &mut NamespaceState,
+    OpenPort { address, protocol, port }: OpenPort,
+    open: bool,
+) {
     let key = key::addr_proto_port(address, protocol, port);
     set_element(namespace, Family::of(address), OPEN_PORTS, key, open.then_some(Value::None));
 }

@@ -18,7 +18,8 @@ use super::{
     Balancing, Config, Facts, NodePlan, PlannedNamespace, Topology, balancer, bridge, host, ipvs, sandbox, substitute,
 };
 use crate::desired::{
-    Attachment, BoundPort, Bridge, Callers, Desired, Network, Overlay, Protocol, PublishedPort, Sandbox, Service,
+    Attachment, BoundPort, Bridge, Callers, Desired, Network, NodePort, Overlay, Protocol, PublishedPort, Sandbox,
+    Service,
 };
 use crate::names::NameTable;
 use crate::namespace::{NamespaceId, NamespaceState};
@@ -86,10 +87,10 @@ impl AttachedSandbox {
     }
 
     /// The node's ports that are forwarded to this sandbox, each with the port in the container.
-    fn published_ports(&self) -> impl Iterator<Item = (host::NodePort, u16)> + '_ {
+    fn published_ports(&self) -> impl Iterator<Item = (NodePort, u16)> + '_ {
         let on_all_addresses = self.sandbox.host_ports.iter().map(|port| (None, port));
         let bound = self.bound_ports.iter().map(|bound| (Some(bound.address), &bound.port));
-        on_all_addresses.chain(bound).map(|(address, port)| ((address, port.protocol, port.published), port.target))
+        on_all_addresses.chain(bound).map(|(address, port)| (port.on(address), port.target))
     }
 
     /// Its address on the gateway bridge, if the sandbox uses that bridge.
@@ -114,7 +115,7 @@ struct State {
     /// The endpoints of each frontend.
     frontends: OwnerMap<FrontendKey, Backends>,
     /// The node's ports that are forwarded to one container, or from one address to the ingress balancer: its addresses and port.
-    host_ports: OwnerMap<host::NodePort, (Vec<IpAddr>, u16)>,
+    host_ports: OwnerMap<NodePort, (Vec<IpAddr>, u16)>,
     /// Ports of services that are published on all addresses of the node.
     unbound_ports: OwnerMap<(Protocol, u16), ()>,
     /// Ports that other machines reach at the container's own address.
@@ -272,14 +273,14 @@ impl State {
         for port in old {
             match port.address {
                 None => self.unbound_ports.remove(&(port.protocol, port.published), owner),
-                address => self.host_ports.remove(&(address, port.protocol, port.published), owner),
+                Some(_) => self.host_ports.remove(&port.on_node(), owner),
             }
         }
         let balancer = self.balancer_addresses(self.topology.ingress.last().map(|(id, _)| id));
-        for &PublishedPort { address, protocol, published, .. } in new {
-            match address {
-                None => self.unbound_ports.insert((protocol, published), owner, ()),
-                Some(_) => self.host_ports.insert((address, protocol, published), owner, (balancer.clone(), published)),
+        for port in new {
+            match port.address {
+                None => self.unbound_ports.insert((port.protocol, port.published), owner, ()),
+                Some(_) => self.host_ports.insert(port.on_node(), owner, (balancer.clone(), port.published)),
             }
         }
     }
@@ -392,7 +393,11 @@ impl State {
             return Vec::new();
         }
         let ports = |address: IpAddr| {
-            attached.published_ports().map(move |((_, protocol, _), target)| (address, protocol, target))
+            attached.published_ports().map(move |(NodePort { protocol, .. }, port)| host::OpenPort {
+                address,
+                protocol,
+                port,
+            })
         };
         self.addresses_on_bridges(attached, bridge::opens_ports).into_iter().flat_map(ports).collect()
     }

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use procfs::process::{FDTarget, Process};
-use skep_net_plan::Protocol;
+use skep_net_plan::{NodePort, Protocol};
 
 /// Maximum number of bytes read from a socket list. Listening sockets come first in the list.
 const MAX_LIST: u64 = 8 << 20;
@@ -20,9 +20,6 @@ const NO_PEER: &str = "07";
 /// The kernel's list of SCTP sockets, and the state of a listening socket in it.
 const SCTP_LIST: &str = "/proc/self/net/sctp/eps";
 const SCTP_LISTENS: &str = "10";
-
-/// A port of the node: its address (`None` = all), protocol and number.
-pub type NodePort = (Option<IpAddr>, Protocol, u16);
 
 /// The listening sockets, by port.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -69,7 +66,7 @@ impl Listeners {
     }
 
     fn owners_at(&self, ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16), String)> {
-        let said = |(address, protocol, port)| {
+        let said = |NodePort { address, protocol, port }| {
             let address = match address {
                 Some(IpAddr::V4(address)) => Some(address),
                 // Only listeners for IPv4 are known.
@@ -153,7 +150,7 @@ pub(crate) fn all() -> BTreeSet<(Protocol, u16)> {
 /// publishes a port for a service while a program listens on a loopback address, so such a program counts only for a
 /// port of that address.
 pub fn owners(ports: impl IntoIterator<Item = NodePort>) -> Vec<((Protocol, u16), String)> {
-    let (bound, unbound): (Vec<_>, Vec<_>) = ports.into_iter().partition(|(address, ..)| address.is_some());
+    let (bound, unbound): (Vec<_>, Vec<_>) = ports.into_iter().partition(|port| port.address.is_some());
     let mut listeners = Listeners::read();
     let mut owners = listeners.owners_at(bound);
     listeners.leave_out_loopback();

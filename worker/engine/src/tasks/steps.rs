@@ -9,6 +9,7 @@ use skep_common::{Hinted, error_chain};
 use skep_image::reference::by_content;
 use skep_image::{Image, ImageConfig};
 use skep_lifecycle::{Container, Exclusive, Facts, Sandbox};
+use skep_net_plan::NodePort;
 use skep_netdrv::{Namespace, NamespaceError};
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::timestamp_ns;
@@ -198,7 +199,7 @@ impl Containers {
             let Some((_, port)) = host_port(config) else { continue };
             // A service can list an address of each node.
             let own = config.addresses().filter(|address| check_own(address.iter().copied()).is_ok());
-            let own: Vec<_> = own.map(|address| (address, port.protocol, port.published)).collect();
+            let own: Vec<_> = own.map(|address| port.on(address)).collect();
             if own.is_empty() {
                 let (number, addresses) = (port.published, config.host_ips.join(" or "));
                 let text =
@@ -207,7 +208,7 @@ impl Containers {
             }
             ports.extend(own);
         }
-        for &(_, protocol, number) in &ports {
+        for &NodePort { protocol, port: number, .. } in &ports {
             if let Some(owner) = self.0.networks.node.local_publisher(protocol, number) {
                 let port = format!("port {number}/{}", protocol.name());
                 return Err(Error::Failed(format!("address already in use: {port} is published by {owner}")));

@@ -13,6 +13,17 @@ use crate::store::staging::ensure_private_dir;
 /// Maximum number of directories with one id, for steps that do not share them.
 const MAX_PRIVATE: usize = 64;
 
+/// Who may use a new cache directory.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectoryAccess {
+    /// Its owner.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+    /// Permission bits.
+    pub mode: u32,
+}
+
 /// An open cache directory. It is not removed as long as this value exists.
 #[derive(Debug)]
 pub struct CacheMount {
@@ -40,7 +51,7 @@ impl Workspace {
         id: &str,
         private: bool,
         alone: bool,
-        new: (u32, u32, u32),
+        new: DirectoryAccess,
     ) -> Result<Option<CacheMount>> {
         let root = self.store().cache_mounts();
         fs::create_dir_all(&root).map_err(io_at("create", &root))?;
@@ -59,7 +70,7 @@ impl Workspace {
             }
             let path = directory.join("files");
             if !path.exists() {
-                let (uid, gid, mode) = new;
+                let DirectoryAccess { uid, gid, mode } = new;
                 let made = fs::create_dir(&path).and_then(|()| chown(&path, Some(uid), Some(gid)));
                 let made = made.and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(mode)));
                 made.map_err(io_at("create", &path))?;

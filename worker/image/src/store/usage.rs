@@ -18,14 +18,25 @@ pub struct Layer {
     pub size: u64,
 }
 
+/// When an image was last needed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageUse {
+    /// Digest of its configuration.
+    pub id: String,
+    /// Bytes on disk, including layers that it shares.
+    pub size: u64,
+    /// The time of the last [`Store::use_image`], or of its creation.
+    pub used: SystemTime,
+}
+
 impl Store {
-    /// Each image with its size and the time of the last [`Store::use_image`], or of its creation.
-    pub fn last_used(&self) -> Result<Vec<(String, u64, SystemTime)>> {
+    /// The last use of each image.
+    pub fn last_used(&self) -> Result<Vec<ImageUse>> {
         let mut images = Vec::new();
         for id in self.ids()? {
             let used = fs::metadata(self.record_path(&id)).and_then(|metadata| metadata.modified());
             if let (Ok(record), Ok(used)) = (self.record(&id), used) {
-                images.push((id.to_string(), record.size, used));
+                images.push(ImageUse { id: id.to_string(), size: record.size, used });
             }
         }
         Ok(images)

@@ -49,7 +49,7 @@ impl Containers {
             }
             self.change(entry, |record| record.wanted_ports = wanted)?;
         }
-        let ports = ports.into_iter().map(|(address, port)| (address, port.protocol, port.published));
+        let ports = ports.into_iter().map(|(address, port)| port.on(address));
         if let Some(taken) = spawn_blocking(move || listeners::taken(ports)).await?.first() {
             return Err(Error::Conflict(format!("address already in use: {taken}")));
         }
