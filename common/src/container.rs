@@ -176,25 +176,32 @@ pub fn is_namespaced_sysctl(name: &str) -> bool {
 /// The namespaces of the node that a container uses instead of its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeNamespaces {
-    /// Network.
+    /// Links, addresses and ports: `--network host`.
     pub network: bool,
     /// Shared memory, semaphores and message queues.
     pub ipc: bool,
 }
 
+/// A kernel parameter belongs to a namespace that the container shares with its node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "sysctl {name} is not allowed in the host {namespace} namespace: it would change the node; set it there, or give the \
+     container a namespace of its own"
+)]
+pub struct SharedSysctl {
+    name: String,
+    namespace: &'static str,
+}
+
 impl NodeNamespaces {
     /// Refuses a kernel parameter that would change the node itself.
-    ///
-    /// # Errors
-    /// The reason, for the user.
-    pub fn check_sysctl(self, name: &str) -> Result<(), String> {
-        let shared = match sysctl_namespace(name) {
+    pub fn check_sysctl(self, name: &str) -> Result<(), SharedSysctl> {
+        let namespace = match sysctl_namespace(name) {
             Some(SysctlNamespace::Network) if self.network => "network",
             Some(SysctlNamespace::Ipc) if self.ipc => "IPC",
             _ => return Ok(()),
         };
-        let advice = "it would change the node; set it there, or give the container a namespace of its own";
-        Err(format!("sysctl {name} is not allowed in the host {shared} namespace: {advice}"))
+        Err(SharedSysctl { name: name.to_owned(), namespace })
     }
 }
 

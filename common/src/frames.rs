@@ -18,6 +18,17 @@ pub enum Output {
     System = 3,
 }
 
+/// A header is not valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The first byte is not the number of a stream.
+    #[error("the output is damaged: there is no stream {0}")]
+    Stream(u8),
+    /// The length is above the limit.
+    #[error("the output is damaged: a frame of {0} bytes")]
+    Length(usize),
+}
+
 /// The header of a frame with `length` bytes of content.
 pub fn header(output: Output, length: usize) -> [u8; HEADER] {
     let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
@@ -25,21 +36,18 @@ pub fn header(output: Output, length: usize) -> [u8; HEADER] {
 }
 
 /// Stream and content length of the first frame. `None` if the frame is not complete yet.
-///
-/// # Errors
-/// The buffer does not start with a valid header.
-pub fn first(buffer: &[u8]) -> Result<Option<(Output, usize)>, String> {
+pub fn first(buffer: &[u8]) -> Result<Option<(Output, usize)>, Error> {
     let Some(&[output, _, _, _, a, b, c, d]) = buffer.first_chunk() else { return Ok(None) };
     let output = match output {
         // Some servers use 0, which means standard input.
         0 | 1 => Output::Stdout,
         2 => Output::Stderr,
         3 => Output::System,
-        other => return Err(format!("the output is damaged: there is no stream {other}")),
+        other => return Err(Error::Stream(other)),
     };
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > MAX_FRAME {
-        return Err(format!("the output is damaged: a frame of {length} bytes"));
+        return Err(Error::Length(length));
     }
     Ok((buffer.len() - HEADER >= length).then_some((output, length)))
 }

@@ -15,6 +15,20 @@ pub struct Ipv6Range {
     subnet: Ipv4Net,
 }
 
+/// Why a network can't have an IPv6 prefix.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PrefixError {
+    /// The text is no prefix, or has a host part.
+    #[error("invalid IPv6 subnet {0:?}: write it as fd00:1::/64")]
+    Syntax(String),
+    /// The prefix overlaps with the addresses for this purpose.
+    #[error("{0} holds {1} addresses: choose another prefix")]
+    Reserved(Ipv6Net, &'static str),
+    /// The prefix has no room for the host part of this IPv4 subnet.
+    #[error("prefix {0} is too small for the hosts of {1}: use a prefix length of at most {max}", max = 96 + .1.prefix_len())]
+    TooSmall(Ipv6Net, Ipv4Net),
+}
+
 impl Ipv6Range {
     /// The addresses in `prefix` for those in `subnet`. `None` if the prefix is too long for the host part.
     #[must_use]
@@ -33,28 +47,22 @@ impl Ipv6Range {
 
     /// The addresses of a network. `wanted`: the prefix that the user chose; if it is empty, a unique one is derived
     /// from the id.
-    ///
-    /// # Errors
-    /// The prefix is invalid, too long, or reserved for other purposes.
-    pub fn of_network(id: &str, wanted: &str, subnet: Ipv4Net) -> Result<Self, String> {
+    pub fn of_network(id: &str, wanted: &str, subnet: Ipv4Net) -> Result<Self, PrefixError> {
         let prefix = if wanted.is_empty() {
             unique_local(id)
         } else {
             let prefix = wanted.parse().ok().filter(|prefix: &Ipv6Net| prefix.trunc() == *prefix);
-            prefix.ok_or_else(|| format!("invalid IPv6 subnet {wanted:?}: write it as fd00:1::/64"))?
+            prefix.ok_or_else(|| PrefixError::Syntax(wanted.to_owned()))?
         };
         if let Some((_, what)) =
             RESERVED.iter().find(|(reserved, _)| reserved.contains(&prefix) || prefix.contains(reserved))
         {
-            return Err(format!("{prefix} holds {what} addresses: choose another prefix"));
+            return Err(PrefixError::Reserved(prefix, what));
         }
-        Self::new(prefix, subnet).ok_or_else(|| {
-            let longest = 96 + subnet.prefix_len();
-            format!("prefix {prefix} is too small for the hosts of {subnet}: use a prefix length of at most {longest}")
-        })
+        Self::new(prefix, subnet).ok_or(PrefixError::TooSmall(prefix, subnet))
     }
 
-    /// The prefix.
+    /// The whole prefix of the network, also if the addresses are in a part of it.
     #[must_use]
     pub fn prefix(&self) -> Ipv6Net {
         self.prefix

@@ -21,6 +21,6 @@ pub mod timer;
 pub mod units;
 
 pub use hint::{Hinted, error_chain};
-pub use ipv6::Ipv6Range;
+pub use ipv6::{Ipv6Range, PrefixError};
 pub use mac::Mac;
 pub use subnet::Subnet;

@@ -4,9 +4,12 @@
 //! detected. Important records have a copy in another file. Files of earlier versions have no such line: only the caller can
 //! validate their content.
 
+use std::error::Error;
 use std::hash::Hasher as _;
 use std::io;
 use std::path::Path;
+
+use serde::de::DeserializeOwned;
 
 use crate::file::{replace, replace_durably};
 
@@ -25,6 +28,17 @@ pub struct Found<T> {
     pub damage: Option<io::Error>,
 }
 
+/// Why the first line of a record does not fit its content.
+#[derive(Debug, thiserror::Error)]
+enum Damage {
+    #[error("it is empty")]
+    Empty,
+    #[error("it is cut short")]
+    Truncated,
+    #[error("its checksum is wrong")]
+    Checksum,
+}
+
 fn checksum(content: &[u8]) -> String {
     let mut hasher = fnv::FnvHasher::default();
     hasher.write(content);
@@ -36,21 +50,17 @@ pub fn encode(content: &[u8]) -> Vec<u8> {
     [MARK, checksum(content).as_bytes(), b"\n", content].concat()
 }
 
-/// Decodes a record.
-///
-/// # Errors
-/// Why the record is damaged.
-pub fn decode(stored: &[u8]) -> Result<&[u8], String> {
+fn decode(stored: &[u8]) -> Result<&[u8], Damage> {
     let Some(rest) = stored.strip_prefix(MARK) else {
         return match (stored, MARK.starts_with(stored)) {
-            ([], _) => Err("it is empty".to_owned()),
-            (_, true) => Err("it is cut short".to_owned()),
+            ([], _) => Err(Damage::Empty),
+            (_, true) => Err(Damage::Truncated),
             (earlier, false) => Ok(earlier),
         };
     };
     let parts = rest.split_at_checked(SUM).and_then(|(sum, rest)| Some((sum, rest.strip_prefix(b"\n")?)));
-    let (sum, content) = parts.ok_or("it is cut short")?;
-    if sum == checksum(content).as_bytes() { Ok(content) } else { Err("its checksum is wrong".to_owned()) }
+    let (sum, content) = parts.ok_or(Damage::Truncated)?;
+    if sum == checksum(content).as_bytes() { Ok(content) } else { Err(Damage::Checksum) }
 }
 
 /// Replaces a record. After a power failure, the file may have the old content or be damaged.
@@ -72,11 +82,19 @@ pub fn write_durably(path: &Path, copy: Option<&Path>, content: &[u8]) -> io::Re
     copy.map_or(Ok(()), |copy| replace(copy, &stored))
 }
 
+/// Parses the content of a record as JSON, for [`read`] and [`read_either`].
+pub fn json<T: DeserializeOwned>(content: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(content)
+}
+
 /// Reads a record. `None`: the file does not exist. `parse` returns an error for invalid content.
 ///
 /// # Errors
 /// `InvalidData` if the record is damaged, or an error of the file system.
-pub fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> io::Result<Option<T>> {
+pub fn read<T, E: Into<Box<dyn Error + Send + Sync>>>(
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> io::Result<Option<T>> {
     let mut stored = Vec::new();
     match std::fs::File::open(path) {
         Ok(file) => io::Read::read_to_end(&mut io::Read::take(file, MAX_SIZE), &mut stored)?,
@@ -85,24 +103,24 @@ pub fn read<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> i
         }
         Err(error) => return Err(error),
     };
-    let parsed = decode(&stored).and_then(parse);
-    parsed.map(Some).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    let content = decode(&stored).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+    parse(content).map(Some).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
 /// Like [`read`]. If the record is damaged, it is replaced by its copy.
 ///
 /// # Errors
 /// See [`read`], if the copy is damaged as well.
-pub fn read_either<T>(
+pub fn read_either<T, E: Into<Box<dyn Error + Send + Sync>>>(
     path: &Path,
     copy: &Path,
-    parse: impl Fn(&[u8]) -> Result<T, String>,
+    parse: impl Fn(&[u8]) -> Result<T, E>,
 ) -> io::Result<Option<Found<T>>> {
     let damage = match read(path, &parse) {
         Ok(value) => return Ok(value.map(|value| Found { value, damage: None })),
         Err(damage) => damage,
     };
-    let kept = read(copy, |content| Ok((parse(content)?, content.to_vec())));
+    let kept = read(copy, |content| parse(content).map(|value| (value, content.to_vec())));
     let Ok(Some((value, content))) = kept else { return Err(damage) };
     write_durably(path, None, &content)?;
     Ok(Some(Found { value, damage: Some(damage) }))

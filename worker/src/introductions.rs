@@ -49,7 +49,8 @@ impl PeerSources {
     /// Loads the sources of an earlier daemon.
     pub(crate) fn load(file: PathBuf) -> Self {
         let line = |line: &str| line.split_once(' ').and_then(|(id, source)| Some((id.into(), source.parse().ok()?)));
-        let parse = |content: &[u8]| Ok(String::from_utf8_lossy(content).lines().filter_map(line).collect());
+        let parse =
+            |content: &[u8]| std::io::Result::Ok(String::from_utf8_lossy(content).lines().filter_map(line).collect());
         // The other nodes call again, so a damaged file does no lasting harm.
         let known: Option<NodeAddresses> = record::read(&file, parse).unwrap_or_default();
         Self { file, known: watch::Sender::new(known.unwrap_or_default()) }

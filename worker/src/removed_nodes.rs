@@ -24,7 +24,7 @@ pub(crate) struct RemovedNodes {
 impl RemovedNodes {
     /// Loads the list of an earlier daemon.
     pub(crate) fn load(file: PathBuf) -> Self {
-        let parse = |content: &[u8]| v1::RemovedNodes::decode(content).map_err(|error| error.to_string());
+        let parse = |content: &[u8]| v1::RemovedNodes::decode(content);
         let stored = record::read(&file, parse).unwrap_or_else(|error| {
             tracing::warn!(%error, file = %file.display(), "the stored list of removed nodes is damaged; waiting for a manager");
             None

@@ -20,7 +20,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Loads the assignments of an earlier daemon, so that this one can continue without a manager. They don't contain
 /// secrets.
 pub(crate) fn load_assignments(file: &Path) -> Assignments {
-    let parse = |content: &[u8]| AssignmentChange::decode(content).map_err(|error| error.to_string());
+    let parse = |content: &[u8]| AssignmentChange::decode(content);
     let change = record::read(file, parse).unwrap_or_else(|error| {
         tracing::warn!(%error, file = %file.display(), "the stored assignments are damaged; waiting for a manager");
         None

@@ -70,9 +70,8 @@ fn copy_path(data_dir: &Path) -> PathBuf {
 
 /// Reads the record; `None` if the node is not in a swarm.
 pub(crate) fn load(data_dir: &Path) -> io::Result<Option<SwarmRecord>> {
-    let parse = |content: &[u8]| serde_json::from_slice(content).map_err(|error| error.to_string());
     let path = record_path(data_dir);
-    let found = record::read_either(&path, &copy_path(data_dir), parse)?;
+    let found = record::read_either(&path, &copy_path(data_dir), record::json)?;
     Ok(found.map(|found| {
         if let Some(error) = found.damage {
             tracing::warn!(file = %path.display(), %error, "swarm.json is damaged; its copy is used");
@@ -94,7 +93,7 @@ pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
 pub(crate) fn data_key(data_dir: &Path, seal: &Seal) -> io::Result<[u8; 32]> {
     let path = data_dir.join(DATA_KEY);
     let damaged = |reason: &dyn std::fmt::Display| io::Error::other(format!("{} is damaged: {reason}", path.display()));
-    match record::read(&path, |content| Ok(content.to_vec())) {
+    match record::read(&path, |content| io::Result::Ok(content.to_vec())) {
         Ok(Some(stored)) => seal.decode(stored)?.try_into().map_err(|_| damaged(&"the length is wrong")),
         Ok(None) => {
             let key: [u8; 32] = rand::random();

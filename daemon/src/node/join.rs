@@ -99,16 +99,15 @@ impl Node {
     /// Continues the join that was pending when the last daemon stopped.
     pub(crate) fn resume_join(self: &Arc<Self>) {
         let path = self.join_path();
-        let plan: JoinParameters =
-            match record::read(&path, |text| serde_json::from_slice(text).map_err(|e| e.to_string())) {
-                Ok(Some(plan)) if self.require_no_swarm().is_ok() => plan,
-                Ok(Some(_)) => return self.forget_join(),
-                Ok(None) => return,
-                Err(error) => {
-                    let file = path.display();
-                    return tracing::error!(%file, %error, "the pending join is lost; use \"swarm join\" again");
-                }
-            };
+        let plan: JoinParameters = match record::read(&path, record::json) {
+            Ok(Some(plan)) if self.require_no_swarm().is_ok() => plan,
+            Ok(Some(_)) => return self.forget_join(),
+            Ok(None) => return,
+            Err(error) => {
+                let file = path.display();
+                return tracing::error!(%file, %error, "the pending join is lost; use \"swarm join\" again");
+            }
+        };
         tracing::info!(managers = plan.remotes.join(", "), "this node still waits for a manager to join its swarm");
         let cancel = CancellationToken::new();
         self.set_standing(Standing::Joining(PendingJoin { facts: plan.facts(), cancel: cancel.clone() }));

@@ -269,7 +269,7 @@ fn run(args: &[String]) -> Result<u8> {
         let length = u32::from_be_bytes([piece[4], piece[5], piece[6], piece[7]]) as usize;
         piece.resize(HEADER + length, 0);
         reader.read_exact(&mut piece[HEADER..]).context("the virtual machine has ended")?;
-        let (output, _) = frames::first(&piece).map_err(anyhow::Error::msg)?.context("no piece")?;
+        let (output, _) = frames::first(&piece)?.context("no piece")?;
         let content = &piece[HEADER..];
         match output {
             Output::Stdout => io::stdout().write_all(content).and_then(|()| io::stdout().flush())?,

@@ -47,8 +47,7 @@ impl Journal {
     /// The file is damaged.
     pub fn read(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(FILE);
-        let parse = |text: &[u8]| serde_json::from_slice(text).map_err(|error| error.to_string());
-        let mut journal: Option<Self> = record::read(&path, parse).map_err(Error::io("read", &path))?;
+        let mut journal: Option<Self> = record::read(&path, record::json).map_err(Error::io("read", &path))?;
         if let Some(journal) = &mut journal {
             // An interrupted move counts as done only if Docker's directory no longer exists.
             journal.volumes.retain_mut(|volume| !std::mem::take(&mut volume.pending) || !volume.original.exists());

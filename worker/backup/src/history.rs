@@ -84,7 +84,7 @@ impl Histories {
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-            match record::read(&path, |content| serde_json::from_slice(content).map_err(|error| error.to_string())) {
+            match record::read(&path, record::json) {
                 Ok(history) => drop(all.insert(name.to_owned(), history.unwrap_or_default())),
                 Err(error) => tracing::warn!(volume = name, %error, "the results of the volume's backups are lost"),
             }

@@ -181,7 +181,7 @@ fn with_defaults(defaults: &[&str], more: &[PathBuf]) -> impl Iterator<Item = Pa
 /// The kernel parameters to set in the container's own namespaces. Fails if a parameter would change the host.
 pub(crate) fn sysctls(spec: &ContainerSpec, shared: NodeNamespaces) -> Result<BTreeMap<String, String>, String> {
     let wanted = &spec.security.sysctls;
-    wanted.iter().try_for_each(|(name, _)| shared.check_sysctl(name))?;
+    wanted.iter().try_for_each(|(name, _)| shared.check_sysctl(name)).map_err(|error| error.to_string())?;
     let mut out = BTreeMap::new();
     if !shared.network {
         // With its own network namespace, a container needs no privileges for ports below 1024 and for ping.

@@ -139,7 +139,7 @@ impl Dirs {
     /// Reads the [`Record`], or its copy in memory if the file on disk is damaged.
     pub(crate) fn read_record(&self) -> io::Result<Option<Record>> {
         let path = self.record();
-        let found = record::read_either(&path, &self.run.join(RECORD), parse::<Record>)?;
+        let found = record::read_either(&path, &self.run.join(RECORD), record::json::<Record>)?;
         Ok(found.map(|found| {
             if let Some(error) = found.damage {
                 tracing::warn!(file = %path.display(), %error, "damaged record replaced by its copy");
@@ -180,11 +180,7 @@ pub(crate) fn write_atomic<T: Serialize>(path: &Path, value: &T) -> io::Result<(
 
 /// Reads what [`write_atomic`] wrote. `None`: the file doesn't exist; error `InvalidData`: it is damaged.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    record::read(path, parse)
-}
-
-fn parse<T: DeserializeOwned>(content: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(content).map_err(|error| error.to_string())
+    record::read(path, record::json)
 }
 
 /// A time as RFC 3339 text.

@@ -175,7 +175,7 @@ pub(super) fn check_node_parameters(container: &ContainerSpec, on_host_network: 
         ipc: NamespaceMode::of(&container.ipc_mode) == NamespaceMode::Host,
     };
     let checked = container.sysctls.keys().try_for_each(|name| shared.check_sysctl(name));
-    checked.map_err(|why| invalid(field("Sysctls"), why))
+    checked.map_err(|why| invalid(field("Sysctls"), why.to_string()))
 }
 
 /// Minimum interval and timeout of a health check, as in Docker.

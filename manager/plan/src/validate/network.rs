@@ -134,7 +134,8 @@ fn ipv6(
     plan: &allocate::NetworkPlan,
 ) -> Result<Ipv6, Error> {
     let wrong = |text: String| invalid("IPAM.Config.Subnet", text);
-    let mut range = Ipv6Range::of_network(id.as_str(), &config.subnet, plan.subnet).map_err(wrong)?;
+    let mut range =
+        Ipv6Range::of_network(id.as_str(), &config.subnet, plan.subnet).map_err(|error| wrong(error.to_string()))?;
     let prefix = range.prefix();
     let others =
         state.networks().filter_map(|network| Some((network, network.ipv6.as_ref()?.prefix.parse::<Ipv6Net>().ok()?)));

@@ -24,7 +24,8 @@ pub(crate) fn container(record: &LocalContainer, image: &Image) -> Result<()> {
         processors::check_sets(spec.fine_limits.as_ref().unwrap_or(&FineLimits::default()))?;
         let network = record.network_mode() == LocalNetworkMode::Host;
         let shared = NodeNamespaces { network, ipc: NamespaceMode::of(&spec.ipc_mode) == NamespaceMode::Host };
-        spec.sysctls.keys().try_for_each(|name| shared.check_sysctl(name)).map_err(Error::Invalid)?;
+        let checked = spec.sysctls.keys().try_for_each(|name| shared.check_sysctl(name));
+        checked.map_err(|error| Error::Invalid(error.to_string()))?;
     }
     let mut mounts = Vec::new();
     let mut trees = Vec::new();

@@ -353,7 +353,8 @@ fn ipv6<'a>(
     gateway: Ipv4Net,
     mut others: impl Iterator<Item = (&'a str, &'a Ipv6)>,
 ) -> Result<Ipv6> {
-    let prefix = Ipv6Range::of_network(id, &wanted.prefix, gateway).map_err(Error::Invalid)?.prefix();
+    let range = Ipv6Range::of_network(id, &wanted.prefix, gateway);
+    let prefix = range.map_err(|error| Error::Invalid(error.to_string()))?.prefix();
     super::ipv6::check(&wanted, prefix)?;
     let overlaps = |other: &Ipv6| {
         other.prefix.parse::<Ipv6Net>().is_ok_and(|other| other.contains(&prefix) || prefix.contains(&other))

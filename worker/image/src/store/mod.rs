@@ -266,7 +266,7 @@ impl Store {
     /// The names of all images. If this record is lost, the images are untagged until they are pulled or tagged again.
     pub(crate) fn references(&self) -> Result<References> {
         let path = self.references_path();
-        match record::read_either(&path, &copy_of(&path), parse) {
+        match record::read_either(&path, &copy_of(&path), record::json) {
             Ok(found) => Ok(found.map_or_else(References::new, |found| {
                 if let Some(error) = found.damage {
                     tracing::warn!(file = %path.display(), %error, "damaged names of images replaced by their copy");
@@ -450,12 +450,8 @@ fn copy_of(path: &Path) -> PathBuf {
     path.with_extension("copy")
 }
 
-fn parse<T: DeserializeOwned>(content: &[u8]) -> std::result::Result<T, String> {
-    serde_json::from_slice(content).map_err(|error| error.to_string())
-}
-
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    record::read(path, parse).map_err(|error| match error.kind() {
+    record::read(path, record::json).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => damaged(path, &error.to_string()),
         _ => io_at("read", path)(error),
     })
