@@ -5,8 +5,8 @@
 /// A manager that does not know a field drops it. So a field of a replicated object is used only when all managers know it: when
 /// [`Cluster::wire_version`](crate::v1::Cluster) is at least the version that introduced the field.
 ///
-/// Version 2 adds the addresses of published ports, IPv6 addresses that users choose, the order of a node's drain, and the timeout
-/// for disconnected nodes.
+/// Version 2 adds the addresses of published ports, IPv6 addresses that users choose, the order of a node's drain, the timeout
+/// for disconnected nodes, and templates with more than single placeholders.
 pub const WIRE: u32 = 2;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.

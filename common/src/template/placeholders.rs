@@ -108,6 +108,30 @@ pub fn expand_file<E: Display>(
     Ok(Renderer::run(&template.nodes, &data, &functions, Budget(MAX_BUDGET))?)
 }
 
+/// Whether each action of a text is one placeholder, one string without escapes, or a call with such a string. Nodes before
+/// wire version 2 understand nothing else.
+pub fn is_plain(text: &str) -> bool {
+    let mut rest = text;
+    while let Some((_, action)) = rest.split_once("{{") {
+        let Some(after) = after_plain_action(action.trim_start()) else { return false };
+        rest = after;
+    }
+    true
+}
+
+/// The text after the closing braces of a plain action.
+fn after_plain_action(action: &str) -> Option<&str> {
+    let rest = if action.starts_with('.') {
+        action.trim_start_matches(|c: char| c.is_alphanumeric() || "._".contains(c))
+    } else {
+        let calls = ["index .Service.Labels ", "secret ", "config ", "env "];
+        let argument = calls.iter().find_map(|call| action.strip_prefix(call)).unwrap_or(action).trim_start();
+        let quoted = |quote: char| argument.strip_prefix(quote)?.split_once(quote);
+        quoted('"').filter(|(string, _)| !string.contains('\\')).or_else(|| quoted('`'))?.1
+    };
+    rest.trim_start().strip_prefix("}}")
+}
+
 /// The values that a template uses, and the sum of their lengths.
 fn data(template: &Template, text: &str, value: &dyn Fn(&Field) -> String) -> Result<(Value, usize), PlaceholderError> {
     let (mut data, mut bytes) = (Value::Null, 0);
@@ -198,6 +222,23 @@ mod tests {
             assert_eq!(shown(text), Err(PlaceholderError::Unknown(name.to_owned())), "{text}");
         }
         assert!(shown("{{.X}}").unwrap_err().to_string().starts_with("placeholder `{{.X}}` is unknown"));
+    }
+
+    #[test]
+    fn only_single_placeholders_and_strings_are_plain() {
+        for (text, expected) in [
+            ("no action }}", true),
+            ("{{ .Service.Labels.a_b }}-{{.Task.Slot}}", true),
+            ("{{index .Service.Labels \"a.b\"}}{{secret `x`}}", true),
+            ("{{\"{{\"}}if}}", true),
+            ("{{.Task.ID}}{{if .Task.Slot}}a{{end}}", false),
+            ("{{printf \"%s\" .Task.ID}}", false),
+            ("{{.Task.ID | upper}}", false),
+            ("{{.Task.ID -}} a", false),
+            ("{{\"a\\tb\"}}", false),
+        ] {
+            assert_eq!(is_plain(text), expected, "{text}");
+        }
     }
 
     #[test]

@@ -9,14 +9,6 @@ use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use world::{World, annotations, put, spec};
 
-fn set_versions(w: &mut World, cluster: u32, node: u32) {
-    let cluster = Cluster { wire_version: cluster, ..w.state.cluster().unwrap().as_ref().clone() };
-    let mut changed = w.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
-    let description = changed.description.get_or_insert_default();
-    (description.wire_version, description.engine_version) = (node, "1".to_owned());
-    w.must(vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(changed))]);
-}
-
 /// A service with an ingress port and a host-mode port on the loopback address.
 fn on_loopback() -> ServiceSpec {
     let port = |published_port, mode: PublishMode| PortConfig {
@@ -35,11 +27,11 @@ fn on_loopback() -> ServiceSpec {
 fn a_port_on_one_address_is_never_open_on_an_older_node() {
     let mut w = World::new(1);
     for (cluster, node, who) in [(1, 2, "a manager runs"), (2, 1, "node host-node0 runs")] {
-        set_versions(&mut w, cluster, node);
+        w.set_wire_versions(cluster, node);
         let refused = w.create("db", on_loopback()).unwrap_err().to_string();
         assert!(refused.contains(who), "{refused}");
     }
-    set_versions(&mut w, 2, 2);
+    w.set_wire_versions(2, 2);
     w.create("db", on_loopback()).unwrap();
     w.rest(10);
     // A node that joins later reads only the fields that its version knows.
@@ -60,7 +52,7 @@ fn a_port_on_one_address_is_never_open_on_an_older_node() {
 #[test]
 fn labels_that_would_not_limit_the_access_are_refused() {
     let mut w = World::new(1);
-    set_versions(&mut w, 2, 2);
+    w.set_wire_versions(2, 2);
     type Change = fn(&mut ServiceSpec);
     fn label(spec: &mut ServiceSpec, name: &str) {
         spec.annotations.get_or_insert_default().labels.insert(name.into(), "web".into());
@@ -94,7 +86,7 @@ fn labels_that_would_not_limit_the_access_are_refused() {
 #[test]
 fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
     let mut w = World::new(1);
-    set_versions(&mut w, 2, 2);
+    w.set_wire_versions(2, 2);
     let reserved = [("router".to_owned(), "fd00::5".to_owned())].into();
     let ipv6 = IpamConfig { subnet: "fd00::/64".into(), gateway: "fd00::4".into(), reserved, ..IpamConfig::default() };
     let configs = vec![IpamConfig { subnet: "10.9.0.0/28".into(), ..IpamConfig::default() }, ipv6];

@@ -363,3 +363,27 @@ fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
         update(&Service { previous_spec: Some(changed(change)), ..service.clone() }).unwrap();
     }
 }
+
+#[test]
+fn a_template_that_an_older_node_would_reject_is_refused() {
+    const CONDITION: &str = "{{if .Task.Slot}}a{{end}}";
+    let table: &[(&str, Change)] = &[
+        ("Env", |s| container(s).env = vec![format!("A={CONDITION}")]),
+        ("Hostname", |s| container(s).hostname = CONDITION.into()),
+        ("Mounts.Source", |s| container(s).mounts = vec![mount(MountType::Volume, CONDITION, "/x")]),
+    ];
+    let mut w = world();
+    for (cluster, node, is_upgraded) in [(1, 2, false), (2, 1, false), (2, 2, true)] {
+        w.set_wire_versions(cluster, node);
+        for (field, change) in table {
+            let error = validate::service(&w.state, changed(change), None).err().map(|error| error.to_string());
+            let expected = format!("{field}: a template with more than placeholders needs a newer version");
+            assert_eq!(error.map(|error| error.contains(&expected)), (!is_upgraded).then_some(true), "{field}");
+            let stored = Service { spec: Some(changed(change)), ..Service::default() };
+            assert!(validate::service(&w.state, changed(change), Some(&stored)).is_ok(), "{field} is not new");
+        }
+        let config = |templating| ConfigSpec { annotations: annotations("c"), data: CONDITION.into(), templating };
+        assert_eq!(validate::config(&w.state, config(Some(Driver::default()))).is_ok(), is_upgraded);
+        assert!(validate::config(&w.state, config(None)).is_ok());
+    }
+}

@@ -244,9 +244,9 @@ fn secrets_and_configs() {
     let mut labelled = stored.spec.clone().unwrap();
     labelled.data = Vec::new().into();
     labelled.annotations.as_mut().unwrap().labels.insert("a".into(), "b".into());
-    assert_eq!(validate::secret_update(&stored, labelled.clone()).unwrap().data.len(), 500 * 1024);
+    assert_eq!(validate::secret_update(&w.state, &stored, labelled.clone()).unwrap().data.len(), 500 * 1024);
     labelled.annotations.as_mut().unwrap().name = "other".into();
-    let error = validate::secret_update(&stored, labelled).unwrap_err().to_string();
+    let error = validate::secret_update(&w.state, &stored, labelled).unwrap_err().to_string();
     assert!(error.contains("only updates to Labels are allowed"), "{error}");
     let mut user = spec("web", 1);
     let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };

@@ -66,7 +66,7 @@ macro_rules! handlers {
                 let found = state.$find(&request.reference);
                 let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
                 errors::versioned(ObjectKind::$kind, &request.reference, found.meta.as_ref(), request.version)?;
-                let spec = $validate_update(&found, given.clone()).map_err(errors::invalid)?;
+                let spec = $validate_update(state, &found, given.clone()).map_err(errors::invalid)?;
                 if spec.data != found.spec().data {
                     let actions = $replace(state, &found, spec, &call.id, &call.author, &request.except_services);
                     let actions = actions.map_err(errors::invalid)?;

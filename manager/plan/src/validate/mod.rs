@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use skep_common::labels::Object;
-use skep_common::{Hinted, Subnet};
+use skep_common::{Hinted, Subnet, template};
 use skep_proto::id::{Id, NodeId};
 use skep_proto::time::duration;
 use skep_proto::v1::{
@@ -53,6 +53,8 @@ const MAX_DURATION: Duration = Duration::from_hours(366 * 24);
 const MIN_HEARTBEAT: Duration = Duration::from_millis(100);
 /// Minimum lifetime of a certificate.
 const MIN_CERTIFICATE_EXPIRY: Duration = Duration::from_hours(1);
+/// The wire version from which nodes understand conditions, functions and variables in templates.
+const TEMPLATES_VERSION: u32 = 2;
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -121,6 +123,14 @@ fn check_upgraded(state: &State, version: u32, field: &str, setting: &str) -> Re
     };
     let why = format!("{setting} needs a newer version of Skep than {nodes}");
     Err(invalid(field, Hinted::new(why, "complete the upgrade with `skep upgrade`, or remove nodes that are gone")))
+}
+
+/// Refuses a template that some node does not understand. That node would reject each task that uses it.
+fn check_template(state: &State, field: &str, text: &str) -> Result<(), Error> {
+    if template::is_plain(text) {
+        return Ok(());
+    }
+    check_upgraded(state, TEMPLATES_VERSION, field, "a template with more than placeholders")
 }
 
 /// Whether the value of a field is a duration that a specification may have.
@@ -263,6 +273,9 @@ macro_rules! secrets_and_configs {
                 labels::check(Object::$kind, &annotations.labels, &[])?;
                 check_name("Name", &annotations.name, MAX_NAME, "-_.")?;
                 check_size($word, spec.data.len(), $limit)?;
+                if spec.templating.is_some() {
+                    check_template(state, "Data", &String::from_utf8_lossy(&spec.data))?;
+                }
                 if spec.data.is_empty() && ObjectKind::$kind == ObjectKind::Secret {
                     return Err(invalid("Data", "a secret can't be empty"));
                 }
@@ -275,7 +288,7 @@ macro_rules! secrets_and_configs {
             }
 
             #[doc = concat!("Validates a change of a ", $word, "'s labels or data. See [`crate::versions`] for changed data.")]
-            pub fn $update(old: &$kind, mut spec: $spec) -> Result<$spec, Error> {
+            pub fn $update(state: &State, old: &$kind, mut spec: $spec) -> Result<$spec, Error> {
                 let name = annotations(spec.annotations.as_ref())?.name.clone();
                 labels::check(Object::$kind, &spec.annotations().labels, &[old.labels()])?;
                 let stored = old.spec();
@@ -283,6 +296,9 @@ macro_rules! secrets_and_configs {
                     return Err(invalid("Name", ONLY_LABELS));
                 }
                 check_size($word, spec.data.len(), $limit)?;
+                if spec.templating.is_some() && spec.data != stored.data {
+                    check_template(state, "Data", &String::from_utf8_lossy(&spec.data))?;
+                }
                 // Clients may omit the data, because the API does not return the data of secrets.
                 if spec.data.is_empty() {
                     spec.data = stored.data.clone();

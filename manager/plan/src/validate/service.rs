@@ -60,6 +60,7 @@ pub fn service(state: &State, mut spec: ServiceSpec, old: Option<&Service>) -> R
         None if !task.attached_container_id.is_empty() => {}
         None => return Err(invalid("TaskTemplate.ContainerSpec", "a container is required")),
     }
+    container::check_templates(state, task.container(), old.map(|old| old.spec().task().container()))?;
     resolve_networks(state, task)?;
     check_task(task, global)?;
     check_host_names(state, task, old)?;

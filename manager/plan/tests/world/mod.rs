@@ -167,6 +167,15 @@ impl World {
         self.must(vec![put(object::Kind::Node(next))]);
     }
 
+    /// Sets the version that the managers have agreed on, and that of the program of `node0`.
+    pub fn set_wire_versions(&mut self, cluster: u32, node: u32) {
+        let cluster = Cluster { wire_version: cluster, ..self.state.cluster().unwrap().as_ref().clone() };
+        let mut changed = self.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
+        let description = changed.description.get_or_insert_default();
+        (description.wire_version, description.engine_version) = (node, "1".to_owned());
+        self.must(vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(changed))]);
+    }
+
     pub fn inputs(&self) -> Inputs {
         let at = |ns| LeaderTime(skep_proto::time::duration(ns));
         let heartbeat = |w: &Worker| Heartbeat { at: at(w.last_beat), acknowledged: w.acknowledged, left: w.left };
