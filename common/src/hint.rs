@@ -4,14 +4,14 @@
 //! `skep` prints unchanged.
 
 use std::error::Error;
-use std::fmt::{self, Display, Formatter};
 
 /// Separates a message from its hint.
 pub(crate) const SEPARATOR: &str = "\nHint: ";
 
 /// An error message with a hint: a command to run, or something to change first. Values that a field can have belong to the
 /// message.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}{SEPARATOR}{hint}")]
 pub struct Hinted {
     /// What has failed, on which object.
     pub message: String,
@@ -25,14 +25,6 @@ impl Hinted {
         Self { message: message.into(), hint: hint.into() }
     }
 }
-
-impl Display for Hinted {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{SEPARATOR}{}", self.message, self.hint)
-    }
-}
-
-impl Error for Hinted {}
 
 impl From<Hinted> for String {
     fn from(error: Hinted) -> Self {
@@ -65,28 +57,17 @@ pub fn error_chain(error: &dyn Error) -> String {
 mod tests {
     use super::*;
 
-    #[derive(Debug)]
-    struct Failed(&'static str, Option<Box<dyn Error>>);
-
-    impl Display for Failed {
-        fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-            f.write_str(self.0)
-        }
-    }
-
-    impl Error for Failed {
-        fn source(&self) -> Option<&(dyn Error + 'static)> {
-            self.1.as_deref()
-        }
-    }
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    struct Failed(&'static str, #[source] Box<dyn Error>);
 
     #[test]
     fn hints_follow_the_messages_of_all_causes() {
         let in_use = || Box::new(Hinted::new("port 80 is in use", "publish another port"));
-        let chain = |text, cause| error_chain(&Failed(text, Some(cause)));
+        let chain = |text, cause| error_chain(&Failed(text, cause));
         assert_eq!(chain("web", in_use()), "web: port 80 is in use\nHint: publish another port");
         assert_eq!(chain("web: port 80 is in use", in_use()), "web: port 80 is in use\nHint: publish another port");
-        let hinted_first = chain("web\nHint: try again", Box::new(Failed("port 80", Some(in_use()))));
+        let hinted_first = chain("web\nHint: try again", Box::new(Failed("port 80", in_use())));
         assert_eq!(hinted_first, "web: port 80: port 80 is in use\nHint: try again\nHint: publish another port");
     }
 }

@@ -41,8 +41,8 @@ pub fn shown_with(ipv6: Option<&Ipv6>, subnet: &str, address: &str, chosen: &str
 /// The subnet of a network that holds an address: one of `more`, or else the first one.
 pub fn subnet_of(first: &str, more: &[String], address: &str) -> String {
     let address = address.parse::<Ipv4Addr>().ok();
-    let subnets = more.iter().filter_map(|subnet| subnet.parse::<Ipv4Net>().ok());
-    let holds = subnets.into_iter().find(|subnet| address.is_some_and(|address| subnet.contains(&address)));
+    let mut subnets = more.iter().filter_map(|subnet| subnet.parse::<Ipv4Net>().ok());
+    let holds = subnets.find(|subnet| address.is_some_and(|address| subnet.contains(&address)));
     holds.map_or_else(|| first.to_owned(), |subnet| subnet.trunc().to_string())
 }
 

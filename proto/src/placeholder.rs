@@ -20,8 +20,8 @@ pub fn placeholder(
         Field::ServiceLabel(name) => service_labels.get(name).cloned().unwrap_or_default(),
         Field::NodeId => task.node_id.clone(),
         Field::NodeHostname => node.hostname.clone(),
-        Field::NodeOs => node.platform.as_ref().map_or_else(String::new, |p| p.os.clone()),
-        Field::NodeArchitecture => node.platform.as_ref().map_or_else(String::new, |p| p.architecture.clone()),
+        Field::NodeOs => node.platform().os.clone(),
+        Field::NodeArchitecture => node.platform().architecture.clone(),
         Field::TaskId => task.id.clone(),
         Field::TaskName => task.name.clone(),
         // Tasks of a global service have no slot. The node id distinguishes them.

@@ -28,9 +28,7 @@ impl Mount {
         let kind = driver.and_then(|driver| driver.options.get("type")).map_or("", String::as_str);
         self.r#type() == MountType::Volume && !self.source.is_empty() && !shared && !NETWORK.contains(&kind)
     }
-}
 
-impl Mount {
     /// Whether the container can write to a directory or file of the node that contains data.
     fn is_writable_data(&self) -> bool {
         let is_system = || SYSTEM.iter().any(|directory| Path::new(&self.source).starts_with(directory));

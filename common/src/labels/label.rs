@@ -1,50 +1,45 @@
 //! A label with the type of its value, and how it is read from the labels of an object.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Display, Formatter};
+use std::fmt;
+
+use derive_more::Display;
 
 use super::{Invalid, Value};
 
 /// The labels of an object by name.
 pub type Labels = BTreeMap<String, String>;
 
-/// A kind of object that has labels.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A kind of object that has labels. `Display` gives the words for messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
 pub enum Object {
-    /// A service.
+    /// `service create --label`
+    #[display("a service")]
     Service,
-    /// The containers in the specification of a service.
+    /// `service create --container-label`
+    #[display("the containers of a service")]
     ServiceContainer,
-    /// A container of `docker run`.
+    /// `run --label`
+    #[display("a container")]
     Container,
-    /// A volume, or the mount that creates it.
+    /// `volume create --label`, or `volume-label` in the mount that creates it
+    #[display("a volume")]
     Volume,
-    /// A network.
+    /// `network create --label`
+    #[display("a network")]
     Network,
-    /// A node.
+    /// `node update --label-add`
+    #[display("a node")]
     Node,
-    /// A secret.
+    /// `secret create --label`
+    #[display("a secret")]
     Secret,
-    /// A config.
+    /// `config create --label`
+    #[display("a config")]
     Config,
-    /// The swarm itself.
+    /// The labels in the swarm's specification.
+    #[display("the swarm")]
     Swarm,
-}
-
-impl Display for Object {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Service => "a service",
-            Self::ServiceContainer => "the containers of a service",
-            Self::Container => "a container",
-            Self::Volume => "a volume",
-            Self::Network => "a network",
-            Self::Node => "a node",
-            Self::Secret => "a secret",
-            Self::Config => "a config",
-            Self::Swarm => "the swarm",
-        })
-    }
 }
 
 /// A label whose value is not valid.
@@ -66,7 +61,8 @@ impl InvalidLabel {
 }
 
 /// A label whose value has the type `T`. That is an `Option` if the label has no default. `Display` gives its name.
-#[derive(Debug)]
+#[derive(Debug, Display)]
+#[display("{name}")]
 pub struct Label<T> {
     /// The name, such as `skep.schedule`.
     pub name: &'static str,
@@ -106,14 +102,8 @@ impl<T: Value> Label<T> {
     }
 
     /// Sets the label.
-    pub fn set(&self, labels: &mut Labels, value: impl Display) {
+    pub fn set(&self, labels: &mut Labels, value: impl fmt::Display) {
         labels.insert(self.name.to_owned(), value.to_string());
-    }
-}
-
-impl<T> Display for Label<T> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name)
     }
 }
 

@@ -2,8 +2,7 @@
 //!
 //! The time zones are part of the program, so that all managers come to the same result.
 
-use std::fmt::{self, Display, Formatter};
-
+use derive_more::Display;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
@@ -13,7 +12,8 @@ use super::{Invalid, Labels, MISSED, Missed, OVERLAP, Overlap, SCHEDULE, TIME_ZO
 const REFERENCE: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
 /// A cron expression that matches some date.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{text}")]
 pub struct Cron {
     text: String,
     parsed: croner::Cron,
@@ -32,14 +32,9 @@ impl Value for Cron {
     }
 }
 
-impl Display for Cron {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-/// A time zone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A time zone of the IANA database.
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{}", _0.iana_name().unwrap_or("UTC"))]
 pub struct Zone(TimeZone);
 
 impl Zone {
@@ -56,12 +51,6 @@ impl Value for Zone {
 
     fn parse(text: &str) -> Result<Self, Invalid> {
         TimeZoneDatabase::bundled().get(text).map(Self).map_err(|_| Invalid::NoSuchZone)
-    }
-}
-
-impl Display for Zone {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.iana_name().unwrap_or("UTC"))
     }
 }
 

@@ -105,11 +105,11 @@ values! {
 
 /// Defines enums whose values are written as words.
 macro_rules! keywords {
-    ($($(#[$meta:meta])* $type:ident { $($(#[$variant_meta:meta])* $variant:ident = $word:literal,)+ })*) => {$(
+    ($($(#[$meta:meta])* $type:ident { $($(#[$variant_meta:meta])* $variant:ident = $word:tt,)+ })*) => {$(
         $(#[$meta])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
         pub enum $type {
-            $($(#[$variant_meta])* $variant,)+
+            $($(#[$variant_meta])* #[display($word)] $variant,)+
         }
 
         impl Value for $type {
@@ -122,14 +122,6 @@ macro_rules! keywords {
                     $($word => Ok(Self::$variant),)+
                     _ => Err(expected::<Self>()),
                 }
-            }
-        }
-
-        impl Display for $type {
-            fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-                f.write_str(match self {
-                    $(Self::$variant => $word,)+
-                })
             }
         }
     )*};
