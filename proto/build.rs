@@ -13,6 +13,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={}", file.display());
     }
     let descriptors = protox::compile(&files, [&root])?;
-    tonic_prost_build::configure().btree_map(".").bytes(".").build_transport(true).compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .btree_map(".")
+        .bytes(".")
+        .enum_attribute(".skep.v1.Object.kind", "#[derive(derive_more::From)]")
+        .enum_attribute(".skep.v1.Action.kind", "#[derive(derive_more::From)]")
+        .build_transport(true)
+        .compile_fds(descriptors)?;
     Ok(())
 }

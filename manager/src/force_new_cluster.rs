@@ -4,10 +4,8 @@
 
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, ManagerInfo, Node, NodeChange, Role, action::Kind, object};
+use skep_proto::v1::{Action, ManagerInfo, Node, NodeChange, Role};
 use skep_state::State;
-
-use crate::action::put;
 
 /// The new cluster's generations are at least this much higher than those of the former cluster. No log reaches this length.
 const GENERATION_OFFSET: u64 = 1 << 40;
@@ -33,7 +31,7 @@ fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTim
     let higher = cluster.generation_base.saturating_add(GENERATION_OFFSET);
     cluster.generation_base = higher.max(seconds << GENERATIONS_PER_SECOND);
     cluster.restored = false;
-    Some(put(object::Kind::Cluster(cluster)))
+    Some(Action::put(cluster))
 }
 
 fn make_manager(node: &Node, raft_id: u64, address: &str) -> Vec<Action> {
@@ -41,7 +39,7 @@ fn make_manager(node: &Node, raft_id: u64, address: &str) -> Vec<Action> {
     let mut actions = set_role(node, Role::Manager);
     if !is_listed {
         let manager = ManagerInfo { raft_id, address: address.to_owned(), ..ManagerInfo::default() };
-        actions.push(change(NodeChange { id: node.id.clone(), manager: Some(manager), ..NodeChange::default() }));
+        actions.push(Action::new(NodeChange { id: node.id.clone(), manager: Some(manager), ..NodeChange::default() }));
     }
     actions
 }
@@ -49,7 +47,7 @@ fn make_manager(node: &Node, raft_id: u64, address: &str) -> Vec<Action> {
 fn make_worker(node: &Node) -> Vec<Action> {
     let mut actions = set_role(node, Role::Worker);
     if node.manager.is_some() {
-        actions.push(change(NodeChange { id: node.id.clone(), clear_manager: true, ..NodeChange::default() }));
+        actions.push(Action::new(NodeChange { id: node.id.clone(), clear_manager: true, ..NodeChange::default() }));
     }
     actions
 }
@@ -61,11 +59,7 @@ fn set_role(node: &Node, role: Role) -> Vec<Action> {
     }
     let mut next = node.clone();
     next.spec.get_or_insert_default().role = role.into();
-    vec![put(object::Kind::Node(next))]
-}
-
-fn change(change: NodeChange) -> Action {
-    Action { kind: Some(Kind::Node(change)) }
+    vec![Action::put(next)]
 }
 
 #[cfg(test)]
@@ -76,19 +70,19 @@ mod tests {
 
     fn node(id: &str, role: Role, raft_id: u64) -> Action {
         let manager = ManagerInfo { raft_id, address: format!("{id}:2377"), ..ManagerInfo::default() };
-        put(object::Kind::Node(Node {
+        Action::put(Node {
             id: id.into(),
             spec: Some(NodeSpec { role: role.into(), ..NodeSpec::default() }),
             manager: (raft_id != 0).then_some(manager),
             ..Node::default()
-        }))
+        })
     }
 
     #[test]
     fn force_new_cluster_leaves_one_manager_and_can_be_repeated() {
         let mut state = State::default();
         let actions = vec![
-            put(object::Kind::Cluster(Cluster { id: "c".into(), ..Cluster::default() })),
+            Action::put(Cluster { id: "c".into(), ..Cluster::default() }),
             node("a", Role::Manager, 1),
             node("b", Role::Manager, 2),
             // "c" was demoted and is still in the Raft group; "d" was promoted and is not in it yet.

@@ -5,7 +5,6 @@
 //! daemon uses it.
 #![forbid(unsafe_code)]
 
-mod action;
 pub mod backup;
 pub mod ca;
 pub mod clocks;

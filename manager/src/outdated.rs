@@ -24,23 +24,21 @@ mod tests {
     use std::time::Duration;
 
     use skep_proto::time::UnixTime;
-    use skep_proto::v1::{Cluster, object};
+    use skep_proto::v1::{Action, Cluster};
 
     use super::*;
-    use crate::action::put;
     use crate::raft::StateMachine as _;
     use crate::store::{self, Store};
     use crate::testing::start_single_manager;
 
     #[tokio::test]
     async fn a_manager_stops_when_the_cluster_has_a_newer_version() {
-        let cluster =
-            |wire_version| put(object::Kind::Cluster(Cluster { id: "c".into(), wire_version, ..Cluster::default() }));
+        let cluster = |wire_version| Action::put(Cluster { id: "c".into(), wire_version, ..Cluster::default() });
         let (_dir, manager) = start_single_manager(vec![cluster(formats::WIRE)]).await;
         assert_eq!(manager.outdated(), None);
         let mut newer = manager.store().view().state.cluster().unwrap().as_ref().clone();
         newer.wire_version = formats::WIRE + 1;
-        let raised = vec![put(object::Kind::Cluster(newer))];
+        let raised = vec![Action::put(newer)];
         assert!(store::propose(manager.raft(), UnixTime::from_ns(1), raised, Duration::from_secs(20)).await.is_err());
         assert!(manager.outdated().is_some_and(|reason| reason.contains("newer version of Skep")));
         assert!(manager.raft().failure().is_some(), "it neither votes nor leads");

@@ -102,13 +102,12 @@ mod tests {
     use std::task::{Context, Poll};
     use std::time::Duration;
 
-    use skep_proto::v1::{Node, object};
+    use skep_proto::v1::{Action, Node};
     use tonic::Code;
     use tonic::codegen::{Body, Bytes};
     use tower::ServiceExt as _;
 
     use super::*;
-    use crate::action::{put, remove};
     use crate::testing::start_single_manager;
 
     /// The body of a caller that never sends its message.
@@ -150,7 +149,7 @@ mod tests {
     async fn every_call_checks_its_caller_before_it_reads_a_message() {
         let removed = Peer { node_id: "r".into(), role: Role::Manager, cluster_id: "c".into() };
         let node = Node { id: removed.node_id.to_string(), ..Node::default() };
-        let first = vec![put(object::Kind::Node(node)), remove(&removed.node_id, 0)];
+        let first = vec![Action::put(node), Action::remove(&removed.node_id, 0)];
         let (_dir, manager) = start_single_manager(first).await;
         let routes = manager.routes().prepare();
         let calls = calls();

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use skep_plan::cluster::wire_version;
 use skep_plan::validate;
 use skep_proto::id::NodeId;
-use skep_proto::v1::action::Kind;
 use skep_proto::v1::{
     Action, Empty, JoinRaftRequest, LeaveRaftRequest, LocateImageRequest, LocateImageResponse, LogBatch, ManagerInfo,
     Node, NodeChange, ProbeNodeRequest, ProbeNodeResponse, ProposeRequest, ProposeResponse, RelayRequest,
@@ -90,7 +89,7 @@ impl peers_server::Peers for PeersService {
         // The state lists the manager before it is a member, so that no member is unlisted.
         let manager = ManagerInfo { raft_id, address: request.address.clone(), ..ManagerInfo::default() };
         let change = NodeChange { id: request.node_id.clone(), manager: Some(manager), ..NodeChange::default() };
-        let action = Action { kind: Some(Kind::Node(change)) };
+        let action = Action::new(change);
         store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
         // Other members with this address or with the node's former Raft id are this node before it lost its log.
         let former = node.manager.as_ref().map(|manager| manager.raft_id);
@@ -191,7 +190,7 @@ impl PeersService {
             manager: before.manager.clone(),
             ..NodeChange::default()
         };
-        let action = Action { kind: Some(Kind::Node(change)) };
+        let action = Action::new(change);
         let restored = store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await;
         if let Err(error) = restored {
             tracing::warn!(node.id = before.id, error = %error, "a manager that was not added is still listed");
@@ -234,7 +233,7 @@ pub(crate) async fn remove_member(control: &Control, node_id: &NodeId) -> Result
         Err(_) => return Err(Status::deadline_exceeded("the change of members did not finish within 30 s")),
     }
     let change = NodeChange { id: node_id.to_string(), clear_manager: true, ..NodeChange::default() };
-    let action = Action { kind: Some(Kind::Node(change)) };
+    let action = Action::new(change);
     store::propose(&control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
     Ok(())
 }

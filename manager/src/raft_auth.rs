@@ -159,11 +159,10 @@ mod tests {
     use std::time::SystemTime;
 
     use prost::Message as _;
-    use skep_proto::v1::{Cluster, Command, ManagerInfo, NodeDescription, Role, RootRotation, object};
+    use skep_proto::v1::{Action, Cluster, Command, ManagerInfo, NodeDescription, Role, RootRotation};
     use tonic::Code;
 
     use super::*;
-    use crate::action::put;
     use crate::peer::Peer;
     use crate::raft::{Authorizer as _, StateMachine as _};
 
@@ -193,7 +192,7 @@ mod tests {
             ..Cluster::default()
         };
         let store = Arc::new(Store::default());
-        let command = Command { actions: vec![put(object::Kind::Cluster(cluster))], ..Command::default() };
+        let command = Command { actions: vec![Action::put(cluster)], ..Command::default() };
         store.apply(1, &command.encode_to_vec()).unwrap();
         let authorizer = MemberAuthorizer::new(store, Arc::new(Knows(vec![pem(3)])));
         let accepted = roots.iter().map(|root| {
@@ -212,7 +211,7 @@ mod tests {
             let manager = ManagerInfo { raft_id, ..ManagerInfo::default() };
             let manager = (raft_id != 0).then_some(manager);
             let description = NodeDescription { proves_membership: id != "old", ..NodeDescription::default() };
-            put(object::Kind::Node(Node { id: id.into(), manager, description: Some(description), ..Node::default() }))
+            Action::put(Node { id: id.into(), manager, description: Some(description), ..Node::default() })
         };
         let command =
             Command { actions: vec![node("a", 1), node("b", 2), node("old", 3), node("w", 0)], ..Command::default() };

@@ -214,10 +214,10 @@ fn split_by_size(actions: Vec<Action>, max_bytes: usize) -> Vec<Vec<Action>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_proto::v1::{TaskChange, action::Kind};
+    use skep_proto::v1::TaskChange;
 
     fn action(id: &str) -> Action {
-        Action { kind: Some(Kind::Task(TaskChange { id: id.into(), ..TaskChange::default() })) }
+        Action::new(TaskChange { id: id.into(), ..TaskChange::default() })
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         assert!(raft::StateMachine::restore(&store, &mut image.as_slice()).is_ok());
         let mut after = store.events();
         let node = skep_proto::v1::Node { id: "n".into(), ..skep_proto::v1::Node::default() };
-        let put = crate::action::put(skep_proto::v1::object::Kind::Node(node));
+        let put = Action::put(node);
         let command = Command { at_ns: 1, actions: vec![put], ..Command::default() };
         assert!(raft::StateMachine::apply(&store, 1, &command.encode_to_vec()).is_ok());
         assert_eq!(before.try_recv().err(), Some(broadcast::error::TryRecvError::Closed));

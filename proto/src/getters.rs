@@ -142,6 +142,13 @@ impl RestartPolicy {
     }
 }
 
+impl Annotations {
+    /// A name without labels.
+    pub fn named(name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+}
+
 macro_rules! named {
     ($($object:ident)*) => {$(
         impl $object {
@@ -167,7 +174,7 @@ mod tests {
     #[test]
     fn an_absent_message_reads_as_its_default() {
         assert_eq!(Service::default().spec().task().container(), &ContainerSpec::default());
-        let annotations = Some(Annotations { name: "web".to_owned(), ..Annotations::default() });
+        let annotations = Some(Annotations::named("web"));
         let service =
             Service { spec: Some(ServiceSpec { annotations, ..ServiceSpec::default() }), ..Service::default() };
         assert_eq!((service.name(), service.labels().len()), ("web", 0));

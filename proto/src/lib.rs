@@ -1,6 +1,7 @@
 //! The protobuf messages that nodes exchange and store, generated from `proto/`, with functions that need a single message only.
 #![forbid(unsafe_code)]
 
+mod action;
 mod attachment;
 mod certificate;
 pub mod formats;
@@ -17,6 +18,7 @@ mod port;
 pub mod task_state;
 pub mod time;
 pub mod volume;
+mod words;
 
 pub use certificate::DEFAULT_CERTIFICATE_LIFETIME;
 pub use namespace::NamespaceMode;

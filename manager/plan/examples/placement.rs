@@ -6,18 +6,14 @@ use std::time::{Duration, Instant};
 use skep_plan::{Inputs, plan};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, Annotations, Command, ContainerSpec, Node, NodeDescription, NodeState, NodeStatus, Object, Replicated,
-    Resources, Service, ServiceSpec, TaskSpec, action, object, service_spec,
+    Action, Annotations, Command, ContainerSpec, Node, NodeDescription, NodeState, NodeStatus, Replicated, Resources,
+    Service, ServiceSpec, TaskSpec, service_spec,
 };
 use skep_state::State;
 
-fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
-
 fn cluster(nodes: u64, services: u64, replicas: u64) -> State {
     let nodes = (0..nodes).map(|n| {
-        put(object::Kind::Node(Node {
+        Action::put(Node {
             id: format!("node{n:05}"),
             status: Some(NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() }),
             description: Some(NodeDescription {
@@ -25,20 +21,20 @@ fn cluster(nodes: u64, services: u64, replicas: u64) -> State {
                 ..NodeDescription::default()
             }),
             ..Node::default()
-        }))
+        })
     });
     let services = (0..services).map(|n| {
         let container = ContainerSpec { image: "image:1".to_owned(), ..ContainerSpec::default() };
-        put(object::Kind::Service(Service {
+        Action::put(Service {
             id: format!("service{n:06}"),
             spec: Some(ServiceSpec {
-                annotations: Some(Annotations { name: format!("s{n}"), ..Annotations::default() }),
+                annotations: Some(Annotations::named(format!("s{n}"))),
                 task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
                 mode: Some(service_spec::Mode::Replicated(Replicated { replicas })),
                 ..ServiceSpec::default()
             }),
             ..Service::default()
-        }))
+        })
     });
     let mut state = State::default();
     state.apply(

@@ -38,12 +38,8 @@ struct Session {
     bytes: usize,
 }
 
-fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
-
 fn annotations(name: &str) -> Option<Annotations> {
-    Some(Annotations { name: name.to_owned(), ..Annotations::default() })
+    Some(Annotations::named(name))
 }
 
 fn network(name: &str, vni: u32, subnet: &str, ingress: bool) -> Network {
@@ -85,17 +81,13 @@ impl Cluster {
             ..Node::default()
         };
         let mut actions = vec![
-            put(object::Kind::Cluster(skep_proto::v1::Cluster { id: id::new(), ..Default::default() })),
-            put(object::Kind::Network(network("ingress", 4096, "10.0.0.0/12", true))),
-            put(object::Kind::Network(backend)),
+            Action::put(skep_proto::v1::Cluster { id: id::new(), ..Default::default() }),
+            Action::put(network("ingress", 4096, "10.0.0.0/12", true)),
+            Action::put(backend),
         ];
-        actions.extend((0..nodes).map(|n| put(object::Kind::Node(node(n)))));
+        actions.extend((0..nodes).map(|n| Action::put(node(n))));
         cluster.apply(actions);
-        cluster.apply(vec![put(object::Kind::Service(Service {
-            id: id::new(),
-            spec: Some(spec),
-            ..Service::default()
-        }))]);
+        cluster.apply(vec![Action::put(Service { id: id::new(), spec: Some(spec), ..Service::default() })]);
         while !cluster.is_whole() {
             while cluster.plan() {}
             cluster.work();
@@ -160,9 +152,7 @@ impl Cluster {
 fn report(task: &Task, state: TaskState, now: i64) -> Action {
     let status = TaskStatus { at_ns: now, state: state.into(), ..TaskStatus::default() };
     let (id, reporter_node_id) = (task.id.clone(), task.node_id.clone());
-    Action {
-        kind: Some(action::Kind::Task(TaskChange { id, status: Some(status), reporter_node_id, ..Default::default() })),
-    }
+    Action::new(TaskChange { id, status: Some(status), reporter_node_id, ..Default::default() })
 }
 
 /// Sends every node what has changed. Returns how long the manager took for all of them.

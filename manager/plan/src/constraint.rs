@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use skep_proto::v1::{Node, NodeState, Placement, Platform, Role};
+use skep_proto::v1::{Node, NodeState, Placement, Platform};
 use skep_state::subnet::{parse_address, parse_subnet};
 
 /// The node property that a constraint compares.
@@ -116,10 +116,7 @@ impl Constraint {
             NodeProperty::Id => same(&node.id),
             NodeProperty::Hostname => same(&description.hostname),
             NodeProperty::Ip => self.matches_address(&node.status().address),
-            NodeProperty::Role => same(match node.spec().role() {
-                Role::Worker => "worker",
-                Role::Manager => "manager",
-            }),
+            NodeProperty::Role => same(node.spec().role().word()),
             NodeProperty::Os => same(&platform.os),
             NodeProperty::Arch => architecture(&platform.architecture) == architecture(&self.value),
             NodeProperty::NodeLabel(name) => node.spec().annotations().labels.get(name).is_some_and(|v| same(v)),
@@ -246,7 +243,7 @@ pub(crate) fn is_spread(descriptor: &str) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use skep_proto::v1::{Annotations, NodeDescription, NodeSpec, NodeStatus};
+    use skep_proto::v1::{Annotations, NodeDescription, NodeSpec, NodeStatus, Role};
 
     fn node() -> Node {
         Node {

@@ -5,13 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::id::{
-    ConfigId, Id, NetworkId, NodeId, OwnedConfigId, OwnedId, OwnedNetworkId, OwnedNodeId, OwnedSecretId,
-    OwnedServiceId, OwnedTaskId, SecretId, ServiceId, Stored, TaskId,
-};
+use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, Cluster, Network, NodeChange, Object, Service, Task, TaskChange, TaskState, action, object,
+    Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, object,
 };
 use skep_state::State;
 
@@ -38,24 +35,24 @@ pub(crate) struct Draft<'a> {
     services: BTreeSet<OwnedServiceId>,
     nodes: BTreeMap<OwnedNodeId, NodeChange>,
     /// Renamed secrets and configs, in the order in which their names become free.
-    renamed: Vec<object::Kind>,
+    renamed: Vec<Action>,
     created: Vec<OwnedTaskId>,
     tasks: BTreeMap<OwnedTaskId, TaskChange>,
-    removed: Removed,
+    /// The ids of removed objects.
+    removed: BTreeMap<ObjectKind, BTreeSet<String>>,
     wake: Option<UnixTime>,
     activity: u64,
 }
 
-/// Ids of removed objects.
-#[derive(Default)]
-struct Removed {
-    tasks: BTreeSet<OwnedTaskId>,
-    services: BTreeSet<OwnedServiceId>,
-    networks: BTreeSet<OwnedNetworkId>,
-    secrets: BTreeSet<OwnedSecretId>,
-    configs: BTreeSet<OwnedConfigId>,
-    nodes: BTreeSet<OwnedNodeId>,
-}
+/// The order of removals: an object is removed after those that refer to it.
+const REMOVAL_ORDER: [ObjectKind; 6] = [
+    ObjectKind::Task,
+    ObjectKind::Service,
+    ObjectKind::Network,
+    ObjectKind::Secret,
+    ObjectKind::Config,
+    ObjectKind::Node,
+];
 
 impl<'a> Draft<'a> {
     pub(crate) fn new(base: &'a State, now: UnixTime) -> Self {
@@ -70,7 +67,7 @@ impl<'a> Draft<'a> {
             renamed: Vec::new(),
             created: Vec::new(),
             tasks: BTreeMap::new(),
-            removed: Removed::default(),
+            removed: BTreeMap::new(),
             wake: None,
             activity: 0,
         }
@@ -92,13 +89,13 @@ impl<'a> Draft<'a> {
 
     /// Replaces the cluster object that was read from this draft.
     pub(crate) fn put_cluster(&mut self, cluster: Cluster) {
-        self.changes_cluster |= self.put(object::Kind::Cluster(cluster));
+        self.changes_cluster |= self.apply(&Action::put(cluster));
     }
 
     /// Replaces a network that was read from this draft.
     pub(crate) fn put_network(&mut self, network: Network) {
         let id = network.id().to_owned();
-        if self.put(object::Kind::Network(network)) {
+        if self.apply(&Action::put(network)) {
             self.networks.insert(id);
         }
     }
@@ -106,7 +103,7 @@ impl<'a> Draft<'a> {
     /// Replaces a service that was read from this draft.
     pub(crate) fn put_service(&mut self, service: Service) -> bool {
         let id = service.id().to_owned();
-        let accepted = self.put(object::Kind::Service(service));
+        let accepted = self.apply(&Action::put(service));
         if accepted {
             self.services.insert(id);
         }
@@ -114,27 +111,24 @@ impl<'a> Draft<'a> {
     }
 
     /// Replaces a secret or config that this draft has not changed.
-    pub(crate) fn rename(&mut self, renamed: object::Kind) {
-        if self.put(renamed.clone()) {
-            self.renamed.push(renamed);
+    pub(crate) fn rename(&mut self, renamed: impl Into<object::Kind>) {
+        let action = Action::put(renamed);
+        if self.apply(&action) {
+            self.renamed.push(action);
         }
     }
 
     /// Creates a task.
     pub(crate) fn create_task(&mut self, task: Task) {
         let id = task.id().to_owned();
-        if self.put(object::Kind::Task(task)) {
+        if self.apply(&Action::put(task)) {
             self.created.push(id);
         }
     }
 
-    fn put(&mut self, kind: object::Kind) -> bool {
-        self.apply(action::Kind::Put(Object { kind: Some(kind) }))
-    }
-
     /// Changes fields of a task.
     pub(crate) fn change_task(&mut self, change: TaskChange) {
-        if !self.apply(action::Kind::Task(change.clone())) {
+        if !self.apply(&Action::new(change.clone())) {
             return;
         }
         debug_assert!(
@@ -157,7 +151,7 @@ impl<'a> Draft<'a> {
 
     /// Changes fields of a node.
     pub(crate) fn change_node(&mut self, change: NodeChange) {
-        if !self.apply(action::Kind::Node(change.clone())) {
+        if !self.apply(&Action::new(change.clone())) {
             return;
         }
         let Some(earlier) = self.nodes.get_mut(change.id()) else {
@@ -169,122 +163,65 @@ impl<'a> Draft<'a> {
         earlier.detach_network_ids.extend(change.detach_network_ids);
     }
 
-    pub(crate) fn remove_task(&mut self, id: &TaskId) {
-        let has_ended = self.state.task(id).is_none_or(|task| task.observed().is_terminal());
-        debug_assert!(has_ended, "task {id} is removed, but may still run: its addresses would get a second owner");
-        if self.remove(id) {
-            self.removed.tasks.insert(id.to_owned());
+    /// Removes an object. If it is a node, this draft must not have changed it.
+    pub(crate) fn remove<T: Stored>(&mut self, id: &Id<T>) {
+        debug_assert!(
+            T::KIND != ObjectKind::Task
+                || self.state.task(Id::new(id.as_str())).is_none_or(|task| task.observed().is_terminal()),
+            "task {id} is removed, but may still run: its addresses would get a second owner"
+        );
+        if self.apply(&Action::remove(id, 0)) {
+            self.removed.entry(T::KIND).or_default().insert(id.to_string());
         }
-    }
-
-    pub(crate) fn remove_service(&mut self, id: &ServiceId) {
-        if self.remove(id) {
-            self.removed.services.insert(id.to_owned());
-        }
-    }
-
-    pub(crate) fn remove_network(&mut self, id: &NetworkId) {
-        if self.remove(id) {
-            self.removed.networks.insert(id.to_owned());
-        }
-    }
-
-    pub(crate) fn remove_secret(&mut self, id: &SecretId) {
-        if self.remove(id) {
-            self.removed.secrets.insert(id.to_owned());
-        }
-    }
-
-    pub(crate) fn remove_config(&mut self, id: &ConfigId) {
-        if self.remove(id) {
-            self.removed.configs.insert(id.to_owned());
-        }
-    }
-
-    /// Removes a node that this draft has not changed.
-    pub(crate) fn remove_node(&mut self, id: &NodeId) {
-        if self.remove(id) {
-            self.removed.nodes.insert(id.to_owned());
-        }
-    }
-
-    fn remove<T: Stored>(&mut self, id: &Id<T>) -> bool {
-        self.apply(action::Kind::Remove(id.at_version(0)))
     }
 
     /// Applies an action to the state. Returns whether it was accepted and changed the state.
-    fn apply(&mut self, kind: action::Kind) -> bool {
-        let outcome = self.state.apply_action(PROVISIONAL, self.now, &Action { kind: Some(kind) });
+    fn apply(&mut self, action: &Action) -> bool {
+        let outcome = self.state.apply_action(PROVISIONAL, self.now, action);
         self.activity += u64::from(!matches!(outcome, Ok(None)));
         matches!(outcome, Ok(Some(_)))
     }
 
     /// Orders the actions so that each one refers to existing objects only.
-    pub(crate) fn finish(self) -> Plan {
-        let Self {
-            base,
-            state,
-            changes_cluster,
-            networks,
-            services,
-            nodes,
-            renamed,
-            created,
-            tasks,
-            removed,
-            wake,
-            ..
-        } = self;
-        let put = |kind| action::Kind::Put(Object { kind: Some(kind) });
+    pub(crate) fn finish(mut self) -> Plan {
+        let (base, state) = (self.base, &self.state);
         let mut actions = Vec::new();
-        if let (true, Some(cluster), Some(old)) = (changes_cluster, state.cluster(), base.cluster()) {
-            actions.push(put(object::Kind::Cluster(Cluster { meta: old.meta, ..cluster.as_ref().clone() })));
+        if let (true, Some(cluster), Some(old)) = (self.changes_cluster, state.cluster(), base.cluster()) {
+            actions.push(Action::put(Cluster { meta: old.meta, ..cluster.as_ref().clone() }));
         }
-        for id in networks {
+        for id in self.networks {
             if let (Some(network), Some(old)) = (state.network(&id), base.network(&id)) {
-                let network = Network { meta: old.meta, ..network.as_ref().clone() };
-                actions.push(put(object::Kind::Network(network)));
+                actions.push(Action::put(Network { meta: old.meta, ..network.as_ref().clone() }));
             }
         }
-        for id in services {
+        for id in self.services {
             if let (Some(service), Some(old)) = (state.service(&id), base.service(&id)) {
-                let service = Service { meta: old.meta, ..service.as_ref().clone() };
-                actions.push(put(object::Kind::Service(service)));
+                actions.push(Action::put(Service { meta: old.meta, ..service.as_ref().clone() }));
             }
         }
-        actions.extend(renamed.into_iter().map(put));
-        actions.extend(nodes.into_values().map(action::Kind::Node));
-        for id in &created {
-            if let Some(task) = state.task(id) {
-                let task = Task { meta: None, ..task.as_ref().clone() };
-                actions.push(put(object::Kind::Task(task)));
+        actions.extend(self.renamed);
+        actions.extend(self.nodes.into_values().map(Action::new));
+        let created = self.created.iter().filter_map(|id| state.task(id));
+        actions.extend(created.map(|task| Action::put(Task { meta: None, ..task.as_ref().clone() })));
+        let is_stored = |id: &TaskId| base.task(id).is_some();
+        let changed = self.tasks.into_iter().filter(|(id, _)| is_stored(id) && state.task(id).is_some());
+        actions.extend(changed.map(|(_, change)| Action::new(change)));
+        for kind in REMOVAL_ORDER {
+            for id in self.removed.remove(&kind).unwrap_or_default() {
+                let version = match kind {
+                    ObjectKind::Task if !is_stored(Id::new(&id)) => continue,
+                    // The node may connect at the same time: then it must not be removed.
+                    ObjectKind::Node => base.node(Id::new(&id)).map_or(0, |node| node.meta().version),
+                    _ => 0,
+                };
+                actions.push(Action::new(ObjectRef { kind: kind.into(), id, version }));
             }
         }
-        let created: BTreeSet<OwnedTaskId> = created.into_iter().collect();
-        let changed = tasks.into_iter().filter(|(id, _)| !created.contains(id) && !removed.tasks.contains(id));
-        actions.extend(changed.map(|(_, change)| action::Kind::Task(change)));
-
-        actions.extend(removed.tasks.into_iter().filter(|id| !created.contains(id)).map(removal));
-        actions.extend(removed.services.into_iter().map(removal));
-        actions.extend(removed.networks.into_iter().map(removal));
-        actions.extend(removed.secrets.into_iter().map(removal));
-        actions.extend(removed.configs.into_iter().map(removal));
-        // The removal checks the version, because the node may connect at the same time: then it must not be removed.
-        actions.extend(removed.nodes.into_iter().map(|id| {
-            let version = base.node(&id).map_or(0, |node| node.meta().version);
-            action::Kind::Remove(id.at_version(version))
-        }));
-        let actions = actions.into_iter().map(|kind| Action { kind: Some(kind) }).collect();
-        Plan { actions, next_wake: wake }
+        Plan { actions, next_wake: self.wake }
     }
 }
 
 /// Whether a change that tells a task to stop comes after its removal from the balancers, or after its end.
 fn is_drained_before_stop(task: &Task, change: &TaskChange) -> bool {
     change.desired_state() <= TaskState::Running || task.drain_version != 0 || task.observed().is_terminal()
-}
-
-/// Removes any version of an object.
-fn removal<T: Stored>(id: OwnedId<T>) -> action::Kind {
-    action::Kind::Remove(id.at_version(0))
 }

@@ -217,7 +217,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
             return end_attachments(draft, node).map(|left| now + left);
         }
         NodeState::Down if silence > JOIN_TIMEOUT || joined_again(&draft.state, node) => {
-            draft.remove_node(node.id());
+            draft.remove(node.id());
             return Some(now);
         }
         NodeState::Down => return Some(when_silent_for(JOIN_TIMEOUT).min(now + REJOIN_CHECK_INTERVAL)),
@@ -270,9 +270,9 @@ fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
                 ..TaskStatus::default()
             };
             draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
-            draft.remove_task(task.id());
+            draft.remove(task.id());
         }
-        draft.remove_service(service.id());
+        draft.remove(service.id());
     }
     None
 }

@@ -24,7 +24,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
         match view.service(&id) {
             None => {
                 let ended = view.tasks_of_service(&id).filter(|t| t.observed().is_terminal());
-                ended.for_each(|task| draft.remove_task(task.id()));
+                ended.for_each(|task| draft.remove(task.id()));
             }
             Some(service) if service.removing => complete_removal(draft, &view, &service),
             Some(service) => {
@@ -38,7 +38,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices) {
     }
     // The state refuses to remove a network on which a task or a service has an address.
     for network in view.networks().filter(|n| n.removing) {
-        draft.remove_network(network.id());
+        draft.remove(network.id());
     }
 }
 
@@ -48,13 +48,13 @@ fn complete_removal(draft: &mut Draft<'_>, view: &State, service: &Service) {
     let mut stopped = true;
     for task in view.tasks_of_service(service.id()) {
         if task.observed().is_terminal() {
-            draft.remove_task(task.id());
+            draft.remove(task.id());
         } else {
             stopped &= task.desired_state() > TaskState::Running && is_lost(view, task);
         }
     }
     if stopped {
-        draft.remove_service(service.id());
+        draft.remove(service.id());
     }
 }
 
@@ -137,7 +137,7 @@ fn reap(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize, slot_removed:
     let newest = usize::from(!slot_removed);
     let ended = tasks.iter().enumerate().filter(|(_, t)| t.observed().is_terminal());
     for (_, task) in ended.skip(limit).filter(|(at, _)| *at >= newest) {
-        draft.remove_task(task.id());
+        draft.remove(task.id());
     }
 }
 

@@ -3,15 +3,11 @@
 //! back if all services return to it.
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Config, ConfigSpec, Object, Secret, SecretSpec, Service, ServiceSpec, action, object};
+use skep_proto::v1::{Action, Config, ConfigSpec, Secret, SecretSpec, Service, ServiceSpec};
 use skep_state::State;
 
 use crate::draft::Draft;
 use crate::validate::{self, Error};
-
-fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
 
 macro_rules! versions {
     ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
@@ -31,7 +27,7 @@ macro_rules! versions {
             let mut former = old.clone();
             former.spec.get_or_insert_default().annotations.get_or_insert_default().mark_former(&old.id);
             let current = $object { id: id.to_owned(), spec: Some(spec), ..$object::default() };
-            let mut actions = vec![put(object::Kind::$object(former)), put(object::Kind::$object(current))];
+            let mut actions = vec![Action::put(former), Action::put(current)];
             let mut next = state.clone();
             for action in &actions {
                 // The log refuses the same action, with the same error for the client.
@@ -48,7 +44,7 @@ macro_rules! versions {
                 }
                 if is_used {
                     let spec = validate::service(&next, spec, Some(service))?;
-                    actions.push(put(object::Kind::Service(spec.update(service, changed_by))));
+                    actions.push(Action::put(spec.update(service, changed_by)));
                 }
             }
             Ok(actions)
@@ -69,8 +65,8 @@ macro_rules! versions {
             if view.services().any(|service| has_returned(service)) && !is_in_use() {
                 let mut replaced = current.as_ref().clone();
                 replaced.spec.get_or_insert_default().annotations.get_or_insert_default().mark_former(&current.id);
-                draft.rename(object::Kind::$object(replaced));
-                draft.rename(object::Kind::$object(restored));
+                draft.rename(replaced);
+                draft.rename(restored);
             }
         }
     )*};
@@ -88,14 +84,14 @@ pub(crate) fn reap(draft: &mut Draft<'_>) {
         if validate::is_secret_used(&view, secret.id()) {
             restore_secret(draft, secret);
         } else {
-            draft.remove_secret(secret.id());
+            draft.remove(secret.id());
         }
     }
     for config in view.configs().filter(|config| config.spec().annotations().is_former_version()) {
         if validate::is_config_used(&view, config.id()) {
             restore_config(draft, config);
         } else {
-            draft.remove_config(config.id());
+            draft.remove(config.id());
         }
     }
 }

@@ -7,7 +7,7 @@ use skep_plan::{assignment, validate};
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
-use world::{World, annotations, put, spec};
+use world::{World, annotations, spec};
 
 /// A service with an ingress port and a host-mode port on the loopback address.
 fn on_loopback() -> ServiceSpec {
@@ -93,7 +93,7 @@ fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
     let ipam = Some(Ipam { configs, ..Ipam::default() });
     let network = NetworkSpec { annotations: annotations("net"), ipv6: true, ipam, ..NetworkSpec::default() };
     let network = validate::network(&w.state, network, NetworkId::new("net-id")).unwrap();
-    w.must(vec![put(object::Kind::Network(network))]);
+    w.must(vec![Action::put(network)]);
     for (name, replicas, ipv6_address) in [("chosen", 1, "fd00::9"), ("others", 14, "")] {
         let mut spec = spec(name, replicas);
         let on =

@@ -9,7 +9,7 @@ use skep_plan::rebalance;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{World, put, spec, volume};
+use world::{World, spec, volume};
 
 /// The number of ready tasks of the service `web` on each node.
 fn on_nodes(w: &World) -> BTreeMap<String, usize> {
@@ -111,7 +111,7 @@ fn preferences_count_before_nodes() {
 fn tasks_move_one_after_another_and_all_stay_in_service() {
     let mut w = uneven(|_| {});
     let service = w.state.service(ServiceId::new("web")).unwrap();
-    w.must(vec![put(object::Kind::Service(Service { rebalancing: true, ..service.as_ref().clone() }))]);
+    w.must(vec![Action::put(Service { rebalancing: true, ..service.as_ref().clone() })]);
     for _ in 0..60 {
         w.turn(500, 1);
         w.change_leader();

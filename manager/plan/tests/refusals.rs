@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use skep_plan::validate;
 use skep_proto::id::{NetworkId, NodeId, ServiceId};
 use skep_proto::v1::*;
-use world::{World, annotations, put, spec};
+use world::{World, annotations, spec};
 
 const YEARS: i64 = 2 * 366 * 24 * 3600 * 1_000_000_000;
 
@@ -18,9 +18,9 @@ fn world() -> World {
     for name in ["key", "other"] {
         let data = vec![1].into();
         let secret = SecretSpec { annotations: annotations(name), data, ..SecretSpec::default() };
-        w.must(vec![put(object::Kind::Secret(Secret { id: format!("{name}-id"), meta: None, spec: Some(secret) }))]);
+        w.must(vec![Action::put(Secret { id: format!("{name}-id"), meta: None, spec: Some(secret) })]);
         let config = ConfigSpec { annotations: annotations(name), data: vec![2].into(), ..ConfigSpec::default() };
-        w.must(vec![put(object::Kind::Config(Config { id: format!("{name}-cfg"), meta: None, spec: Some(config) }))]);
+        w.must(vec![Action::put(Config { id: format!("{name}-cfg"), meta: None, spec: Some(config) })]);
     }
     w
 }
@@ -274,7 +274,7 @@ fn a_subnet_that_a_node_has_addresses_in_is_refused_and_never_chosen() {
     node.status.as_mut().unwrap().address = "172.20.0.7".into();
     node.manager = Some(ManagerInfo { raft_id: 1, address: "172.21.0.7:2377".into(), ..ManagerInfo::default() });
     let hostname = node.description.as_ref().unwrap().hostname.clone();
-    w.must(vec![put(object::Kind::Node(node))]);
+    w.must(vec![Action::put(node)]);
     let network = |subnet: &str| {
         let configs = vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
         let ipam = (!subnet.is_empty()).then(|| Ipam { configs, ..Ipam::default() });
@@ -344,7 +344,7 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
     // A node of this subnet is already a member, so others from the same subnet may join.
     let mut node = w.state.nodes().next().unwrap().as_ref().clone();
     node.description.get_or_insert_default().networks = vec!["10.0.0.0/16".into()];
-    w.must(vec![put(object::Kind::Node(node))]);
+    w.must(vec![Action::put(node)]);
     assert_eq!(joining(&w, "10.0.0.0/16"), Ok(()));
 }
 

@@ -12,7 +12,7 @@ use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
-use world::{World, annotations, put, spec};
+use world::{World, annotations, spec};
 
 fn port(published: u32, target: u32, protocol: Protocol, mode: PublishMode) -> PortConfig {
     let (protocol, mode) = (protocol.into(), mode.into());
@@ -158,7 +158,7 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
     let large =
         validate::network(&w.state, net("big", ipam("10.0.1.0/24", "", "10.0.1.254")), NetworkId::new("big")).unwrap();
     assert_eq!((large.gateway.as_str(), large.vni), ("10.0.1.254", 4097));
-    w.must(vec![put(object::Kind::Network(large))]);
+    w.must(vec![Action::put(large)]);
     w.create_network("b", "b", "10.0.2.0/23");
     let next = validate::network(&w.state, net("c", None), NetworkId::new("c")).unwrap();
     assert_eq!((next.subnet.as_str(), next.vni), ("10.0.4.0/24", 4099));
@@ -208,7 +208,7 @@ fn address_pools_can_be_exhausted() {
     cluster.default_address_pools = vec!["10.0.0.0/23".into(), "10.50.0.0/24".into()];
     cluster.subnet_size = 24;
     validate::pools(&cluster).unwrap();
-    w.must(vec![put(object::Kind::Cluster(cluster.clone()))]);
+    w.must(vec![Action::put(cluster.clone())]);
     w.create_network("a", "a", "");
     w.create_network("b", "b", "");
     let subnets: Vec<_> = w.state.networks().map(|n| n.subnet.clone()).collect();
@@ -238,7 +238,7 @@ fn secrets_and_configs() {
         meta: None,
         spec: Some(validate::secret(&w.state, data(500 * 1024)).unwrap()),
     };
-    w.must(vec![put(object::Kind::Secret(secret))]);
+    w.must(vec![Action::put(secret)]);
     assert_eq!(validate::secret(&w.state, data(1)).unwrap_err().reason(), RefusalReason::NameInUse);
     let stored = w.state.secret(SecretId::new("secret-id")).unwrap();
     let mut labelled = stored.spec.clone().unwrap();
@@ -272,7 +272,7 @@ fn a_service_remembers_its_last_specifications() {
         w.now += 1;
         let service = w.state.service(ServiceId::new("web")).unwrap();
         let next = validate::service(&w.state, spec("web", replicas), Some(&service)).unwrap().update(&service, "");
-        w.must(vec![put(object::Kind::Service(next))]);
+        w.must(vec![Action::put(next)]);
     }
     let service = w.state.service(ServiceId::new("web")).unwrap();
     let revisions: Vec<u64> = service.history.iter().map(|earlier| earlier.revision).collect();
@@ -284,7 +284,7 @@ fn a_service_remembers_its_last_specifications() {
 fn a_secret_with_other_data_replaces_the_former_one() {
     let mut w = World::new(1);
     let data = |byte: u8| SecretSpec { annotations: annotations("key"), data: vec![byte].into(), ..Default::default() };
-    w.must(vec![put(object::Kind::Secret(Secret { id: "first".into(), meta: None, spec: Some(data(1)) }))]);
+    w.must(vec![Action::put(Secret { id: "first".into(), meta: None, spec: Some(data(1)) })]);
     let mut user = spec("web", 2);
     let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
     user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
@@ -307,7 +307,7 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     let deploy = |w: &mut World, spec| {
         let service = w.state.service(ServiceId::new("web")).unwrap();
         let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
-        w.must(vec![put(object::Kind::Service(next))]);
+        w.must(vec![Action::put(next)]);
     };
     for (next, except, meanwhile) in [("docker", vec![], "docker"), ("skep", vec!["web".to_owned()], "third")] {
         w.rest(30);
@@ -336,7 +336,7 @@ fn a_secret_with_other_data_replaces_the_former_one() {
 fn a_secret_does_not_wait_for_tasks_that_are_stopping() {
     let mut w = World::new(1);
     let data = SecretSpec { annotations: annotations("key"), data: vec![1].into(), ..Default::default() };
-    w.must(vec![put(object::Kind::Secret(Secret { id: "secret-id".into(), meta: None, spec: Some(data) }))]);
+    w.must(vec![Action::put(Secret { id: "secret-id".into(), meta: None, spec: Some(data) })]);
     let mut user = spec("web", 2);
     let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
     user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
@@ -346,8 +346,7 @@ fn a_secret_does_not_wait_for_tasks_that_are_stopping() {
     w.remove("web");
     w.settle();
     validate::secret_removal(&w.state, &w.state.secret(SecretId::new("secret-id")).unwrap()).unwrap();
-    let reference = ObjectRef { kind: ObjectKind::Secret.into(), id: "secret-id".into(), version: 0 };
-    w.must(vec![Action { kind: Some(action::Kind::Remove(reference)) }]);
+    w.must(vec![Action::remove(SecretId::new("secret-id"), 0)]);
 }
 
 #[test]
@@ -360,7 +359,7 @@ fn files_of_a_container_have_a_bound_together() {
     };
     for n in 0..17 {
         let spec = Some(validate::config(&w.state, large(n)).unwrap());
-        w.must(vec![put(object::Kind::Config(Config { id: format!("c{n}-id"), meta: None, spec }))]);
+        w.must(vec![Action::put(Config { id: format!("c{n}-id"), meta: None, spec })]);
     }
     let with = |n: usize| {
         let mut user = spec("web", 1);
@@ -411,7 +410,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         assert!(matches!(validate::network_removal(&w.state, &network), Err(validate::Error::Draining(_))));
         // The API does the same.
         let network = w.state.network(NetworkId::new("old")).unwrap();
-        w.must(vec![put(object::Kind::Network(Network { removing: true, ..network.as_ref().clone() }))]);
+        w.must(vec![Action::put(Network { removing: true, ..network.as_ref().clone() })]);
         assert!(w.state.find_network("net").is_err() && w.state.find_network("old").is_err());
         // The subnet is still in use, and another one is not.
         let ipam = |subnet: &str| {
@@ -494,11 +493,11 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     for (id, address) in [("node0", "192.0.2.1:2399"), ("node1", "[fd00::2]:30000")] {
         let mut node = w.state.node(NodeId::new(id)).unwrap().as_ref().clone();
         node.manager = Some(ManagerInfo { raft_id: 1, address: address.into(), ..ManagerInfo::default() });
-        w.must(vec![put(object::Kind::Node(node))]);
+        w.must(vec![Action::put(node)]);
     }
     let mut cluster = w.state.cluster().unwrap().as_ref().clone();
     cluster.data_path_port = 30_001;
-    w.must(vec![put(object::Kind::Cluster(cluster))]);
+    w.must(vec![Action::put(cluster)]);
     use Protocol::{Tcp, Udp};
     for (published, protocol, whom) in [
         (2377, Tcp, Some("the managers")),
@@ -597,7 +596,7 @@ fn a_node_is_told_what_it_needs_and_no_more() {
     w.create_network("other-id", "other", "");
     for name in ["mine", "other"] {
         let spec = SecretSpec { annotations: annotations(name), data: vec![1].into(), ..SecretSpec::default() };
-        w.must(vec![put(object::Kind::Secret(Secret { id: format!("{name}-secret"), meta: None, spec: Some(spec) }))]);
+        w.must(vec![Action::put(Secret { id: format!("{name}-secret"), meta: None, spec: Some(spec) })]);
     }
     let service = |name: &str, network: &str, node: &str| {
         let mut spec = spec(name, 1);

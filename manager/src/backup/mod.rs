@@ -10,10 +10,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_proto::formats;
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Action, Cluster, Command, Node, Role, object};
+use skep_proto::v1::{Action, Cluster, Command, Node, Role};
 use skep_state::State;
 
-use crate::action::put;
 use crate::force_new_cluster::sole_manager;
 use crate::raft::{self, Dialer, Raft};
 use crate::{Config, Error, Manager, ca, control, raft_dialer};
@@ -145,10 +144,10 @@ impl Backup {
     pub fn with_sole_manager(mut self, node: Node, raft_id: u64, address: &str) -> Result<Self, ChangeError> {
         let node_id = node.id().to_owned();
         debug_assert!(node.spec().role() == Role::Manager && node.manager.is_none(), "a manager without a Raft id yet");
-        self.apply(vec![put(object::Kind::Node(node))])?;
+        self.apply(vec![Action::put(node)])?;
         let actions = sole_manager(&self.state, &node_id, raft_id, address, control::now());
         self.apply(actions)?;
-        self.apply(vec![put(object::Kind::Cluster(Cluster { restored: true, ..self.cluster()? }))])?;
+        self.apply(vec![Action::put(Cluster { restored: true, ..self.cluster()? })])?;
         Ok(self)
     }
 
@@ -162,7 +161,7 @@ impl Backup {
         if let Some(rotation) = &mut cluster.root_rotation {
             rotation.join_tokens = rotation.root_ca.as_ref().map(ca::new_tokens).transpose()?;
         }
-        self.apply(vec![put(object::Kind::Cluster(cluster))])
+        self.apply(vec![Action::put(cluster)])
     }
 
     /// Records that the volumes of the node `from` are on the node `to`.
@@ -175,7 +174,7 @@ impl Backup {
         let actions = services.map(|service| {
             let mut service = service.as_ref().clone();
             service.volume_nodes.values_mut().filter(|id| *id == from).for_each(|id| to.clone_into(id));
-            put(object::Kind::Service(service))
+            Action::put(service)
         });
         let actions = actions.collect();
         self.apply(actions)

@@ -15,18 +15,18 @@ fn node(id: &str, role: Role, raft_id: u64) -> Node {
 }
 
 fn backup() -> Backup {
-    let annotations = Some(Annotations { name: "password".into(), ..Annotations::default() });
+    let annotations = Some(Annotations::named("password"));
     let secret = SecretSpec { annotations, data: vec![7; 100].into(), ..SecretSpec::default() };
     let header =
         Header { format: FORMAT, version: "1.2.0".into(), created: "2026-12-24".into(), created_by: "root@a".into() };
     let mut backup = Backup { header, index: 40, state: State::default() };
     let objects = [
-        object::Kind::Cluster(Cluster { id: "c".into(), ..Cluster::default() }),
-        object::Kind::Node(node("a", Role::Manager, 1)),
-        object::Kind::Node(node("w", Role::Worker, 0)),
-        object::Kind::Secret(Secret { id: "s".into(), spec: Some(secret), ..Secret::default() }),
+        Action::put(Cluster { id: "c".into(), ..Cluster::default() }),
+        Action::put(node("a", Role::Manager, 1)),
+        Action::put(node("w", Role::Worker, 0)),
+        Action::put(Secret { id: "s".into(), spec: Some(secret), ..Secret::default() }),
     ];
-    backup.apply(objects.map(put).into()).unwrap();
+    backup.apply(objects.into()).unwrap();
     backup
 }
 
@@ -61,7 +61,7 @@ async fn a_restored_manager_continues_alone_with_the_state() {
     let (before, dir) = (restored.index, tempfile::tempdir().unwrap());
     let start = |restored| raft::Runtime::scope(1, Manager::restore(config(&dir), Arc::new(NoPeers), restored));
     let manager = start(restored.clone()).await.unwrap();
-    let add = vec![put(object::Kind::Node(node("later", Role::Worker, 0)))];
+    let add = vec![Action::put(node("later", Role::Worker, 0))];
     let index = crate::store::propose(manager.raft(), UnixTime::from_ns(1), add, READ_DEADLINE).await.unwrap();
     assert!(index > before, "the log continues at {index}");
     manager.shutdown().await;

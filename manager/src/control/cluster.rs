@@ -4,12 +4,11 @@ use std::time::SystemTime;
 
 use skep_common::Hinted;
 use skep_plan::validate;
-use skep_proto::v1::{Cluster, GetClusterRequest, Node, Role, RootCa, UpdateClusterRequest, object};
+use skep_proto::v1::{Action, Cluster, GetClusterRequest, Node, Role, RootCa, UpdateClusterRequest};
 use skep_state::State;
 use tonic::Status;
 
 use super::{Call, Control, errors};
-use crate::action::put;
 use crate::ca;
 
 /// The cluster, without the CA's private key.
@@ -55,7 +54,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateCluste
         tokens.manager = token(&root, Role::Manager)?;
     }
     let answer = Cluster { id: next.id.clone(), ..Cluster::default() };
-    control.change(call, vec![put(object::Kind::Cluster(next))], answer).await
+    control.change(call, vec![Action::put(next)], answer).await
 }
 
 /// Starts a rotation of the root CA if the request wants one.

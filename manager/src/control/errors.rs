@@ -86,7 +86,7 @@ fn code(reason: RefusalReason) -> Code {
 
 /// The error for a reference that matches no object, or several.
 pub(crate) fn find(kind: ObjectKind, reference: &str, error: &FindError) -> Status {
-    let kind_name = kind_name(kind);
+    let kind_name = kind.word();
     match error {
         FindError::NotFound => {
             let hint = (kind == ObjectKind::Network).then(|| validate::only_overlay(reference)).flatten();
@@ -110,22 +110,9 @@ pub(super) fn versioned(kind: ObjectKind, reference: &str, meta: Option<&Meta>, 
     if current == given {
         return Ok(());
     }
-    let kind = kind_name(kind);
+    let kind = kind.word();
     let text = format!("{OUT_OF_SEQUENCE}: {kind} {reference} has version {current}, not {given}");
     Err(Status::aborted(Hinted::new(text, "read it again and repeat the change")))
-}
-
-/// The name of a kind of object in messages.
-pub(crate) fn kind_name(kind: ObjectKind) -> &'static str {
-    match kind {
-        ObjectKind::Cluster => "cluster",
-        ObjectKind::Node => "node",
-        ObjectKind::Service => "service",
-        ObjectKind::Task => "task",
-        ObjectKind::Network => "network",
-        ObjectKind::Secret => "secret",
-        ObjectKind::Config => "config",
-    }
 }
 
 #[cfg(test)]

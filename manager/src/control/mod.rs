@@ -16,7 +16,7 @@ mod secrets;
 mod services;
 mod tasks;
 
-pub(crate) use errors::{invalid, is_leaderless, kind_name, leaderless, raft as raft_error, store as store_error};
+pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
 pub use route::InProcess;
 pub(crate) use route::{MAX_MESSAGE_BYTES, is_connection_lost};
@@ -381,7 +381,6 @@ mod tests {
     use skep_proto::v1::*;
 
     use super::*;
-    use crate::action::put;
     use crate::testing::start_single_manager;
 
     /// Makes a call twice with the same id, and checks that both answers are the same. A third attempt with another id must
@@ -413,7 +412,7 @@ mod tests {
     }
 
     fn named(name: &str) -> Option<Annotations> {
-        Some(Annotations { name: name.into(), ..Annotations::default() })
+        Some(Annotations::named(name))
     }
 
     fn version(meta: Option<Meta>) -> u64 {
@@ -423,10 +422,7 @@ mod tests {
     #[tokio::test]
     async fn a_repeated_call_gets_the_first_answer_and_changes_nothing() {
         let cluster = Cluster { id: "c".into(), ..Cluster::default() };
-        let first = vec![
-            put(object::Kind::Node(Node { id: "n".into(), ..Node::default() })),
-            put(object::Kind::Cluster(cluster)),
-        ];
+        let first = vec![Action::put(Node { id: "n".into(), ..Node::default() }), Action::put(cluster)];
         let (_dir, manager) = start_single_manager(first).await;
         let control = manager.control();
         let find = |reference: &str| GetRequest { reference: reference.into() };
@@ -518,8 +514,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_is_repeated_if_its_object_was_changed_at_the_same_time() {
-        let (_dir, manager) =
-            start_single_manager(vec![put(object::Kind::Node(Node { id: "n".into(), ..Node::default() }))]).await;
+        let (_dir, manager) = start_single_manager(vec![Action::put(Node { id: "n".into(), ..Node::default() })]).await;
         let control = manager.control();
         for (conflicts, expected) in [(0, Ok(())), (3, Ok(())), (MAX_ATTEMPTS, Err(Code::Aborted))] {
             let attempts = Cell::new(0);
@@ -529,7 +524,7 @@ mod tests {
                 let is_conflict = u64::from(attempts.get() < conflicts);
                 next.meta.as_mut().unwrap().version -= is_conflict;
                 attempts.set(attempts.get() + 1);
-                Ok((vec![put(object::Kind::Node(next))], Empty {}))
+                Ok((vec![Action::put(next)], Empty {}))
             };
             let call = control.begin(format!("{conflicts}")).await.unwrap();
             let changed = control.change_current(&call, plan).await.map(drop).map_err(|status| status.code());

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use skep_plan::validate;
 use skep_proto::v1::{
-    CreateNetworkRequest, Empty, GetRequest, ListNetworksRequest, ListNetworksResponse, Network, ObjectKind, object,
+    Action, CreateNetworkRequest, Empty, GetRequest, ListNetworksRequest, ListNetworksResponse, Network, ObjectKind,
 };
 use skep_state::State;
 use tonic::{Code, Status};
 
 use super::{Call, Control, MAX_ATTEMPTS, errors};
-use crate::action::{put, remove as remove_object};
 
 /// Creates a network. The same command allocates its subnet and VNI.
 pub(super) async fn create(control: &Control, call: &Call, request: CreateNetworkRequest) -> Result<Network, Status> {
@@ -21,7 +20,7 @@ pub(super) async fn create(control: &Control, call: &Call, request: CreateNetwor
     loop {
         let state = control.store.view().state;
         let network = validate::network(&state, spec.clone(), answer.id()).map_err(errors::invalid)?;
-        match control.change(call, vec![put(object::Kind::Network(network))], answer.clone()).await {
+        match control.change(call, vec![Action::put(network)], answer.clone()).await {
             // The state has changed since it was read: allocate another subnet.
             Err(status) if is_conflict(&status) && attempts < MAX_ATTEMPTS => attempts += 1,
             result => return result,
@@ -55,11 +54,11 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
         match validate::network_removal(state, &network) {
             Ok(()) => {
                 let version = network.meta().version;
-                Ok((vec![remove_object(network.id(), version)], Empty {}))
+                Ok((vec![Action::remove(network.id(), version)], Empty {}))
             }
             Err(validate::Error::Draining(_)) => {
                 let removing = Network { removing: true, ..network.as_ref().clone() };
-                Ok((vec![put(object::Kind::Network(removing))], Empty {}))
+                Ok((vec![Action::put(removing)], Empty {}))
             }
             Err(error) => Err(errors::invalid(error)),
         }

@@ -8,13 +8,12 @@ use skep_plan::validate;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
     Action, Empty, GetRequest, ListNodesRequest, ListNodesResponse, Node, NodeState, ObjectKind, RemoveNodeRequest,
-    Role, UpdateNodeRequest, object,
+    Role, UpdateNodeRequest,
 };
 use skep_state::State;
 use tonic::Status;
 
 use super::{Call, Control, errors};
-use crate::action::{put, remove as remove_object};
 use crate::raft;
 
 /// How long the demotion of the only voter waits for the promotion of another node, and how often it looks.
@@ -46,7 +45,7 @@ pub(super) async fn update(control: &Control, call: &Call, request: UpdateNodeRe
         let mut next = node.as_ref().clone();
         next.spec = Some(validate::node(state, &node, spec.clone()).map_err(errors::invalid)?);
         let answer = Node { id: next.id.clone(), ..Node::default() };
-        Ok((vec![put(object::Kind::Node(next))], answer))
+        Ok((vec![Action::put(next)], answer))
     };
     plan(state)?;
     if role(&node) == Role::Manager && spec.role() == Role::Worker {
@@ -91,10 +90,10 @@ pub(crate) fn removal(state: &State, node: &Node) -> Vec<Action> {
     let unassigned = attachments.iter().flat_map(|service| state.tasks_of_service(service.id()));
     let unassigned = unassigned.filter(|task| task.node_id != node.id);
     let tasks = state.tasks_of_node(node.id()).chain(unassigned);
-    let mut actions: Vec<_> = tasks.map(|task| remove_object(task.id(), 0)).collect();
-    actions.extend(attachments.iter().map(|service| remove_object(service.id(), 0)));
+    let mut actions: Vec<_> = tasks.map(|task| Action::remove(task.id(), 0)).collect();
+    actions.extend(attachments.iter().map(|service| Action::remove(service.id(), 0)));
     let version = node.meta().version;
-    actions.push(remove_object(node.id(), version));
+    actions.push(Action::remove(node.id(), version));
     actions
 }
 

@@ -2,14 +2,14 @@
 
 use skep_plan::{validate, versions};
 use skep_proto::v1::{
-    Config, CreateConfigRequest, CreateSecretRequest, Empty, GetRequest, ListConfigsRequest, ListConfigsResponse,
-    ListSecretsRequest, ListSecretsResponse, ObjectKind, Secret, UpdateConfigRequest, UpdateSecretRequest, object,
+    Action, Config, CreateConfigRequest, CreateSecretRequest, Empty, GetRequest, ListConfigsRequest,
+    ListConfigsResponse, ListSecretsRequest, ListSecretsResponse, ObjectKind, Secret, UpdateConfigRequest,
+    UpdateSecretRequest, object,
 };
 use skep_state::State;
 use tonic::Status;
 
 use super::{Call, Control, errors};
-use crate::action::{put, remove};
 
 fn without_data(secret: &Secret) -> Secret {
     let mut shown = secret.clone();
@@ -37,7 +37,7 @@ macro_rules! handlers {
             let spec = $validate(&call.view.state, spec).map_err(errors::invalid)?;
             let answer = $object { id: request.id, ..$object::default() };
             let object = $object { spec: Some(spec), ..answer.clone() };
-            control.change(call, vec![put(object::Kind::$object(object))], answer).await
+            control.change(call, vec![Action::put(object)], answer).await
         }
 
         /// Returns the object with the given id, prefix of the id, or name.
@@ -75,7 +75,7 @@ macro_rules! handlers {
                 let next = $object { spec: Some(spec), ..found.as_ref().clone() };
                 let answer = $object { id: next.id.clone(), ..$object::default() };
                 // Without a change, the version stays, so that clients can tell.
-                let actions = if next == *found { Vec::new() } else { vec![put(object::Kind::$object(next))] };
+                let actions = if next == *found { Vec::new() } else { vec![Action::put(next)] };
                 Ok((actions, answer))
             };
             control.change_current(call, plan).await
@@ -88,7 +88,7 @@ macro_rules! handlers {
                 let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
                 $validate_removal(state, &found).map_err(errors::invalid)?;
                 let version = found.meta().version;
-                Ok((vec![remove(found.id(), version)], Empty {}))
+                Ok((vec![Action::remove(found.id(), version)], Empty {}))
             };
             control.change_current(call, plan).await
         }

@@ -4,15 +4,14 @@ use skep_plan::nodes::is_lost;
 use skep_plan::validate;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
-    CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
+    Action, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
     ObjectKind, RebalanceServiceRequest, RebalanceServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView,
-    TaskState, UpdateServiceRequest, UpdateServiceResponse, object, service_spec,
+    TaskState, UpdateServiceRequest, UpdateServiceResponse, service_spec,
 };
 use skep_state::State;
 use tonic::Status;
 
 use super::{Call, Control, errors};
-use crate::action::put;
 
 /// Creates a service.
 pub(super) async fn create(
@@ -23,13 +22,7 @@ pub(super) async fn create(
     let spec = request.spec.ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
     let spec = validate::service(&call.view.state, spec, None).map_err(errors::invalid)?;
     let answer = CreateServiceResponse { id: request.id.clone(), warnings: validate::warnings(&spec) };
-    control
-        .change(
-            call,
-            vec![put(object::Kind::Service(spec.into_service(ServiceId::new(&request.id), &call.author)))],
-            answer,
-        )
-        .await
+    control.change(call, vec![Action::put(spec.into_service(ServiceId::new(&request.id), &call.author))], answer).await
 }
 
 /// Changes the specification of a service, or restores the previous one.
@@ -75,7 +68,7 @@ pub(super) async fn update(
             spec.update(&service, &call.author)
         };
         let answer = UpdateServiceResponse { warnings, revision: next.revision };
-        Ok((vec![put(object::Kind::Service(next))], answer))
+        Ok((vec![Action::put(next)], answer))
     };
     control.change_current(call, plan).await
 }
@@ -111,7 +104,7 @@ pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) 
     let plan = |state: &State| {
         let mut next = find(state, &request.reference)?.as_ref().clone();
         next.removing = true;
-        Ok((vec![put(object::Kind::Service(next))], Empty {}))
+        Ok((vec![Action::put(next)], Empty {}))
     };
     control.change_current(call, plan).await
 }
@@ -130,7 +123,7 @@ pub(super) async fn rebalance(
         };
         let mut actions = Vec::new();
         if !request.dry_run && !moves.is_empty() {
-            actions.push(put(object::Kind::Service(Service { rebalancing: true, ..service.as_ref().clone() })));
+            actions.push(Action::put(Service { rebalancing: true, ..service.as_ref().clone() }));
         }
         Ok((actions, RebalanceServiceResponse { moves, reason }))
     };
@@ -208,7 +201,7 @@ mod tests {
     fn spec(replicas: u64) -> ServiceSpec {
         let container = ContainerSpec { image: "image:1".into(), ..ContainerSpec::default() };
         ServiceSpec {
-            annotations: Some(Annotations { name: "web".into(), ..Annotations::default() }),
+            annotations: Some(Annotations::named("web")),
             task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
             mode: Some(service_spec::Mode::Replicated(skep_proto::v1::Replicated { replicas })),
             ..ServiceSpec::default()
@@ -217,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_another_specification_invalidates_an_update() {
-        let node = put(object::Kind::Node(Node { id: "n".into(), ..Node::default() }));
+        let node = Action::put(Node { id: "n".into(), ..Node::default() });
         let (_dir, manager) = start_single_manager(vec![node]).await;
         let control = manager.control();
         let reference = || "web".to_owned();
@@ -235,7 +228,7 @@ mod tests {
         let allocate = |state: &State| {
             let service = state.service(ServiceId::new("s")).unwrap();
             let service = Service { endpoint: endpoint.clone(), ..service.as_ref().clone() };
-            Ok((vec![put(object::Kind::Service(service))], Empty {}))
+            Ok((vec![Action::put(service)], Empty {}))
         };
         control.change_current(&call().await, allocate).await.unwrap();
         let updates = futures::future::join_all((1..=8).map(|replicas| update_to(version, replicas))).await;
@@ -252,7 +245,7 @@ mod tests {
         let set_status = |state: &State| {
             let node = state.node(NodeId::new("n")).unwrap();
             let status = Some(skep_proto::v1::NodeStatus { message: "changed".into(), ..Default::default() });
-            Ok((vec![put(object::Kind::Node(Node { status, ..node.as_ref().clone() }))], Empty {}))
+            Ok((vec![Action::put(Node { status, ..node.as_ref().clone() })], Empty {}))
         };
         control.change_current(&call().await, set_status).await.unwrap();
         let drained = skep_proto::v1::NodeSpec { availability: 2, ..Default::default() };
@@ -267,11 +260,11 @@ mod tests {
 
     #[test]
     fn a_rollback_uses_the_current_version_of_a_secret_that_was_replaced() {
-        let annotations = Annotations { name: "token".to_owned(), ..Annotations::default() };
+        let annotations = Annotations::named("token");
         let spec = SecretSpec { annotations: Some(annotations), ..SecretSpec::default() };
         let secret = Secret { id: "new".to_owned(), spec: Some(spec), ..Secret::default() };
         let mut state = State::default();
-        let actions = vec![put(object::Kind::Secret(secret))];
+        let actions = vec![Action::put(secret)];
         let _ = state.apply(1, &Command { actions, ..Command::default() });
         let used = |id: &str, name: &str| SecretReference {
             secret_id: id.to_owned(),

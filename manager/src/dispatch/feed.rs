@@ -127,12 +127,10 @@ mod tests {
     use skep_plan::assignment::NodeAssignments;
     use skep_proto::id::NodeId;
     use skep_proto::v1::{
-        Action, Annotations, AssignmentChange, Command, Network, NetworkSpec, Node, NodeAttachment, NodeChange, action,
-        object,
+        Action, Annotations, AssignmentChange, Command, Network, NetworkSpec, Node, NodeAttachment, NodeChange,
     };
 
     use super::*;
-    use crate::action::put;
     use crate::raft::StateMachine;
 
     fn attached(id: &str, address: &str) -> Node {
@@ -159,12 +157,12 @@ mod tests {
     fn a_change_of_a_network_is_encoded_once_for_all_sessions() {
         let store = Arc::new(Store::default());
         let feed = Feed::new(Arc::clone(&store));
-        let annotations = Some(Annotations { name: "ingress".into(), ..Annotations::default() });
+        let annotations = Some(Annotations::named("ingress"));
         let spec = Some(NetworkSpec { annotations, ingress: true, ..NetworkSpec::default() });
         let mesh = Network { id: "mesh".into(), subnet: "10.0.0.0/24".into(), spec, ..Network::default() };
         let nodes = [attached("a", "10.0.0.2"), attached("b", "10.0.0.3"), Node { id: "c".into(), ..Node::default() }];
-        apply(&store, 1, vec![put(object::Kind::Network(mesh))]);
-        apply(&store, 2, nodes.into_iter().map(|node| put(object::Kind::Node(node))).collect());
+        apply(&store, 1, vec![Action::put(mesh)]);
+        apply(&store, 2, nodes.into_iter().map(Action::put).collect());
         let mut sessions = ["a", "b", "c"].map(|node| {
             let (published, steps) = feed.subscribe();
             let mut assignments = NodeAssignments::new(NodeId::new(node));
@@ -177,7 +175,7 @@ mod tests {
         assert_eq!(complete[0], complete[1]);
         let moved = NodeAttachment { network_id: "mesh".into(), address: "10.0.0.9".into() };
         let change = NodeChange { id: "b".into(), attachments: vec![moved], ..NodeChange::default() };
-        apply(&store, 3, vec![Action { kind: Some(action::Kind::Node(change)) }]);
+        apply(&store, 3, vec![Action::new(change)]);
         drop(feed.advance());
         let sent = sessions.each_mut().map(|(node, steps, _)| follow(&feed, node, steps));
         assert!(sent[2].is_empty());

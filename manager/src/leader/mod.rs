@@ -17,7 +17,7 @@ use skep_common::timer;
 use skep_plan::Planner;
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Node, ObjectKind, Role};
+use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::control::{Control, now};
@@ -231,9 +231,8 @@ async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration,
     if !plan.actions.is_empty() {
         silent_nodes::log_state_changes(&plan.actions);
         for refusal in store::propose_plan(&control.raft, now, plan.actions, PROPOSE_DEADLINE).await? {
-            let kind = crate::control::kind_name(ObjectKind::try_from(refusal.kind).unwrap_or_default());
             tracing::debug!(
-                object.kind = kind,
+                object.kind = refusal.kind().word(),
                 object.id = refusal.id,
                 reason = refusal.message,
                 "a planned action was refused; the next plan replaces it"

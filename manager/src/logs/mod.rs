@@ -308,8 +308,8 @@ mod tests {
 
     use skep_proto::id::ServiceId;
     use skep_proto::v1::{
-        Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Object, Service, ServiceSpec, TaskSpec,
-        TaskStatus, action, object,
+        Action, Annotations, Command, ContainerSpec, LogLine, Node, NodeSpec, Service, ServiceSpec, TaskSpec,
+        TaskStatus,
     };
 
     use super::*;
@@ -323,20 +323,20 @@ mod tests {
         /// With the service `web` and the node `n`.
         fn new() -> Self {
             let mut world = Self { state: State::default(), index: 0 };
-            let annotations = Some(Annotations { name: "web".into(), ..Annotations::default() });
+            let annotations = Some(Annotations::named("web"));
             let task = Some(TaskSpec { container: Some(ContainerSpec::default()), ..TaskSpec::default() });
             let spec = Some(ServiceSpec { annotations, task, ..ServiceSpec::default() });
             let service = Service { id: "web".into(), spec, ..Service::default() };
-            world.apply(action::Kind::Put(Object { kind: Some(object::Kind::Service(service)) }));
+            world.apply(Action::put(service));
             let spec = Some(NodeSpec { annotations: Some(Annotations::default()), ..NodeSpec::default() });
             let node = Node { id: "n".into(), spec, ..Node::default() };
-            world.apply(action::Kind::Put(Object { kind: Some(object::Kind::Node(node)) }));
+            world.apply(Action::put(node));
             world
         }
 
-        fn apply(&mut self, kind: action::Kind) {
+        fn apply(&mut self, action: Action) {
             self.index += 1;
-            let command = Command { actions: vec![Action { kind: Some(kind) }], ..Command::default() };
+            let command = Command { actions: vec![action], ..Command::default() };
             let (reply, _) = self.state.apply(self.index, &command);
             assert_eq!(reply.refusal, None);
         }
@@ -352,7 +352,7 @@ mod tests {
                 meta: self.state.task(TaskId::new(id)).and_then(|task| task.meta),
                 ..Task::default()
             };
-            self.apply(action::Kind::Put(Object { kind: Some(object::Kind::Task(task)) }));
+            self.apply(Action::put(task));
         }
     }
 
@@ -409,7 +409,7 @@ mod tests {
         // Removed tasks are forgotten.
         assert_eq!((followed.finished.len(), followed.last_line.len()), (2, 1));
         for id in ["a", "b", "new"] {
-            w.apply(crate::action::remove(TaskId::new(id), 0).kind.unwrap());
+            w.apply(Action::remove(TaskId::new(id), 0));
         }
         assert!(followed.requests(&w.state, UnixTime::EPOCH).is_empty());
         assert_eq!((followed.finished.len(), followed.last_line.len()), (0, 0));

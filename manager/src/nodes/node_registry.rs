@@ -4,15 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::action::Kind;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
     Action, ApiCall, Availability, Cluster, Command, Node, NodeChange, NodeDescription, NodeSpec, NodeState,
-    NodeStatus, ProposeRequest, Role, object,
+    NodeStatus, ProposeRequest, Role,
 };
 use tonic::{Code, Status};
 
-use crate::action::put;
 use crate::ca::{NewNode, NodeRegistry, Reason};
 use crate::control::{Control, is_leaderless, leaderless, raft_error, store_error};
 use crate::store;
@@ -82,13 +80,13 @@ impl NodeRegistry for ReplicatedRegistry {
             certificate_role: new.role.into(),
             ..Node::default()
         };
-        self.write(put(object::Kind::Node(node))).await
+        self.write(Action::put(node)).await
     }
 
     async fn set_certificate_role(&self, node_id: &NodeId, role: Role) -> Result<(), Status> {
         let change =
             NodeChange { id: node_id.to_string(), certificate_role: Some(role.into()), ..NodeChange::default() };
-        self.write(Action { kind: Some(Kind::Node(change)) }).await
+        self.write(Action::new(change)).await
     }
 }
 
@@ -141,13 +139,13 @@ mod tests {
         let node = |id: &str, hostname: &str| {
             let labels = [("zone".to_owned(), id.to_owned())].into();
             let annotations = Some(skep_proto::v1::Annotations { labels, ..Default::default() });
-            put(object::Kind::Node(Node {
+            Action::put(Node {
                 id: id.into(),
                 spec: Some(NodeSpec { annotations, availability: Availability::Drain.into(), ..NodeSpec::default() }),
                 description: Some(NodeDescription { hostname: hostname.into(), ..NodeDescription::default() }),
                 expected: true,
                 ..Node::default()
-            }))
+            })
         };
         let (_dir, manager) = start_single_manager(vec![node("n1", "a"), node("n2", "b"), node("n3", "b")]).await;
         let registry = ReplicatedRegistry(manager.control().clone());

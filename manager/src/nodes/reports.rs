@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport, action};
+use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport};
 use skep_state::State;
 use tonic::Status;
 
@@ -89,7 +89,7 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
             && old.container == new.container
             && old.unready == new.unready;
         (!same && !task.observed().is_terminal() && new.state >= old.state).then(|| {
-            action::Kind::Task(TaskChange {
+            Action::new(TaskChange {
                 id: report.task_id,
                 status: report.status,
                 reporter_node_id: report.node_id,
@@ -104,23 +104,22 @@ fn changes(state: &State, reports: Vec<TaskStatusReport>, registrations: Vec<Nod
                 || Some(node.certificate_role) != change.certificate_role
         })
     });
-    statuses.chain(registrations.map(action::Kind::Node)).map(|kind| Action { kind: Some(kind) }).collect()
+    statuses.chain(registrations.map(Action::new)).collect()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
     use skep_proto::id::NodeId;
-    use skep_proto::v1::{Node, NodeDescription, object};
+    use skep_proto::v1::{Node, NodeDescription};
 
     use super::*;
-    use crate::action::put;
     use crate::testing::start_single_manager;
 
     #[tokio::test]
     async fn a_heartbeat_counts_even_if_the_report_beside_it_is_refused() {
         let node = Node { id: "n".into(), ..Node::default() };
-        let (_dir, manager) = start_single_manager(vec![put(object::Kind::Node(node))]).await;
+        let (_dir, manager) = start_single_manager(vec![Action::put(node)]).await;
         let beat = |applied_generation| NodeBeat { node_id: "n".into(), applied_generation, heard: true, left: false };
         // Too large for a log entry.
         let huge = NodeDescription { hostname: "x".repeat(64 << 20), ..NodeDescription::default() };

@@ -85,17 +85,5 @@ pub(crate) fn in_use(kind: ObjectKind, id: &str, message: impl Into<String>) -> 
 }
 
 pub(crate) fn not_found(kind: ObjectKind, id: &str) -> Refusal {
-    refuse(RefusalReason::NotFound, kind, id, format!("{} {id} not found", word(kind)))
-}
-
-pub(crate) fn word(kind: ObjectKind) -> &'static str {
-    match kind {
-        ObjectKind::Cluster => "cluster",
-        ObjectKind::Node => "node",
-        ObjectKind::Service => "service",
-        ObjectKind::Task => "task",
-        ObjectKind::Network => "network",
-        ObjectKind::Secret => "secret",
-        ObjectKind::Config => "config",
-    }
+    refuse(RefusalReason::NotFound, kind, id, format!("{} {id} not found", kind.word()))
 }

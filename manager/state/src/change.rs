@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::v1::{
-    Availability, Cluster, ClusterEvent, Config, EventAction, Network, Node, NodeState, ObjectKind, Role, Secret,
-    Service, Task, UpdateState, service_spec,
+    Availability, Cluster, ClusterEvent, Config, EventAction, Network, Node, NodeState, ObjectKind, Secret, Service,
+    Task, UpdateState, service_spec,
 };
 
 /// An object of any kind, shared with the tables.
@@ -117,11 +117,7 @@ fn node_properties(node: &Node) -> [(&'static str, String); 3] {
         Availability::Pause => "pause",
         Availability::Drain => "drain",
     };
-    let role = match node.spec().role() {
-        Role::Worker => "worker",
-        Role::Manager => "manager",
-    };
-    [("state", state.into()), ("availability", availability.into()), ("role", role.into())]
+    [("state", state.into()), ("availability", availability.into()), ("role", node.spec().role().word().into())]
 }
 
 fn service_properties(service: &Service) -> [(&'static str, String); 3] {

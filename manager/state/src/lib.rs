@@ -6,12 +6,11 @@
 //!
 //! ```
 //! use skep_proto::id::NodeId;
-//! use skep_proto::v1::{Action, Command, Node, Object, action, object};
+//! use skep_proto::v1::{Action, Command, Node};
 //! use skep_state::State;
 //!
 //! let node = Node { id: "a".to_owned(), ..Node::default() };
-//! let put = action::Kind::Put(Object { kind: Some(object::Kind::Node(node)) });
-//! let command = Command { actions: vec![Action { kind: Some(put) }], ..Command::default() };
+//! let command = Command { actions: vec![Action::put(node)], ..Command::default() };
 //!
 //! let mut state = State::default();
 //! let before = state.clone();

@@ -8,20 +8,12 @@ use skep_proto::v1::*;
 
 use crate::{Change, FindError, State, Value};
 
-pub(crate) fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
-
 pub(crate) fn remove(kind: ObjectKind, id: &str) -> Action {
-    Action { kind: Some(action::Kind::Remove(ObjectRef { kind: kind.into(), id: id.into(), version: 0 })) }
-}
-
-pub(crate) fn change(change: TaskChange) -> Action {
-    Action { kind: Some(action::Kind::Task(change)) }
+    Action::new(ObjectRef { kind: kind.into(), id: id.into(), version: 0 })
 }
 
 pub(crate) fn named(name: &str) -> Option<Annotations> {
-    Some(Annotations { name: name.into(), ..Annotations::default() })
+    Some(Annotations::named(name))
 }
 
 pub(crate) fn node(id: &str) -> Node {
@@ -66,11 +58,11 @@ fn status(state: TaskState) -> Option<TaskStatus> {
 fn base() -> State {
     let mut state = State::default();
     let actions = vec![
-        put(object::Kind::Node(node("n1"))),
-        put(object::Kind::Node(node("n2"))),
-        put(object::Kind::Network(network("net", "front", "10.0.1.0/24", 4096))),
-        put(object::Kind::Service(service("s", "web", "image:1"))),
-        put(object::Kind::Task(task("t", "s", 1, 1))),
+        Action::put(node("n1")),
+        Action::put(node("n2")),
+        Action::put(network("net", "front", "10.0.1.0/24", 4096)),
+        Action::put(service("s", "web", "image:1")),
+        Action::put(task("t", "s", 1, 1)),
     ];
     assert_eq!(apply(&mut state, 1, actions).refusal, None);
     state
@@ -97,15 +89,15 @@ fn versions_and_times_come_from_the_log() {
     let mut state = base();
     let stored = state.node(NodeId::new("n1")).unwrap();
     assert_eq!(stored.meta, Some(Meta { version: 1, created_ns: 10, updated_ns: 10, spec_index: 1 }));
-    assert_eq!(apply(&mut state, 5, vec![put(object::Kind::Node(stored.as_ref().clone()))]).refusal, None);
+    assert_eq!(apply(&mut state, 5, vec![Action::put(stored.as_ref().clone())]).refusal, None);
     assert_eq!(
         state.node(NodeId::new("n1")).unwrap().meta,
         Some(Meta { version: 5, created_ns: 10, updated_ns: 50, spec_index: 1 })
     );
-    assert_eq!(refused(&state, put(object::Kind::Node(stored.as_ref().clone()))), Some(RefusalReason::StaleVersion));
-    assert_eq!(refused(&state, put(object::Kind::Node(node("n1")))), Some(RefusalReason::Exists));
+    assert_eq!(refused(&state, Action::put(stored.as_ref().clone())), Some(RefusalReason::StaleVersion));
+    assert_eq!(refused(&state, Action::put(node("n1"))), Some(RefusalReason::Exists));
     let unknown = Node { meta: Some(Meta { version: 3, ..Meta::default() }), ..node("n9") };
-    assert_eq!(refused(&state, put(object::Kind::Node(unknown))), Some(RefusalReason::NotFound));
+    assert_eq!(refused(&state, Action::put(unknown)), Some(RefusalReason::NotFound));
 }
 
 #[test]
@@ -115,10 +107,10 @@ fn invalid_actions_are_refused() {
         let mut service = service("s2", "other", "image:1");
         let attachment = NetworkAttachmentConfig { target: target.into(), ..NetworkAttachmentConfig::default() };
         service.spec.as_mut().unwrap().task.as_mut().unwrap().networks.push(attachment);
-        put(object::Kind::Service(service))
+        Action::put(service)
     };
     let with_status = |reporter: &str| {
-        change(TaskChange {
+        Action::new(TaskChange {
             id: "t".into(),
             status: status(TaskState::Running),
             reporter_node_id: reporter.into(),
@@ -126,19 +118,19 @@ fn invalid_actions_are_refused() {
         })
     };
     for (why, action, expected) in [
-        ("name", put(object::Kind::Service(service("s2", "web", "x"))), RefusalReason::NameInUse),
-        ("no name", put(object::Kind::Service(service("s2", "", "x"))), RefusalReason::Invalid),
-        ("no id", put(object::Kind::Node(node(""))), RefusalReason::Invalid),
-        ("overlap", put(object::Kind::Network(network("m", "m", "10.0.0.0/16", 4097))), RefusalReason::InUse),
-        ("vni", put(object::Kind::Network(network("m", "m", "10.2.0.0/16", 4096))), RefusalReason::InUse),
+        ("name", Action::put(service("s2", "web", "x")), RefusalReason::NameInUse),
+        ("no name", Action::put(service("s2", "", "x")), RefusalReason::Invalid),
+        ("no id", Action::put(node("")), RefusalReason::Invalid),
+        ("overlap", Action::put(network("m", "m", "10.0.0.0/16", 4097)), RefusalReason::InUse),
+        ("vni", Action::put(network("m", "m", "10.2.0.0/16", 4096)), RefusalReason::InUse),
         ("missing network", with_network("nowhere"), RefusalReason::NotFound),
-        ("unknown spec", put(object::Kind::Task(task("t2", "s", 7, 1))), RefusalReason::NotFound),
+        ("unknown spec", Action::put(task("t2", "s", 7, 1)), RefusalReason::NotFound),
         (
             "unknown node",
-            change(TaskChange { id: "t".into(), node_id: Some("n9".into()), ..TaskChange::default() }),
+            Action::new(TaskChange { id: "t".into(), node_id: Some("n9".into()), ..TaskChange::default() }),
             RefusalReason::NotFound,
         ),
-        ("unknown task", change(TaskChange { id: "t9".into(), ..TaskChange::default() }), RefusalReason::NotFound),
+        ("unknown task", Action::new(TaskChange { id: "t9".into(), ..TaskChange::default() }), RefusalReason::NotFound),
         ("report of another node", with_status("n2"), RefusalReason::Invalid),
         ("service with a wanted task", remove(ObjectKind::Service, "s"), RefusalReason::InUse),
         ("unknown object", remove(ObjectKind::Secret, "x"), RefusalReason::NotFound),
@@ -154,11 +146,7 @@ fn invalid_actions_are_refused() {
 fn all_or_nothing_and_best_effort() {
     let mut state = base();
     let before = encoded(&state);
-    let actions = vec![
-        put(object::Kind::Node(node("n3"))),
-        remove(ObjectKind::Secret, "none"),
-        put(object::Kind::Node(node("n4"))),
-    ];
+    let actions = vec![Action::put(node("n3")), remove(ObjectKind::Secret, "none"), Action::put(node("n4"))];
     let (reply, changes) = state.apply(2, &Command { at_ns: 1, actions: actions.clone(), ..Command::default() });
     assert_eq!(reply.refusal.unwrap().reason(), RefusalReason::NotFound);
     assert_eq!((changes.len(), encoded(&state) == before), (0, true));
@@ -176,7 +164,7 @@ fn a_repeated_call_changes_nothing_and_gets_the_same_response() {
         let spec =
             SecretSpec { annotations: Some(Annotations { name: "key".into(), labels }), ..SecretSpec::default() };
         let meta = Some(Meta { version, ..Meta::default() });
-        put(object::Kind::Secret(Secret { id: "x".into(), spec: Some(spec), meta }))
+        Action::put(Secret { id: "x".into(), spec: Some(spec), meta })
     };
     let calls =
         [("create", secret(&[], 0)), ("update", secret(&["a"], 2)), ("remove", remove(ObjectKind::Secret, "x"))];
@@ -201,7 +189,7 @@ fn a_repeated_call_changes_nothing_and_gets_the_same_response() {
 fn a_task_is_assigned_once_and_goes_forward_only() {
     let mut state = base();
     let assign = |node: &str| {
-        change(TaskChange {
+        Action::new(TaskChange {
             id: "t".into(),
             node_id: Some(node.into()),
             status: status(TaskState::Assigned),
@@ -209,7 +197,7 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
         })
     };
     let report = |state| {
-        change(TaskChange {
+        Action::new(TaskChange {
             id: "t".into(),
             status: status(state),
             reporter_node_id: "n1".into(),
@@ -233,14 +221,19 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
         "the state of an ended task does not change"
     );
     let bold = TaskChange { id: "t".into(), drain: true, reporter_node_id: "n1".into(), ..TaskChange::default() };
-    assert_eq!(refused(&state, change(bold)), Some(RefusalReason::Invalid), "a worker reports only a status");
+    assert_eq!(refused(&state, Action::new(bold)), Some(RefusalReason::Invalid), "a worker reports only a status");
 }
 
 #[test]
 fn desired_state_and_drain_are_set_once() {
     let mut state = base();
     let stop = |desired: TaskState| {
-        change(TaskChange { id: "t".into(), desired_state: Some(desired.into()), drain: true, ..TaskChange::default() })
+        Action::new(TaskChange {
+            id: "t".into(),
+            desired_state: Some(desired.into()),
+            drain: true,
+            ..TaskChange::default()
+        })
     };
     apply(&mut state, 4, vec![stop(TaskState::Shutdown)]);
     apply(&mut state, 5, vec![stop(TaskState::Running)]);
@@ -253,14 +246,14 @@ fn desired_state_and_drain_are_set_once() {
 fn an_address_has_one_owner() {
     let mut state = base();
     let give = |id: &str| {
-        change(TaskChange { id: id.into(), networks: vec![address("net", "10.0.1.5")], ..TaskChange::default() })
+        Action::new(TaskChange { id: id.into(), networks: vec![address("net", "10.0.1.5")], ..TaskChange::default() })
     };
-    apply(&mut state, 2, vec![put(object::Kind::Task(task("u", "s", 1, 2)))]);
+    apply(&mut state, 2, vec![Action::put(task("u", "s", 1, 2))]);
     apply(&mut state, 3, vec![give("t")]);
     assert_eq!(refused(&state, give("u")), Some(RefusalReason::InUse));
     let attach = |address: &str| {
         let attachments = vec![NodeAttachment { network_id: "net".into(), address: address.into() }];
-        Action { kind: Some(action::Kind::Node(NodeChange { id: "n1".into(), attachments, ..NodeChange::default() })) }
+        Action::new(NodeChange { id: "n1".into(), attachments, ..NodeChange::default() })
     };
     assert_eq!(refused(&state, attach("10.0.1.5")), Some(RefusalReason::InUse));
     assert_eq!(refused(&state, attach("10.0.1.6")), None);
@@ -269,7 +262,7 @@ fn an_address_has_one_owner() {
     apply(
         &mut state,
         4,
-        vec![change(TaskChange {
+        vec![Action::new(TaskChange {
             id: "t".into(),
             desired_state: Some(TaskState::Shutdown.into()),
             ..TaskChange::default()
@@ -279,7 +272,7 @@ fn an_address_has_one_owner() {
     apply(
         &mut state,
         5,
-        vec![change(TaskChange { id: "t".into(), status: status(TaskState::Shutdown), ..TaskChange::default() })],
+        vec![Action::new(TaskChange { id: "t".into(), status: status(TaskState::Shutdown), ..TaskChange::default() })],
     );
     assert_eq!(refused(&state, give("u")), None);
     assert_eq!(refused(&state, remove(ObjectKind::Network, "net")), None);
@@ -294,7 +287,7 @@ fn specs_are_kept_while_a_task_refers_to_them() {
         next.previous_spec = next.spec.clone();
         next.previous_spec_version = next.spec_version;
         next.spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap().image = image.into();
-        put(object::Kind::Service(next))
+        Action::put(next)
     };
     for (index, image) in [(2, "image:2"), (3, "image:3"), (4, "image:3")] {
         let action = update(&state, image);
@@ -320,12 +313,12 @@ fn a_service_that_is_being_removed_releases_its_name_and_ports() {
         service
     };
     let mut state = State::default();
-    apply(&mut state, 1, vec![put(object::Kind::Service(publish("a", "web")))]);
-    assert_eq!(refused(&state, put(object::Kind::Service(publish("b", "other")))), Some(RefusalReason::InUse));
+    apply(&mut state, 1, vec![Action::put(publish("a", "web"))]);
+    assert_eq!(refused(&state, Action::put(publish("b", "other"))), Some(RefusalReason::InUse));
     let going = Service { removing: true, ..state.service(ServiceId::new("a")).unwrap().as_ref().clone() };
-    apply(&mut state, 2, vec![put(object::Kind::Service(going))]);
+    apply(&mut state, 2, vec![Action::put(going)]);
     assert_eq!(state.find_service("web"), Err(FindError::NotFound));
-    assert_eq!(refused(&state, put(object::Kind::Service(publish("b", "web")))), None);
+    assert_eq!(refused(&state, Action::put(publish("b", "web"))), None);
 }
 
 #[test]
@@ -335,10 +328,10 @@ fn references() {
         &mut state,
         2,
         vec![
-            put(object::Kind::Node(Node { description: node("n1").description, ..node("m1") })),
-            put(object::Kind::Service(service("web", "s", "x"))),
-            put(object::Kind::Service(service("abc1", "one", "x"))),
-            put(object::Kind::Service(service("abc2", "two", "x"))),
+            Action::put(Node { description: node("n1").description, ..node("m1") }),
+            Action::put(service("web", "s", "x")),
+            Action::put(service("abc1", "one", "x")),
+            Action::put(service("abc2", "two", "x")),
         ],
     );
     let service = |reference: &str| state.find_service(reference).map(|s| s.id.clone());
@@ -367,13 +360,13 @@ fn changes_become_events() {
     let mut state = base();
     let network = state.network(NetworkId::new("net")).unwrap();
     let allocated = Network { last_address: "10.0.9.77".into(), ..network.as_ref().clone() };
-    let actions = vec![put(object::Kind::Network(allocated))];
+    let actions = vec![Action::put(allocated)];
     let (_, changes) = state.apply(1, &Command { at_ns: 4, actions, ..Command::default() });
     assert_eq!(changes[0].event(), None, "a new address of a task is no change of its network");
     let old = state.node(NodeId::new("n1")).unwrap();
     let drained = NodeSpec { availability: Availability::Drain.into(), ..NodeSpec::default() };
     let actions = vec![
-        put(object::Kind::Node(Node { spec: Some(drained), ..old.as_ref().clone() })),
+        Action::put(Node { spec: Some(drained), ..old.as_ref().clone() }),
         remove(ObjectKind::Network, "net"),
         remove(ObjectKind::Task, "t"),
     ];
@@ -393,7 +386,7 @@ fn a_node_has_a_limited_number_of_attachments() {
         let task = service.spec.as_mut().unwrap().task.as_mut().unwrap();
         (task.attached_container_id, task.placement) =
             ("c".repeat(64), Some(Placement::of_attachment(NodeId::new(node_id))));
-        put(object::Kind::Service(service))
+        Action::put(service)
     };
     let mut state = base();
     assert_eq!(apply(&mut state, 2, (0..1000).map(|number| attach(number, "n1")).collect()).refusal, None);

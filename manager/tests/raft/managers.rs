@@ -19,9 +19,7 @@ use skep_manager::{Config, Manager, store};
 use skep_net_testkit::until;
 use skep_proto::id::NodeId;
 use skep_proto::time::{UnixTime, unix_ns};
-use skep_proto::v1::{
-    Action, Cluster, ManagerInfo, Node, NodeSpec, Object, ObjectKind, ObjectRef, Role, action, object,
-};
+use skep_proto::v1::{Action, Cluster, ManagerInfo, Node, NodeSpec, ObjectKind, ObjectRef, Role};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -30,10 +28,6 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Server};
 
 use crate::support::{KEY, SECOND};
-
-pub fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
-}
 
 /// Connects as the given node. Its identity has the root certificate, if there is one.
 pub struct As(pub String, pub Option<CertificateDer<'static>>);
@@ -133,7 +127,7 @@ impl Managers {
         let cluster = Cluster { id: "c".into(), root_ca, ..Cluster::default() };
         let manager = ManagerInfo { raft_id: 1, address: managers.address("a"), ..ManagerInfo::default() };
         let first = Node { manager: Some(manager), ..node("a") };
-        let first = vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(first))];
+        let first = vec![Action::put(cluster), Action::put(first)];
         managers.get("a").bootstrap(first).await.unwrap();
         managers
     }
@@ -175,7 +169,7 @@ impl Managers {
 
     /// Registers a node, as the certificate authority does.
     pub async fn admit(&self, id: &str) {
-        self.change(put(object::Kind::Node(node(id)))).await;
+        self.change(Action::put(node(id))).await;
     }
 
     /// A new manager joins the group.
@@ -190,14 +184,14 @@ impl Managers {
         self.demote(id).await;
         self.stop(id).await;
         let reference = ObjectRef { kind: ObjectKind::Node.into(), id: id.into(), version: 0 };
-        self.change(Action { kind: Some(action::Kind::Remove(reference)) }).await;
+        self.change(Action::new(reference)).await;
     }
 
     pub async fn demote(&self, id: &str) {
         let leader = self.get(&self.leader().await).clone();
         let mut demoted = leader.store().view().state.node(NodeId::new(id)).unwrap().as_ref().clone();
         demoted.spec.as_mut().unwrap().role = Role::Worker.into();
-        self.change(put(object::Kind::Node(demoted))).await;
+        self.change(Action::put(demoted)).await;
         let has_left = || leader.store().view().state.node(NodeId::new(id)).is_some_and(|node| node.manager.is_none());
         until("the demoted manager has left the group", has_left).await;
     }

@@ -9,11 +9,11 @@ use skep_net_testkit::until;
 use skep_proto::id::NodeId;
 use skep_proto::v1::raft_client::RaftClient;
 use skep_proto::v1::{
-    Command, Node, RaftAppendRequest, RaftEntry, RaftLogId, RaftVote, RaftVoteRequest, object, raft_entry,
+    Action, Command, Node, RaftAppendRequest, RaftEntry, RaftLogId, RaftVote, RaftVoteRequest, raft_entry,
 };
 use tonic::{Code, Status};
 
-use crate::managers::{As, Managers, put};
+use crate::managers::{As, Managers};
 use crate::support::{Cluster, SECOND, put as put_key};
 
 const LONG: std::time::Duration = SECOND.saturating_mul(20);
@@ -28,7 +28,7 @@ async fn forge(managers: &Managers, victim: &str, node: &str, raft_id: u64) -> R
     let request = RaftVoteRequest { to, vote: Some(vote), last: ahead, ..RaftVoteRequest::default() };
     let last = client.vote(request).await?.into_inner().last;
     let id = Some(RaftLogId { term: 1000, node: raft_id, index: last.map_or(0, |last| last.index + 1) });
-    let forged = put(object::Kind::Node(Node { id: "forged".into(), ..Node::default() }));
+    let forged = Action::put(Node { id: "forged".into(), ..Node::default() });
     let command = Command { at_ns: 1, actions: vec![forged], ..Command::default() };
     let payload = Some(raft_entry::Payload::Command(command.encode_to_vec().into()));
     let request = RaftAppendRequest {

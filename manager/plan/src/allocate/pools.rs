@@ -239,90 +239,62 @@ fn exhausted(state: &State, network_id: &NetworkId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_proto::v1::{Action, Annotations, Command, NetworkSpec, Node, NodeAttachment, Object, action, object};
+    use skep_proto::v1::{Action, Annotations, Command, NetworkSpec, Node, NodeAttachment};
 
     use super::*;
 
+    const NET: &NetworkId = NetworkId::new("net");
+
+    fn network(subnet: &str) -> Network {
+        let spec = NetworkSpec { annotations: Some(Annotations::named("net")), ..NetworkSpec::default() };
+        Network { id: NET.to_string(), spec: Some(spec), subnet: subnet.into(), ..Network::default() }
+    }
+
+    fn state_after(actions: Vec<Action>) -> State {
+        let mut state = State::default();
+        assert_eq!(state.apply(1, &Command { actions, ..Command::default() }).0.refusal, None);
+        state
+    }
+
     #[test]
     fn a_full_network_is_not_searched_again_until_an_address_is_released() {
-        let annotations = Some(Annotations { name: "net".into(), ..Annotations::default() });
-        let spec = Some(NetworkSpec { annotations, ..NetworkSpec::default() });
-        let network = Network { id: "net".into(), spec, subnet: "10.9.0.0/29".into(), ..Network::default() };
-        let put = action::Kind::Put(Object { kind: Some(object::Kind::Network(network)) });
-        let mut state = State::default();
-        let command = Command { actions: vec![Action { kind: Some(put) }], ..Command::default() };
-        assert_eq!(state.apply(1, &command).0.refusal, None);
+        let state = state_after(vec![Action::put(network("10.9.0.0/29"))]);
         let mut pools = Pools::default();
-        let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NetworkId::new("net"))).collect();
-        assert_eq!((taken.len(), pools.left(&state, NetworkId::new("net"))), (6, 0));
-        assert!(pools.open[NetworkId::new("net")][0].full && !pools.has_free(&state, NetworkId::new("net")));
-        pools.release(NetworkId::new("net"), taken[2]);
-        assert!(pools.has_free(&state, NetworkId::new("net")));
-        assert_eq!(
-            (pools.left(&state, NetworkId::new("net")), pools.take_with_reserve(&state, NetworkId::new("net"), 1)),
-            (1, None),
-            "one stays free"
-        );
-        assert!(
-            !pools.take_address(&state, NetworkId::new("net"), taken[0])
-                && pools.take_address(&state, NetworkId::new("net"), taken[2])
-        );
-        assert_eq!((pools.left(&state, NetworkId::new("net")), pools.take(&state, NetworkId::new("net"))), (0, None));
-        pools.release(NetworkId::new("net"), taken[2]);
-        assert_eq!(
-            (pools.take(&state, NetworkId::new("net")), pools.take(&state, NetworkId::new("net"))),
-            (Some(taken[2]), None)
-        );
-        assert!(pools.exhausted(&state, NetworkId::new("net")).contains("10.9.0.0/29"));
+        let taken: Vec<u32> = std::iter::from_fn(|| pools.take(&state, NET)).collect();
+        assert_eq!((taken.len(), pools.left(&state, NET)), (6, 0));
+        assert!(pools.open[NET][0].full && !pools.has_free(&state, NET));
+        pools.release(NET, taken[2]);
+        assert!(pools.has_free(&state, NET));
+        assert_eq!((pools.left(&state, NET), pools.take_with_reserve(&state, NET, 1)), (1, None), "one stays free");
+        assert!(!pools.take_address(&state, NET, taken[0]) && pools.take_address(&state, NET, taken[2]));
+        assert_eq!((pools.left(&state, NET), pools.take(&state, NET)), (0, None));
+        pools.release(NET, taken[2]);
+        assert_eq!((pools.take(&state, NET), pools.take(&state, NET)), (Some(taken[2]), None));
+        assert!(pools.exhausted(&state, NET).contains("10.9.0.0/29"));
     }
 
     #[test]
     fn addresses_come_from_the_next_subnet_when_the_first_is_full() {
-        let annotations = Some(Annotations { name: "net".into(), ..Annotations::default() });
-        let network = Network {
-            id: "net".into(),
-            spec: Some(NetworkSpec { annotations, ..NetworkSpec::default() }),
-            subnet: "10.9.0.0/29".into(),
-            more_subnets: vec!["10.8.0.1/29".into()],
-            ..Network::default()
-        };
-        let put = action::Kind::Put(Object { kind: Some(object::Kind::Network(network)) });
-        let mut state = State::default();
-        let command = Command { actions: vec![Action { kind: Some(put) }], ..Command::default() };
-        assert_eq!(state.apply(1, &command).0.refusal, None);
+        let network = Network { more_subnets: vec!["10.8.0.1/29".into()], ..network("10.9.0.0/29") };
+        let state = state_after(vec![Action::put(network)]);
         let mut pools = Pools::default();
-        let taken: Vec<String> = std::iter::from_fn(|| pools.take_with_reserve(&state, NetworkId::new("net"), 2))
-            .map(format_address)
-            .collect();
+        let taken: Vec<String> =
+            std::iter::from_fn(|| pools.take_with_reserve(&state, NET, 2)).map(format_address).collect();
         assert_eq!(taken.iter().filter(|address| address.starts_with("10.9.")).count(), 6, "{taken:?}");
         assert_eq!(taken.iter().filter(|address| address.starts_with("10.8.")).count(), 3, "{taken:?}");
-        assert_eq!(std::iter::from_fn(|| pools.take(&state, NetworkId::new("net"))).count(), 2, "the reserve");
-        assert!(pools.exhausted(&state, NetworkId::new("net")).contains("10.9.0.0/29 and 10.8.0.0/29"));
+        assert_eq!(std::iter::from_fn(|| pools.take(&state, NET)).count(), 2, "the reserve");
+        assert!(pools.exhausted(&state, NET).contains("10.9.0.0/29 and 10.8.0.0/29"));
     }
 
     #[test]
     fn lookups_and_reading_all_used_addresses_find_the_same_addresses() {
         let held = |address: u32| address.is_multiple_of(3) || (1030..1100).contains(&address);
-        let spec = NetworkSpec {
-            annotations: Some(Annotations { name: "net".into(), ..Annotations::default() }),
-            ..NetworkSpec::default()
-        };
         let base = parse_address("10.9.0.0").unwrap_or_default();
-        let network = Network {
-            id: "net".into(),
-            spec: Some(spec),
-            subnet: "10.9.0.0/20".into(),
-            gateway: "10.9.0.1".into(),
-            last_address: "10.9.4.0".into(),
-            ..Network::default()
-        };
+        let network = Network { gateway: "10.9.0.1".into(), last_address: "10.9.4.0".into(), ..network("10.9.0.0/20") };
         let attachment = |n: u32| NodeAttachment { network_id: "net".into(), address: format_address(base + n) };
         let node = |n: u32| Node { id: format!("{n}"), attachments: vec![attachment(n)], ..Node::default() };
-        let nodes = (2..1500).filter(|n| held(*n)).map(|n| object::Kind::Node(node(n)));
-        let put = |kind| Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) };
-        let actions = std::iter::once(object::Kind::Network(network.clone())).chain(nodes).map(put).collect();
-        let mut state = State::default();
-        assert_eq!(state.apply(1, &Command { actions, ..Command::default() }).0.refusal, None);
+        let nodes = (2..1500).filter(|n| held(*n)).map(|n| Action::put(node(n)));
+        let state = state_after(std::iter::once(Action::put(network.clone())).chain(nodes).collect());
         let pool = || Pool::of(&state, &network, Ipv4Net::new_assert(base.into(), 20), None);
         let (mut unread, mut read) = (pool(), pool());
         read.read();

@@ -35,9 +35,7 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use skep_proto::time::UnixTime;
-    use skep_proto::v1::{
-        Action, CertificateIssuer, Command, JoinTokens, NodeDescription, Object, RootCa, RootRotation, action, object,
-    };
+    use skep_proto::v1::{Action, CertificateIssuer, Command, JoinTokens, NodeDescription, RootCa, RootRotation};
     use skep_state::State;
 
     use super::*;
@@ -83,11 +81,10 @@ mod tests {
             let found: Vec<bool> = nodes.iter().map(|node| is_outdated(&cluster, node)).collect();
             assert_eq!(found, outdated, "{what}");
             let nodes = nodes.into_iter().enumerate();
-            let nodes = nodes.map(|(n, node)| object::Kind::Node(Node { id: n.to_string(), ..node }));
-            let objects = std::iter::once(object::Kind::Cluster(cluster)).chain(nodes);
-            let put = |kind| Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) };
+            let nodes = nodes.map(|(n, node)| Action::put(Node { id: n.to_string(), ..node }));
+            let actions = std::iter::once(Action::put(cluster)).chain(nodes).collect();
             let mut state = State::default();
-            let _ = state.apply(1, &Command { actions: objects.map(put).collect(), ..Command::default() });
+            let _ = state.apply(1, &Command { actions, ..Command::default() });
             let mut draft = Draft::new(&state, UnixTime::EPOCH);
             run(&mut draft);
             let plan = draft.finish();

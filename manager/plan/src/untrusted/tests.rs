@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use skep_proto::v1::{
-    Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Object,
-    PublishLogsRequest, SessionRequest, action, object,
+    Action, Command, LogBatch, LogFailure, LogLine, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
+    PublishLogsRequest, SessionRequest,
 };
 
 use super::*;
@@ -30,7 +30,7 @@ fn cluster() -> State {
             status: Some(NodeStatus { state: state.into(), address: format!("192.0.2.{n}"), ..NodeStatus::default() }),
             ..Node::default()
         };
-        Action { kind: Some(action::Kind::Put(Object { kind: Some(object::Kind::Node(node)) })) }
+        Action::put(node)
     };
     let mut state = State::default();
     let (reply, _) = state.apply(1, &Command { actions: (1..=4).map(node).collect(), ..Command::default() });

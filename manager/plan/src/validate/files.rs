@@ -7,7 +7,7 @@ use skep_common::container::{MAX_FILES, is_mount_target, normalize};
 use skep_proto::v1::{ConfigReference, ContainerSpec, FileTarget, Mount, MountType, ObjectKind, SecretReference};
 use skep_state::State;
 
-use super::{Error, described, invalid};
+use super::{Error, invalid};
 
 const MOUNTS: &str = "TaskTemplate.ContainerSpec.Mounts";
 /// Base directories for relative targets of secrets and configs.
@@ -189,7 +189,7 @@ impl Reference for ConfigReference {
 fn resolve<R: Reference>(state: &State, reference: &mut R, paths: &mut UsedPaths) -> Result<(), Error> {
     let (id, name, file) = reference.parts();
     let wanted = if id.is_empty() { &*name } else { &*id };
-    let missing = || Error::NotFound { field: R::FIELD.into(), what: described(R::KIND, wanted) };
+    let missing = || Error::NotFound { field: R::FIELD.into(), what: format!("{} {wanted}", R::KIND.word()) };
     let (found_id, found_name) = R::find(state, wanted).ok_or_else(missing)?;
     let file = file.get_or_insert_default();
     if file.name.is_empty() {

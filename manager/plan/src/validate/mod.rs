@@ -415,14 +415,3 @@ fn users(state: &State, until: TaskState, uses: impl Fn(&TaskSpec) -> bool) -> V
     }
     users
 }
-
-/// The kind and the name of an object for messages.
-fn described(kind: ObjectKind, reference: &str) -> String {
-    let word = match kind {
-        ObjectKind::Network => "network",
-        ObjectKind::Secret => "secret",
-        ObjectKind::Config => "config",
-        _ => "object",
-    };
-    format!("{word} {reference}")
-}

@@ -38,7 +38,7 @@ const SPECIAL_RANGES: [(Ipv4Net, &str); 4] = [
 /// The ingress network of a new cluster. It gets the first subnet of the default pool, 10.0.0.0/24.
 pub fn default_ingress() -> NetworkSpec {
     NetworkSpec {
-        annotations: Some(Annotations { name: "ingress".to_owned(), ..Annotations::default() }),
+        annotations: Some(Annotations::named("ingress")),
         driver: Some(Driver { name: "overlay".to_owned(), ..Driver::default() }),
         ingress: true,
         ..NetworkSpec::default()

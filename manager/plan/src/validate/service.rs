@@ -5,14 +5,14 @@ use skep_common::{log_driver, units};
 use skep_proto::HOST_NETWORK;
 use skep_proto::id::NetworkId;
 use skep_proto::v1::{
-    Driver, EndpointSpec, FailureAction, ObjectKind, Placement, PublishMode, Replicated, RestartCondition, Service,
-    ServiceSpec, TaskSpec, UpdateConfig, service_spec::Mode,
+    Driver, EndpointSpec, FailureAction, Placement, PublishMode, Replicated, RestartCondition, Service, ServiceSpec,
+    TaskSpec, UpdateConfig, service_spec::Mode,
 };
 use skep_state::State;
 
 use super::{
-    Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, described, invalid, is_duration, labels,
-    limits, network, ports,
+    Error, MAX_SERVICE_NAME, Valid, annotations, check_name, container, invalid, is_duration, labels, limits, network,
+    ports,
 };
 use crate::constraint::Constraint;
 use crate::defaults::TASKS_PER_NODE;
@@ -184,10 +184,7 @@ fn resolve_networks(state: &State, task: &mut TaskSpec) -> Result<(), Error> {
         let network = state.find_network(&attachment.target).map_err(|e| match e {
             skep_state::FindError::NotFound => match network::only_overlay(&attachment.target) {
                 Some(why) => invalid(FIELD, format!("network {} can't be used: {why}", attachment.target)),
-                None => Error::NotFound {
-                    field: FIELD.to_owned(),
-                    what: described(ObjectKind::Network, &attachment.target),
-                },
+                None => Error::NotFound { field: FIELD.to_owned(), what: format!("network {}", attachment.target) },
             },
             ambiguous @ skep_state::FindError::Ambiguous { .. } => {
                 invalid(FIELD, format!("network {} is {ambiguous}", attachment.target))

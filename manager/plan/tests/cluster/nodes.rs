@@ -10,7 +10,7 @@ fn a_node_that_never_connects_is_down_after_its_timeout() {
     w.add_node("node1");
     let status = NodeStatus { state: NodeState::Unknown.into(), ..NodeStatus::default() };
     let change = NodeChange { id: "node1".into(), status: Some(status), ..NodeChange::default() };
-    w.must(vec![Action { kind: Some(action::Kind::Node(change)) }]);
+    w.must(vec![Action::new(change)]);
     w.workers.get_mut("node1").unwrap().connected = false;
     let begun = w.now;
     let state = |w: &World| w.state.node(NodeId::new("node1")).unwrap().status.as_ref().unwrap().state();
@@ -33,7 +33,7 @@ fn cut_off(w: &mut World, id: &str, machine: &str) {
         status: Some(NodeStatus { address: "198.51.100.7".into(), ..NodeStatus::default() }),
         ..Node::default()
     };
-    w.must(vec![world::put(object::Kind::Node(node))]);
+    w.must(vec![Action::put(node)]);
     w.workers.insert(id.into(), world::Worker { last_beat: w.now, ..world::Worker::default() });
 }
 
@@ -64,7 +64,7 @@ fn a_node_whose_join_was_cut_off_is_removed_when_its_machine_joins_again() {
     w.add_node("node1");
     let status = NodeStatus { state: NodeState::Ready.into(), address: "198.51.100.7".into(), ..NodeStatus::default() };
     let change = NodeChange { id: "node1".into(), status: Some(status), ..NodeChange::default() };
-    w.must(vec![Action { kind: Some(action::Kind::Node(change)) }]);
+    w.must(vec![Action::new(change)]);
     w.now += 16 * SECOND;
     w.settle();
     assert!(w.state.node(NodeId::new("lost")).is_none());
@@ -215,6 +215,6 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     let spec = place.task.as_mut().unwrap();
     spec.placement = Some(Placement::of_attachment(NodeId::new("gone")));
     let service = Service { id: "other".into(), spec: Some(place), ..Service::default() };
-    let reply = w.apply(vec![world::put(object::Kind::Service(service))], false);
+    let reply = w.apply(vec![Action::put(service)], false);
     assert_eq!(reply.refusal.map(|refusal| refusal.reason()), Some(RefusalReason::NotFound));
 }

@@ -40,7 +40,7 @@ fn restart_policies_end_where_they_say_and_history_is_bounded() {
         let mut w = world(2);
         let mut cluster = w.state.cluster().unwrap().as_ref().clone();
         cluster.spec.as_mut().unwrap().task_history_limit = Some(history);
-        w.must(vec![world::put(object::Kind::Cluster(cluster))]);
+        w.must(vec![Action::put(cluster)]);
         let mut wanted = spec("job", 1);
         let delay_ns = Some(100 * MS);
         wanted.task.as_mut().unwrap().restart =

@@ -99,7 +99,7 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         let annotations = Some(Annotations { labels, ..Annotations::default() });
         let spec = ClusterSpec { annotations, ..cluster.spec().clone() };
         cluster.spec = Some(skep_plan::validate::cluster(&cluster, spec.clone()).unwrap());
-        w.must(vec![world::put(object::Kind::Cluster(cluster))]);
+        w.must(vec![Action::put(cluster)]);
         cut_off(&mut w, "node0", PortAnswer::Refused);
         for _ in 0..seconds {
             w.turn(1000, 5);
@@ -178,7 +178,7 @@ fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
     w.rest(10);
     let remove = |kind: ObjectKind, id: &str| {
         let reference = ObjectRef { kind: kind.into(), id: id.into(), version: 0 };
-        Action { kind: Some(action::Kind::Remove(reference)) }
+        Action::new(reference)
     };
     let tasks: Vec<_> =
         w.state.tasks_of_node(NodeId::new(&home)).map(|task| remove(ObjectKind::Task, &task.id)).collect();

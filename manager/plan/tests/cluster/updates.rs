@@ -109,7 +109,7 @@ fn an_update_that_cannot_come_up_ends_in_one_result() {
         let mut w = world(3);
         let mut cluster = w.state.cluster().unwrap().as_ref().clone();
         cluster.spec.as_mut().unwrap().task_history_limit = Some(history);
-        w.must(vec![world::put(object::Kind::Cluster(cluster))]);
+        w.must(vec![Action::put(cluster)]);
         let mut wanted = web(5);
         wanted.update = Some(UpdateConfig {
             parallelism: 1,

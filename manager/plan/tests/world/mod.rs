@@ -51,7 +51,7 @@ pub struct World {
 }
 
 pub fn annotations(name: &str) -> Option<Annotations> {
-    Some(Annotations { name: name.into(), ..Annotations::default() })
+    Some(Annotations::named(name))
 }
 
 pub fn spec(name: &str, replicas: u64) -> ServiceSpec {
@@ -67,10 +67,6 @@ pub fn spec(name: &str, replicas: u64) -> ServiceSpec {
 /// A volume that is on one node only.
 pub fn volume(name: &str) -> Mount {
     Mount { r#type: MountType::Volume.into(), source: name.into(), target: "/data".into(), ..Mount::default() }
-}
-
-pub fn put(kind: object::Kind) -> Action {
-    Action { kind: Some(action::Kind::Put(Object { kind: Some(kind) })) }
 }
 
 impl World {
@@ -92,10 +88,10 @@ impl World {
             spec: Some(ClusterSpec { heartbeat_ns: SECOND, ..ClusterSpec::default() }),
             ..Cluster::default()
         };
-        world.must(vec![put(object::Kind::Cluster(cluster))]);
+        world.must(vec![Action::put(cluster)]);
         let ingress =
             validate::network(&world.state, validate::default_ingress(), NetworkId::new("ingress-id")).unwrap();
-        world.must(vec![put(object::Kind::Network(ingress))]);
+        world.must(vec![Action::put(ingress)]);
         for n in 0..nodes {
             world.add_node(&format!("node{n}"));
         }
@@ -116,7 +112,7 @@ impl World {
             status: Some(NodeStatus { state: NodeState::Ready.into(), ..NodeStatus::default() }),
             ..Node::default()
         };
-        self.must(vec![put(object::Kind::Node(node))]);
+        self.must(vec![Action::put(node)]);
         let worker = Worker { connected: true, last_beat: self.now, answer: PortAnswer::None, ..Worker::default() };
         self.workers.insert(id.into(), worker);
     }
@@ -134,7 +130,7 @@ impl World {
 
     pub fn create(&mut self, id: &str, spec: ServiceSpec) -> Result<(), validate::Error> {
         let spec = validate::service(&self.state, spec, None)?;
-        self.must(vec![put(object::Kind::Service(spec.into_service(ServiceId::new(id), "")))]);
+        self.must(vec![Action::put(spec.into_service(ServiceId::new(id), ""))]);
         Ok(())
     }
 
@@ -143,7 +139,7 @@ impl World {
             Ipam { configs: vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }], ..Ipam::default() };
         let spec = NetworkSpec { annotations: annotations(name), ipam: Some(ipam), ..NetworkSpec::default() };
         let network = validate::network(&self.state, spec, NetworkId::new(id)).unwrap();
-        self.must(vec![put(object::Kind::Network(network))]);
+        self.must(vec![Action::put(network)]);
     }
 
     /// Changes a service's spec as the API does.
@@ -152,19 +148,19 @@ impl World {
         let mut spec = service.spec.clone().unwrap();
         change(&mut spec);
         let spec = validate::service(&self.state, spec, Some(&service)).unwrap();
-        self.must(vec![put(object::Kind::Service(spec.update(&service, "")))]);
+        self.must(vec![Action::put(spec.update(&service, ""))]);
     }
 
     pub fn remove(&mut self, id: &str) {
         let Some(service) = self.state.service(ServiceId::new(id)).filter(|s| !s.removing) else { return };
-        self.must(vec![put(object::Kind::Service(Service { removing: true, ..service.as_ref().clone() }))]);
+        self.must(vec![Action::put(Service { removing: true, ..service.as_ref().clone() })]);
     }
 
     pub fn node(&mut self, id: &str, change: impl FnOnce(&mut NodeSpec)) {
         let Some(node) = self.state.node(NodeId::new(id)) else { return };
         let mut next = node.as_ref().clone();
         change(next.spec.as_mut().unwrap());
-        self.must(vec![put(object::Kind::Node(next))]);
+        self.must(vec![Action::put(next)]);
     }
 
     /// Sets the version that the managers have agreed on, and that of the program of `node0`.
@@ -173,7 +169,7 @@ impl World {
         let mut changed = self.state.node(NodeId::new("node0")).unwrap().as_ref().clone();
         let description = changed.description.get_or_insert_default();
         (description.wire_version, description.engine_version) = (node, "1".to_owned());
-        self.must(vec![put(object::Kind::Cluster(cluster)), put(object::Kind::Node(changed))]);
+        self.must(vec![Action::put(cluster), Action::put(changed)]);
     }
 
     pub fn inputs(&self) -> Inputs {
@@ -335,7 +331,7 @@ impl World {
         let node = found.node_id.clone();
         let status = Some(TaskStatus { at_ns: self.now, ..status });
         let change = TaskChange { id: task.into(), status, reporter_node_id: node, ..TaskChange::default() };
-        self.apply(vec![Action { kind: Some(action::Kind::Task(change)) }], true);
+        self.apply(vec![Action::new(change)], true);
     }
 
     /// Checks that no task was stopped while it could receive traffic: all live balancers had removed it, five seconds
@@ -401,7 +397,7 @@ pub fn report(task: &str, node: &str, state: TaskState, now: i64) -> Action {
     let status = TaskStatus { at_ns: now, state: state.into(), ..TaskStatus::default() };
     let change =
         TaskChange { id: task.into(), status: Some(status), reporter_node_id: node.into(), ..TaskChange::default() };
-    Action { kind: Some(action::Kind::Task(change)) }
+    Action::new(change)
 }
 
 /// The report of a task whose process runs but accepts no connections.

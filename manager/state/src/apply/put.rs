@@ -11,7 +11,7 @@ use skep_proto::v1::{
     TaskSpec, object,
 };
 
-use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
+use super::{CommandStamp, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
 use crate::subnet::subnets_of;
@@ -142,7 +142,7 @@ impl State {
     /// Checks that the networks, secrets and configs of a service exist.
     fn check_references(&self, id: &ServiceId, task: &TaskSpec) -> Result<(), Refusal> {
         let missing = |kind: ObjectKind, reference: &str| {
-            let message = format!("the service names {} {reference}, which does not exist", word(kind));
+            let message = format!("the service names {} {reference}, which does not exist", kind.word());
             refuse(RefusalReason::NotFound, ObjectKind::Service, id.as_str(), message)
         };
         for network in task.networks.iter().filter(|network| network.target != HOST_NETWORK) {
@@ -264,20 +264,20 @@ fn check(
     old: Option<&Meta>,
 ) -> Result<Option<Meta>, Refusal> {
     if id.is_empty() {
-        return Err(invalid(kind, id, format!("a {} needs an id", word(kind))));
+        return Err(invalid(kind, id, format!("a {} needs an id", kind.word())));
     }
     let given = given.version;
     match old {
         None if given == 0 => Ok(now.meta(None)),
         None => Err(not_found(kind, id)),
         Some(_) if given == 0 => {
-            Err(refuse(RefusalReason::Exists, kind, id, format!("{} {id} exists already", word(kind))))
+            Err(refuse(RefusalReason::Exists, kind, id, format!("{} {id} exists already", kind.word())))
         }
         Some(meta) if meta.version == given => Ok(now.meta(Some(meta))),
         Some(meta) => {
             let message = format!(
                 "{OUT_OF_SEQUENCE}: {} {id} is at version {}, not {given}; read it again and repeat the change",
-                word(kind),
+                kind.word(),
                 meta.version
             );
             Err(refuse(RefusalReason::StaleVersion, kind, id, message))
@@ -288,11 +288,11 @@ fn check(
 /// Checks that an object has a name, and that no other object of its kind has the same one.
 fn check_name<T>(kind: ObjectKind, names: &Names<T>, name: &str, id: &Id<T>) -> Result<(), Refusal> {
     if name.is_empty() {
-        return Err(invalid(kind, id.as_str(), format!("a {} needs a name", word(kind))));
+        return Err(invalid(kind, id.as_str(), format!("a {} needs a name", kind.word())));
     }
     match names.get(name) {
         Some(other) if *other != id => {
-            let message = format!("the name {name} is taken by {} {other}; choose another", word(kind));
+            let message = format!("the name {name} is taken by {} {other}; choose another", kind.word());
             Err(refuse(RefusalReason::NameInUse, kind, id.as_str(), message))
         }
         _ => Ok(()),

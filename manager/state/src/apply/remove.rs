@@ -3,7 +3,7 @@
 use skep_proto::id::{Id, NetworkId, NodeId, ServiceId};
 use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, TaskSpec, TaskState};
 
-use super::{CommandStamp, in_use, invalid, not_found, refuse, word};
+use super::{CommandStamp, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::tables::State;
 
@@ -25,7 +25,7 @@ impl State {
         let (meta, old) = found.ok_or_else(|| not_found(kind, id))?;
         let version = meta.map_or(0, |m: Meta| m.version);
         if reference.version != 0 && reference.version != version {
-            let message = format!("{} {id} has changed meanwhile; read it again and repeat the removal", word(kind));
+            let message = format!("{} {id} has changed meanwhile; read it again and repeat the removal", kind.word());
             return Err(refuse(RefusalReason::StaleVersion, kind, id, message));
         }
         self.check_unused(kind, id)?;
@@ -105,7 +105,7 @@ impl State {
             };
             if current.is_some() || running() {
                 let name = service.map_or("", |s| s.name());
-                let message = format!("{} {id} is in use by service '{name}' ({service_id})", word(kind));
+                let message = format!("{} {id} is in use by service '{name}' ({service_id})", kind.word());
                 return Err(in_use(kind, id, message));
             }
         }

@@ -100,7 +100,7 @@ impl Op {
             Self::PutNode(id) => {
                 let id = format!("n{id}");
                 let meta = state.node(NodeId::new(&id)).and_then(|n| n.meta);
-                put(object::Kind::Node(Node { meta, ..node(&id) }))
+                Action::put(Node { meta, ..node(&id) })
             }
             Self::PutService { id, name, image, removing, vip, port } => {
                 let id = format!("s{id}");
@@ -114,7 +114,7 @@ impl Op {
                 let ports = vec![PortConfig { published_port: port.into(), target_port: 80, ..PortConfig::default() }];
                 let virtual_ips = vec![VirtualIp { network_id: "w0".into(), address: ip(vip) }];
                 next.endpoint = Some(Endpoint { spec: None, ports, virtual_ips });
-                put(object::Kind::Service(next))
+                Action::put(next)
             }
             Self::PutTask { id, service, slot, node, old_spec } => {
                 let (id, service_id) = (format!("t{id}"), format!("s{service}"));
@@ -128,19 +128,19 @@ impl Op {
                 if node < 4 && next.node_id.is_empty() {
                     next.node_id = format!("n{node}");
                 }
-                put(object::Kind::Task(next))
+                Action::put(next)
             }
             Self::PutNetwork { id, name } => {
                 let key = format!("w{id}");
                 let meta = state.network(NetworkId::new(&key)).and_then(|n| n.meta);
                 let next = network(&key, &format!("name{name}"), &format!("10.0.{id}.0/24"), 4096 + u32::from(id));
-                put(object::Kind::Network(Network { meta, ..next }))
+                Action::put(Network { meta, ..next })
             }
             Self::PutSecret { id, name } => {
                 let id = format!("x{id}");
                 let meta = state.secret(SecretId::new(&id)).and_then(|s| s.meta);
                 let spec = SecretSpec { annotations: named(&format!("name{name}")), ..SecretSpec::default() };
-                put(object::Kind::Secret(Secret { id, meta, spec: Some(spec) }))
+                Action::put(Secret { id, meta, spec: Some(spec) })
             }
             Self::Remove { kind, id } => {
                 let (kind, letter) = match kind {
@@ -154,7 +154,7 @@ impl Op {
             }
             Self::Task { id, node, state: to, desired, address: at, drain, reporter } => {
                 let quiet = reporter.is_some();
-                change(TaskChange {
+                Action::new(TaskChange {
                     id: format!("t{id}"),
                     node_id: node.filter(|_| !quiet).map(|n| format!("n{n}")),
                     desired_state: desired.filter(|_| !quiet).map(|d| STATES[usize::from(d)].into()),
@@ -170,7 +170,7 @@ impl Op {
                 let detach_network_ids = if detach { vec!["w0".into()] } else { Vec::new() };
                 let change =
                     NodeChange { id: format!("n{id}"), attachments, detach_network_ids, ..NodeChange::default() };
-                Action { kind: Some(action::Kind::Node(change)) }
+                Action::new(change)
             }
         }
     }
