@@ -109,6 +109,7 @@ async fn read_all(control: &Control, nodes: Vec<Arc<Node>>, last: &ReadingsById)
 /// Transfers leadership to a manager whose clock is right, if this one leads and its clock is wrong.
 async fn step_down_if_wrong(control: &Control) {
     let Verdict::Wrong(right) = control.clocks.verdict() else { return };
+    debug_assert!(!agree(right, SignedDuration::ZERO), "a leader whose clock is right would transfer leadership");
     if !control.raft.leadership().borrow().is_self {
         return;
     }

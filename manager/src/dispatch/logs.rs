@@ -135,6 +135,7 @@ impl Subscriptions {
     /// `begun`.
     fn fail(&self, next: impl Fn(&str, &TasksByNode, &BTreeSet<OwnedNodeId>) -> Option<OwnedNodeId>, reason: &str) {
         let mut open = self.0.lock();
+        debug_assert!(open.len() <= MAX_OPEN, "the lock would be held for {} subscriptions", open.len());
         open.retain(|id, subscription| {
             while let Some(node_id) = next(id, &subscription.pending, &subscription.begun) {
                 let tasks = subscription.pending.remove(&node_id).unwrap_or_default();

@@ -127,6 +127,7 @@ pub(crate) async fn run(
 
 /// One request for all items of a batch. It has only one heartbeat for each node.
 fn request_of(batch: Vec<Item>) -> RelayRequest {
+    debug_assert!(batch.len() <= BATCH_SIZE, "the leader would get a batch of {} items", batch.len());
     let mut request = RelayRequest::default();
     let mut beats: BTreeMap<String, NodeBeat> = BTreeMap::new();
     for item in batch {

@@ -67,6 +67,7 @@ struct ImageLocation {
 impl ImageLocation {
     /// The holders that `node` can try. They stay holders for other nodes, because `failed` may be a lie.
     fn holders_for(&self, node: &NodeId, failed: &[OwnedNodeId]) -> Vec<OwnedNodeId> {
+        debug_assert!(self.holders.len() <= MAX_HOLDERS, "nodes can fill the memory with reports of one image");
         let usable = self.holders.iter().filter(|holder| **holder != node && !failed.contains(holder));
         usable.take(HOLDERS_RETURNED).cloned().collect()
     }
@@ -156,6 +157,10 @@ impl ImageLocator {
             let oldest = self.images.iter().min_by_key(|(_, image)| image.last_used).map(|(digest, _)| digest.clone());
             oldest.map(|oldest| self.images.remove(&oldest));
         }
+        debug_assert!(
+            self.images.len() < MAX_IMAGES || self.images.contains_key(digest),
+            "there is no room for another image"
+        );
         let new = || ImageLocation {
             holders: Vec::new(),
             puller: None,

@@ -329,6 +329,7 @@ impl Inner {
                     let port = self.pool.port(&leader.address).await;
                     self.detector.record_port(leader.id, port);
                     if suspicion.probed(started, Instant::now(), port) {
+                        debug_assert_ne!(port, PortState::Open, "a leader that is only slow would be replaced");
                         let reason = match port {
                             PortState::NoAnswer => "its port does not answer",
                             PortState::Open | PortState::Closed => "its port is closed",
@@ -339,10 +340,12 @@ impl Inner {
                 DetectorAction::Ask => {
                     let leads = self.ask_whether_leading(&leader).await;
                     if suspicion.asked(Instant::now(), leads) {
+                        debug_assert_eq!(leads, Some(false), "a leader that is only slow would be replaced");
                         self.abandon_leader(&leader, "it answers that it does not lead").await;
                     }
                 }
                 DetectorAction::Elect => {
+                    debug_assert!(suspicion.has_failed(), "an election would disturb a leader that has not failed");
                     if self.request_votes(leader.vote).await.is_err() {
                         return;
                     }

@@ -56,6 +56,7 @@ impl Answered {
 
     /// All calls, the oldest first.
     pub(crate) fn to_list(&self) -> Vec<AnsweredCall> {
+        debug_assert!(self.by_index.len() <= MAX_CALLS, "the responses would not fit into one record of a snapshot");
         let calls = self.by_index.iter();
         calls
             .map(|(index, (at, call))| AnsweredCall { index: *index, call: Some((**call).clone()), at_ns: at.as_ns() })

@@ -43,6 +43,7 @@ impl RemovedNodes {
             self.until.remove(&first.1);
             self.by_time.remove(&first);
         }
+        debug_assert!(self.until.len() <= MAX_NODES, "the list of removed nodes grows without a limit");
     }
 
     fn insert(&mut self, id: OwnedNodeId, until: UnixTime) {

@@ -54,6 +54,7 @@ pub(crate) fn history(service: &Service, last: &Task, now: UnixTime) -> Option<R
         let kept = usize::try_from(policy.max_attempts.min(MAX_TIMES)).unwrap_or(usize::MAX);
         at_ns.drain(..at_ns.len().saturating_sub(kept));
     }
+    debug_assert!(at_ns.len() as u64 <= MAX_TIMES, "the history of a slot grows with each restart");
     Some(RestartHistory {
         restarts: attempts(policy, last).saturating_add(1),
         at_ns,

@@ -243,6 +243,7 @@ fn start(runs: &mut JobRuns, overlap: Overlap, due: Option<UnixTime>, request: R
         ..JobRun::default()
     };
     runs.runs.insert(0, run);
+    debug_assert!(runs.running().count() <= MAX_RUNNING, "the runs of a job accumulate without a limit");
 }
 
 /// Records a run that does not start. Consecutive ones share an entry.

@@ -255,6 +255,11 @@ fn replace(draft: &mut Draft<'_>, service: &Service, config: &UpdateConfig, slot
     if slot.state == SlotState::Done {
         create_task(draft, service, slot, None, ids);
     } else if config.order() == UpdateOrder::StartFirst && ready && numbered {
+        debug_assert!(
+            service.spec().task().container().exclusive_mounts().next().is_none(),
+            "two tasks of service {} would write to one volume",
+            service.id
+        );
         // Of several old tasks, the newest ready one stays until its successor is ready.
         let keep = slot.live.iter().rposition(|t| t.is_ready());
         for (at, task) in std::mem::take(&mut slot.live).into_iter().enumerate() {
