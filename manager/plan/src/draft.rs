@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::id::{Id, OwnedNetworkId, OwnedNodeId, OwnedServiceId, OwnedTaskId, Stored, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, object,
+    Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, TaskStatus,
+    object,
 };
 use skep_state::State;
 
@@ -22,6 +23,17 @@ pub struct Plan {
     pub actions: Vec<Action>,
     /// When to plan again if nothing changes before.
     pub next_wake: Option<UnixTime>,
+    /// Why the actions create or stop tasks. The state does not store this; it is for the leader's log.
+    pub reasons: BTreeMap<OwnedTaskId, Reason>,
+}
+
+/// Why a task is created or stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reason {
+    /// A clause about the task, such as "its node is down".
+    pub text: &'static str,
+    /// For a new task: the task before it in its slot.
+    pub predecessor: Option<OwnedTaskId>,
 }
 
 /// The state with the decisions of one round.
@@ -40,6 +52,7 @@ pub(crate) struct Draft<'a> {
     tasks: BTreeMap<OwnedTaskId, TaskChange>,
     /// The ids of removed objects.
     removed: BTreeMap<ObjectKind, BTreeSet<String>>,
+    reasons: BTreeMap<OwnedTaskId, Reason>,
     wake: Option<UnixTime>,
     activity: u64,
 }
@@ -68,6 +81,7 @@ impl<'a> Draft<'a> {
             created: Vec::new(),
             tasks: BTreeMap::new(),
             removed: BTreeMap::new(),
+            reasons: BTreeMap::new(),
             wake: None,
             activity: 0,
         }
@@ -123,6 +137,21 @@ impl<'a> Draft<'a> {
         let id = task.id().to_owned();
         if self.apply(&Action::put(task)) {
             self.created.push(id);
+        }
+    }
+
+    /// Records why this round creates or stops a task. The first reason counts.
+    pub(crate) fn explain(&mut self, id: &TaskId, reason: Reason) {
+        self.reasons.entry(id.to_owned()).or_insert(reason);
+    }
+
+    /// The status of a task that reaches a state in this round.
+    pub(crate) fn status(&self, state: TaskState, message: &str) -> TaskStatus {
+        TaskStatus {
+            at_ns: self.now.as_ns(),
+            state: state.into(),
+            message: message.to_owned(),
+            ..TaskStatus::default()
         }
     }
 
@@ -217,7 +246,7 @@ impl<'a> Draft<'a> {
                 actions.push(Action::new(ObjectRef { kind: kind.into(), id, version }));
             }
         }
-        Plan { actions, next_wake: self.wake }
+        Plan { actions, next_wake: self.wake, reasons: self.reasons }
     }
 }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::id::NetworkId;
-use skep_proto::v1::{NodeState, Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{NodeState, Task, TaskChange, TaskState};
 
-use crate::draft::Draft;
+use crate::draft::{Draft, Reason};
 use crate::inputs::Inputs;
 use crate::nodes::{is_lost, node_state};
 
@@ -15,10 +15,11 @@ use crate::nodes::{is_lost, node_state};
 const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes a task out of service. A task that may receive requests is told to stop later, by [`advance`]; any other one now.
-pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task) {
+pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task, reason: &'static str) {
     if task.drain_version != 0 {
         return;
     }
+    draft.explain(task.id(), Reason { text: reason, predecessor: None });
     let has_traffic = task.observed() == TaskState::Running && !task.networks.is_empty();
     let mut change = TaskChange { id: task.id.clone(), drain: true, ..TaskChange::default() };
     if !has_traffic || is_lost(&draft.state, task) {
@@ -27,12 +28,7 @@ pub(crate) fn stop(draft: &mut Draft<'_>, task: &Task) {
     if task.observed() < TaskState::Assigned {
         // The task has no node that could report its end.
         change.desired_state = Some(TaskState::Shutdown.into());
-        change.status = Some(TaskStatus {
-            at_ns: draft.now.as_ns(),
-            state: TaskState::Shutdown.into(),
-            message: "stopped before it was assigned to a node".to_owned(),
-            ..TaskStatus::default()
-        });
+        change.status = Some(draft.status(TaskState::Shutdown, "stopped before it was assigned to a node"));
     }
     draft.change_task(change);
 }

@@ -28,7 +28,7 @@ pub mod untrusted;
 pub mod validate;
 pub mod versions;
 
-pub use draft::Plan;
+pub use draft::{Plan, Reason};
 pub use inputs::{Heartbeat, Inputs, LeaderTime};
 pub use schedule::{UnreachableVolume, unreachable_volumes};
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use imbl::ordmap::DiffItem;
 use skep_common::phrases::NodeProblem;
 use skep_proto::id::OwnedNodeId;
-use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState, TaskStatus};
+use skep_proto::v1::{Node, NodeChange, NodeState, NodeStatus, PortAnswer, Task, TaskChange, TaskState};
 use skep_state::State;
 
 use crate::defaults;
@@ -263,12 +263,7 @@ fn end_attachments(draft: &mut Draft<'_>, node: &Node) -> Option<Duration> {
     for service in attachments {
         for task in view.tasks_of_service(service.id()) {
             // The state removes only ended tasks, because their addresses become free.
-            let status = TaskStatus {
-                at_ns: draft.now.as_ns(),
-                state: TaskState::Orphaned.into(),
-                message: "its node has been down for too long".to_owned(),
-                ..TaskStatus::default()
-            };
+            let status = draft.status(TaskState::Orphaned, "its node has been down for too long");
             draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
             draft.remove(task.id());
         }

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
-use skep_plan::Planner;
-use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_plan::{Planner, Reason};
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Node, Role};
 use tokio_util::sync::CancellationToken;
@@ -78,7 +78,7 @@ async fn lead(control: &Control) {
         tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
     }
     control.liveness.reset(Instant::now());
-    tokio::join!(plan_loop(control), demotion_loop(control), task_log::run(&control.store));
+    tokio::join!(plan_loop(control), demotion_loop(control));
 }
 
 /// Removes managers from the Raft group that were demoted or whose join has failed. Not part of the plan loop, because a removal
@@ -158,6 +158,7 @@ async fn plan_loop(control: &Control) {
     let mut debounce = Debounce::default();
     let (mut planner, mut last_resync) = (Planner::default(), Instant::now());
     let mut silent_nodes = SilentNodes::default();
+    let mut events = control.store.events();
     loop {
         let started = Instant::now();
         applied.borrow_and_update();
@@ -166,7 +167,8 @@ async fn plan_loop(control: &Control) {
             (planner, last_resync) = (Planner::default(), started);
         }
         silent_nodes.update(control);
-        let next_plan = match plan_once(control, &mut planner).await {
+        let mut reasons = BTreeMap::new();
+        let next_plan = match plan_once(control, &mut planner, &mut reasons).await {
             Ok(next_plan) => next_plan,
             Err(error) => {
                 // There is no quorum, or leadership is about to end; both are logged elsewhere.
@@ -174,6 +176,7 @@ async fn plan_loop(control: &Control) {
                 PLAN_INTERVAL_MAX
             }
         };
+        task_log::write(&mut events, &reasons, control.store.view().state.task_count());
         let finished = Instant::now();
         debounce.finished(started, finished);
         let is_idle = next_plan >= PLAN_INTERVAL_MAX;
@@ -200,9 +203,14 @@ async fn plan_loop(control: &Control) {
     }
 }
 
-/// Computes one plan and proposes its actions. Returns the time until the next plan is due.
+/// Computes one plan and proposes its actions. Returns the time until the next plan is due. `reasons` gets those of the plan,
+/// also if only some of its actions are committed.
 #[tracing::instrument(name = "plan", skip_all, fields(generation))]
-async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration, store::Error> {
+async fn plan_once(
+    control: &Control,
+    planner: &mut Planner,
+    reasons: &mut BTreeMap<OwnedTaskId, Reason>,
+) -> Result<Duration, store::Error> {
     let view = control.store.view();
     let state = &view.state;
     tracing::Span::current().record("generation", view.index);
@@ -228,6 +236,7 @@ async fn plan_once(control: &Control, planner: &mut Planner) -> Result<Duration,
             return Ok(PLAN_INTERVAL_MAX);
         }
     };
+    *reasons = plan.reasons;
     if !plan.actions.is_empty() {
         silent_nodes::log_state_changes(&plan.actions);
         for refusal in store::propose_plan(&control.raft, now, plan.actions, PROPOSE_DEADLINE).await? {

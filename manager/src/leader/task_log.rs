@@ -1,41 +1,58 @@
 //! Logs each step in the life of a task when it is committed: what plans decide, and what nodes report. Runs on the leader.
 //!
-//! All lines have the field `task.id`, like those of the task's worker, so a search for the id finds the task's whole history.
+//! All lines have the field `task.id`, like those of the task's worker, so a search for the id finds the task's whole history. Their
+//! level is `info`. In a large cluster it is `debug`, except for failures.
 
+use std::collections::BTreeMap;
+
+use skep_plan::Reason;
+use skep_proto::id::{NodeId, OwnedTaskId, TaskId};
 use skep_proto::v1::{Task, TaskState};
 use skep_state::Value;
-use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::TryRecvError;
 
-use crate::store::Store;
+use crate::store::Applied;
 
-/// A step in the life of a task. Each happens once at most, so a worker can't fill the log with the reports of one task.
+/// A cluster with more tasks is large. A task has up to ten lines, and journald drops lines after 10,000 in 30 s.
+const MAX_TASKS_AT_INFO: usize = 5_000;
+
+/// A step in the life of a task. A report causes each one once at most, so a worker can't fill the log with the reports of one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Created,
+    /// There is no address or no suitable node for the task.
+    Waiting,
     Assigned,
     /// The task has left the balancers, and waits for their acknowledgements.
     Draining,
     ToldToStop,
     /// A state after `Assigned`.
     Reached(TaskState),
+    Removed,
 }
 
-/// Logs the changes of tasks from now on. Returns if the store restores a snapshot, which that of a leader does not.
-pub(super) async fn run(store: &Store) {
-    let mut events = store.events();
-    loop {
-        let applied = match events.recv().await {
+/// Logs the changes of tasks in the commands that were applied since the last call. `reasons`: those of the plan among them.
+pub(super) fn write(events: &mut Receiver<Applied>, reasons: &BTreeMap<OwnedTaskId, Reason>, task_count: usize) {
+    let is_large = task_count > MAX_TASKS_AT_INFO;
+    // Commands that are applied in the meantime must not delay the next plan.
+    for _ in 0..events.len() {
+        let applied = match events.try_recv() {
             Ok(applied) => applied,
-            Err(RecvError::Lagged(commands)) => {
+            Err(TryRecvError::Lagged(commands)) => {
                 tracing::warn!(commands, "the changes of tasks by some commands were not logged");
                 continue;
             }
-            Err(RecvError::Closed) => return,
+            Err(TryRecvError::Empty | TryRecvError::Closed) => return,
         };
         for change in applied.changes.iter() {
             match (task_in(change.old.as_ref()), task_in(change.new.as_ref())) {
-                (old, Some(new)) => steps(old, new).for_each(|step| log(new, step)),
-                (Some(old), None) => tracing::debug!(task.id = old.id, "the task was removed"),
+                (old, Some(new)) => {
+                    let is_decision = old.is_none_or(|old| old.drain_version != new.drain_version);
+                    let mut reason = reasons.get(new.id()).filter(|_| is_decision);
+                    steps(old, new).for_each(|step| log(new, step, reason.take(), is_large));
+                }
+                (Some(old), None) => log(old, Step::Removed, None, is_large),
                 (None, None) => {}
             }
         }
@@ -55,6 +72,8 @@ fn steps(old: Option<&Task>, new: &Task) -> impl Iterator<Item = Step> {
     let state = new.observed();
     [
         old.is_none().then_some(Step::Created),
+        becomes(|task| task.observed() < TaskState::Assigned && !task.status().error.is_empty())
+            .then_some(Step::Waiting),
         becomes(|task| task.node_id().is_some() && task.observed() >= TaskState::Assigned).then_some(Step::Assigned),
         becomes(|task| task.drain_version != 0 && task.desired_state() <= TaskState::Running).then_some(Step::Draining),
         (becomes(|task| task.desired_state() > TaskState::Running) && !state.is_terminal()).then_some(Step::ToldToStop),
@@ -64,30 +83,35 @@ fn steps(old: Option<&Task>, new: &Task) -> impl Iterator<Item = Step> {
     .flatten()
 }
 
-fn log(task: &Task, step: Step) {
-    match step {
-        Step::Created => {
-            tracing::info!(
+fn log(task: &Task, step: Step, reason: Option<&Reason>, is_large: bool) {
+    let message = match step {
+        Step::Created => "the task was created",
+        Step::Waiting => "the task can't start yet",
+        Step::Assigned => "the task was assigned to a node",
+        Step::Draining => "the task leaves the balancers",
+        Step::ToldToStop => "the task is told to stop",
+        Step::Reached(_) => "the task has a new state",
+        Step::Removed => "the task was removed",
+    };
+    let has_status = matches!(step, Step::Waiting | Step::Reached(_));
+    // The level of an event is a constant.
+    macro_rules! event {
+        ($level:ident) => {
+            tracing::$level!(
                 task.id = task.id,
                 task.name = task.name,
                 service.id = task.service_id,
-                "the task was created"
-            );
-        }
-        Step::Assigned => tracing::info!(task.id = task.id, node.id = task.node_id, "the task was assigned to a node"),
-        Step::Draining => tracing::info!(task.id = task.id, "the task leaves the balancers"),
-        Step::ToldToStop => tracing::info!(task.id = task.id, node.id = task.node_id, "the task is told to stop"),
-        Step::Reached(state) => {
-            let reason = Some(task.status().error.as_str()).filter(|error| !error.is_empty());
-            tracing::info!(
-                task.id = task.id,
-                node.id = task.node_id,
-                state = state.word(),
-                reason,
-                "the task has a new state"
-            );
-        }
+                node.id = task.node_id().map(NodeId::as_str),
+                state = has_status.then(|| task.observed().word()),
+                error = Some(task.status().error.as_str()).filter(|error| has_status && !error.is_empty()),
+                reason = reason.map(|reason| reason.text),
+                predecessor.id = reason.and_then(|reason| reason.predecessor.as_deref()).map(TaskId::as_str),
+                "{message}"
+            )
+        };
     }
+    let is_failure = has_status && task.has_failed();
+    if is_large && !is_failure { event!(debug) } else { event!(info) }
 }
 
 #[cfg(test)]

@@ -173,6 +173,11 @@ impl State {
         self.tasks.values()
     }
 
+    /// The number of tasks, including ended ones.
+    pub fn task_count(&self) -> usize {
+        self.tasks.len()
+    }
+
     /// The tasks of a service by slot and id, also if the service was already removed.
     pub fn tasks_of_service(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         let from = (service_id.to_owned(), 0, OwnedId::default());

@@ -183,11 +183,9 @@ pub(crate) fn tasks(draft: &mut Draft<'_>, pools: &mut Pools) {
         if state == TaskState::New && *task.status().message == *message {
             continue;
         }
-        let message = message.as_ref().to_owned();
         // `docker service ps` shows the reason in the column of errors.
-        let error = if state == TaskState::New { message.clone() } else { String::new() };
-        let status =
-            TaskStatus { at_ns: draft.now.as_ns(), state: state.into(), message, error, ..TaskStatus::default() };
+        let error = if state == TaskState::New { message.to_string() } else { String::new() };
+        let status = TaskStatus { error, ..draft.status(state, &message) };
         draft.change_task(TaskChange { id: task.id.clone(), networks, status: Some(status), ..TaskChange::default() });
     }
 }

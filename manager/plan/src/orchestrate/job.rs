@@ -14,7 +14,7 @@ pub(crate) fn stop_outdated(draft: &mut Draft<'_>, service: &Service, tasks: &mu
     tasks.retain(|task| {
         let current = service.is_in_run(task);
         if !current && !task.observed().is_terminal() {
-            stop(draft, task);
+            stop(draft, task, "the job or its number of tasks has changed");
         }
         current
     });

@@ -45,7 +45,7 @@ pub(crate) fn run(draft: &mut Draft<'_>, services: &mut DirtyServices, ids: &mut
         let mut coupled = false;
         if service.removing {
             for task in view.tasks_of_service(service.id()).filter(|t| !t.observed().is_terminal()) {
-                stop(draft, task);
+                stop(draft, task, "its service is removed");
             }
         } else if service.is_job()
             || !matches!(&part, Dirty::Slots(slots) if reconcile_slots(draft, &view, &service, slots, ids))
@@ -165,7 +165,7 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
     for key in slots::to_remove(slots, surplus) {
         if let Some(slot) = slots.get_mut(&key) {
             for task in slot.live.drain(..).chain(slot.newest.filter(|n| n.observed().is_terminal())) {
-                stop(draft, task);
+                stop(draft, task, "its service was scaled down");
             }
             slot.state = SlotState::Removed;
         }

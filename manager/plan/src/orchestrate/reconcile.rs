@@ -35,7 +35,7 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
         let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class));
         let waits = node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
         if is_lost(view, task) && !waits {
-            stop(draft, task);
+            stop(draft, task, "its node is down");
             slot.lost = true;
         } else if leaves {
             let global = matches!(slot.key, SlotKey::Node(_));
@@ -44,7 +44,15 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
                 slot.leaving = true;
                 kept.push(task);
             } else {
-                stop(draft, task);
+                stop(
+                    draft,
+                    task,
+                    if moves {
+                        "its service is spread again"
+                    } else {
+                        "its node is drained, or violates its constraints"
+                    },
+                );
                 slot.stopping.push(task);
             }
         } else {
@@ -80,7 +88,7 @@ pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Servic
     if slot.live.len() > 1 && slot.live.last().is_some_and(|newest| newest.is_ready()) {
         let newest = slot.live.pop();
         for older in std::mem::take(&mut slot.live) {
-            stop(draft, older);
+            stop(draft, older, "its successor is ready");
             slot.stopping.push(older);
         }
         slot.live.extend(newest);

@@ -72,7 +72,7 @@ pub(crate) fn reconcile(
     };
     let left =
         |task: &&&Arc<Task>| !task.observed().is_terminal() && (task.slot > slots || !running.contains(&task.run));
-    tasks.iter().filter(left).for_each(|task| stop(draft, task));
+    tasks.iter().filter(left).for_each(|task| stop(draft, task, "its run was replaced, or has fewer tasks now"));
     // The tasks of a run that was replaced end first.
     let waits = schedule.overlap != Overlap::Allow && tasks.iter().filter(left).any(|task| !is_lost(view, task));
     // A run that is not in the state yet has no tasks: a change of the service at the same time may prevent it.

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use skep_proto::id::{NodeId, OwnedTaskId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, TaskState, TaskStatus};
+use skep_proto::v1::{Service, Task, TaskState};
 
 use crate::allocate::host_ports;
-use crate::draft::{Draft, PROVISIONAL};
+use crate::draft::{Draft, PROVISIONAL, Reason};
 use crate::orchestrate::restart;
 use crate::slot_key::SlotKey;
 
@@ -96,6 +96,17 @@ impl<'a> Slot<'a> {
     pub(crate) fn is_replica(&self) -> bool {
         self.is_filled() || self.refill
     }
+
+    /// Why the slot gets another task.
+    fn reason_for_task(&self) -> Reason {
+        let text = match self.state {
+            SlotState::Restart { .. } => "its predecessor has ended by itself",
+            SlotState::Live if self.leaving => "its predecessor has to leave its node",
+            SlotState::Live | SlotState::Done => "its service is updated",
+            SlotState::Empty | SlotState::Stopping | SlotState::Removed => "its slot has no task in service",
+        };
+        Reason { text, predecessor: self.newest.map(|task| task.id().to_owned()) }
+    }
 }
 
 /// Groups the tasks of a service by slot.
@@ -174,12 +185,7 @@ pub(crate) fn create_task(
     };
     let suffix = if node_id.is_empty() { number.to_string() } else { node_id.clone() };
     let host_ports = host_ports::allocate(&draft.state, service, &id);
-    let status = TaskStatus {
-        at_ns: draft.now.as_ns(),
-        state: TaskState::New.into(),
-        message: "created".into(),
-        ..TaskStatus::default()
-    };
+    let status = draft.status(TaskState::New, "created");
     draft.create_task(Task {
         name: format!("{}.{suffix}.{id}", service.name()),
         id: id.to_string(),
@@ -196,6 +202,7 @@ pub(crate) fn create_task(
         history: slot.newest.and_then(|last| restart::history(service, last, draft.now)),
         ..Task::default()
     });
+    draft.explain(&id, slot.reason_for_task());
     slot.created = true;
     slot.state = SlotState::Live;
 }

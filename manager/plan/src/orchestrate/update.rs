@@ -28,6 +28,9 @@ use crate::orchestrate::update_config::config_of;
 use crate::slot_key::SlotKey;
 use crate::validate;
 
+/// Why an update stops a task.
+const OUTDATED: &str = "its specification is outdated";
+
 /// The progress of an update.
 #[derive(Debug, Default)]
 struct UpdateProgress {
@@ -263,13 +266,13 @@ fn replace(draft: &mut Draft<'_>, service: &Service, config: &UpdateConfig, slot
         // Of several old tasks, the newest ready one stays until its successor is ready.
         let keep = slot.live.iter().rposition(|t| t.is_ready());
         for (at, task) in std::mem::take(&mut slot.live).into_iter().enumerate() {
-            if Some(at) == keep { slot.live.push(task) } else { stop(draft, task) }
+            if Some(at) == keep { slot.live.push(task) } else { stop(draft, task, OUTDATED) }
         }
         let not_before = back_off(draft, service, slot);
         create_task(draft, service, slot, not_before, ids);
     } else {
         for task in slot.live.drain(..) {
-            stop(draft, task);
+            stop(draft, task, OUTDATED);
         }
         slot.state = SlotState::Stopping;
     }

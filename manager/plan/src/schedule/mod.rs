@@ -170,7 +170,7 @@ impl Round<'_> {
         };
         for old in view.tasks_of_slot(group.service_id, task.slot).filter(older) {
             if self.table.is_in_the_way(view, old, group, full) {
-                stop(draft, old);
+                stop(draft, old, "it keeps its successor off its node");
             }
         }
     }
@@ -241,12 +241,7 @@ const ASSIGNED: &str = "scheduler assigned task to node";
 
 fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &NodeId, message: &str) {
     debug_assert!(task.node_id().is_none_or(|own| own == node_id), "task {} would run on a second node", task.id);
-    let status = TaskStatus {
-        at_ns: draft.now.as_ns(),
-        state: TaskState::Assigned.into(),
-        message: message.to_owned(),
-        ..TaskStatus::default()
-    };
+    let status = draft.status(TaskState::Assigned, message);
     draft.change_task(TaskChange {
         id: task.id.clone(),
         node_id: Some(node_id.to_string()),
@@ -262,12 +257,6 @@ fn set_reason(draft: &mut Draft<'_>, task: &Task, why: &str) {
     if task.status().message == message {
         return;
     }
-    let status = TaskStatus {
-        at_ns: draft.now.as_ns(),
-        state: TaskState::Pending.into(),
-        error: message.clone(),
-        message,
-        ..TaskStatus::default()
-    };
+    let status = TaskStatus { error: message.clone(), ..draft.status(TaskState::Pending, &message) };
     draft.change_task(TaskChange { id: task.id.clone(), status: Some(status), ..TaskChange::default() });
 }

@@ -89,6 +89,24 @@ fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
 }
 
 #[test]
+fn a_plan_says_why_it_creates_and_stops_tasks() {
+    type Event = fn(&mut World);
+    let table: [(Event, &[&str]); 4] = [
+        (|w| w.update("web", |s| *s = web(2)), &["its slot has no task in service"]),
+        (|w| w.update("web", |s| *s = web(0)), &["its service was scaled down"]),
+        (|w| w.fail("t000001"), &["its predecessor has ended by itself"]),
+        (|w| w.remove("web"), &["its service is removed"]),
+    ];
+    for (event, expected) in table {
+        let mut w = world(1);
+        w.create("web", web(1)).unwrap();
+        w.rest(3);
+        event(&mut w);
+        assert_eq!(w.plan().reasons.values().map(|reason| reason.text).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
 fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
     let mut w = world(2);
     w.create("web", web(2)).unwrap();
