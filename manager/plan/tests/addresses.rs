@@ -7,7 +7,7 @@ use skep_plan::{assignment, validate};
 use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
-use world::{World, annotations, spec};
+use world::{World, annotations, attach, container, spec, task};
 
 /// A service with an ingress port and a host-mode port on the loopback address.
 fn on_loopback() -> ServiceSpec {
@@ -59,8 +59,7 @@ fn labels_that_would_not_limit_the_access_are_refused() {
     }
     fn on_host(spec: &mut ServiceSpec) {
         spec.endpoint.as_mut().unwrap().ports.remove(0);
-        let host = NetworkAttachmentConfig { target: "host".into(), ..NetworkAttachmentConfig::default() };
-        spec.task.as_mut().unwrap().networks.push(host);
+        attach(spec, "host");
     }
     let table: &[(&str, Change)] = &[
         ("unknown label skep.allow-fromm", |spec| label(spec, "skep.allow-fromm")),
@@ -71,8 +70,7 @@ fn labels_that_would_not_limit_the_access_are_refused() {
             label(spec, "skep.allow-callers");
         }),
         ("has no effect on the containers of a service", |spec| {
-            let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
-            container.labels.insert("skep.allow-from".into(), "10.0.0.0/8".into());
+            container(spec).labels.insert("skep.allow-from".into(), "10.0.0.0/8".into());
         }),
     ];
     for (words, change) in table {
@@ -98,7 +96,7 @@ fn no_task_gets_an_ipv6_address_that_is_chosen_or_reserved() {
         let mut spec = spec(name, replicas);
         let on =
             NetworkAttachmentConfig { target: "net".into(), ipv6_address: ipv6_address.into(), ..Default::default() };
-        spec.task.as_mut().unwrap().networks.push(on);
+        task(&mut spec).networks.push(on);
         w.create(name, spec).unwrap();
         w.rest(10);
     }

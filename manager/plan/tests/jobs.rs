@@ -3,18 +3,20 @@
 
 mod world;
 
-use skep_plan::progress;
-use skep_proto::id::ServiceId;
 use skep_proto::v1::service_spec::Mode;
 use skep_proto::v1::*;
-use world::{World, spec};
+use world::{World, container, map, spec, task};
 
 fn job(mode: Mode) -> ServiceSpec {
     ServiceSpec { mode: Some(mode), ..spec("job", 1) }
 }
 
+fn progress(w: &World) -> ServiceProgress {
+    skep_plan::progress::of(&w.state, &w.service("job"))
+}
+
 fn completed(w: &World) -> usize {
-    let run = w.state.service(ServiceId::new("job")).unwrap().spec_version;
+    let run = w.service("job").spec_version;
     w.tasks("job").iter().filter(|t| t.observed() == TaskState::Complete && t.spec_version == run).count()
 }
 
@@ -47,11 +49,11 @@ fn a_job_runs_until_so_many_tasks_have_succeeded_and_again_when_it_is_forced() {
             let most = run(&mut w);
             assert_eq!(most as u64, max_concurrent.min(total_completions), "run {again}");
             assert_eq!(completed(&w) as u64, total_completions, "run {again}");
-            let progress = progress::of(&w.state, &w.state.service(ServiceId::new("job")).unwrap());
+            let progress = progress(&w);
             assert!(progress.converged, "{progress:?}");
             w.change_leader();
             assert!(w.plan().actions.is_empty());
-            w.update("job", |s| s.task.as_mut().unwrap().force_update += 1);
+            w.update("job", |s| task(s).force_update += 1);
         }
         // Scaling up continues the run: completed tasks count.
         run(&mut w);
@@ -66,7 +68,7 @@ fn a_job_runs_until_so_many_tasks_have_succeeded_and_again_when_it_is_forced() {
             s.mode = Some(Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions: 1 }));
         });
         assert_eq!(run(&mut w), 0);
-        assert!(progress::of(&w.state, &w.state.service(ServiceId::new("job")).unwrap()).converged);
+        assert!(progress(&w).converged);
     }
 }
 
@@ -78,7 +80,7 @@ fn a_new_run_ends_the_tasks_of_the_last_one() {
     w.rest(4);
     let first: Vec<String> = w.ready("job").into_iter().map(|t| t.id).collect();
     assert_eq!(first.len(), 2);
-    w.update("job", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().image = "image:2".into());
+    w.update("job", |s| container(s).image = "image:2".into());
     w.rest(12);
     let second = w.ready("job");
     assert_eq!(second.len(), 2);
@@ -107,8 +109,8 @@ fn a_job_is_not_updated_step_by_step_and_stays_a_job() {
     let refused = w.create("job", ServiceSpec { update: Some(UpdateConfig::default()), ..wanted.clone() });
     assert!(refused.unwrap_err().to_string().contains("not updated step by step"));
     w.create("job", wanted.clone()).unwrap();
-    let service = w.state.service(ServiceId::new("job")).unwrap();
-    let restart = service.spec.as_ref().unwrap().task.as_ref().unwrap().restart.unwrap();
+    let service = w.service("job");
+    let restart = service.spec().task().restart.unwrap();
     assert_eq!(restart.condition(), RestartCondition::OnFailure, "what succeeds is not started again");
     let other = ServiceSpec { mode: Some(Mode::Global(Global {})), ..wanted };
     assert!(skep_plan::validate::service(&w.state, other, Some(&service)).is_err());
@@ -116,8 +118,7 @@ fn a_job_is_not_updated_step_by_step_and_stays_a_job() {
 
 fn scheduled(labels: &[(&str, &str)]) -> ServiceSpec {
     let mut spec = job(Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 }));
-    let labels = labels.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    spec.annotations.as_mut().unwrap().labels.extend(labels);
+    spec.annotations.as_mut().unwrap().labels = map(labels);
     spec
 }
 
@@ -130,7 +131,7 @@ fn next_run(w: &mut World) -> Task {
             return task.clone();
         }
     }
-    panic!("no run starts: {:?}", w.state.service(ServiceId::new("job")).unwrap().runs);
+    panic!("no run starts: {:?}", w.service("job").runs);
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn a_scheduled_run_starts_once_with_any_leader() {
     w.create("job", scheduled(&[("skep.schedule", "* * * * *")])).unwrap();
     w.rest(4);
     assert_eq!(w.tasks("job").len(), 0, "the first run is not due yet");
-    assert!(progress::of(&w.state, &w.state.service(ServiceId::new("job")).unwrap()).converged);
+    assert!(progress(&w).converged);
     for number in 1..=8 {
         let task = next_run(&mut w);
         assert_eq!(task.run, number);
@@ -152,7 +153,7 @@ fn a_scheduled_run_starts_once_with_any_leader() {
             w.end(&again.id, TaskState::Complete);
         }
         w.rest(2);
-        let runs = w.state.service(ServiceId::new("job")).unwrap().runs.clone().unwrap();
+        let runs = w.service("job").runs.clone().unwrap();
         assert_eq!((runs.runs[0].number, runs.runs[0].state()), (number, JobRunState::Succeeded));
     }
     assert!(w.tasks("job").len() <= 6, "the history of tasks has a limit");
@@ -163,16 +164,16 @@ fn a_run_is_not_lost_if_the_service_is_changed_at_the_same_time() {
     let mut w = World::new(1);
     w.create("job", scheduled(&[("skep.schedule", "* * * * *")])).unwrap();
     w.rest(2);
-    w.now = w.state.service(ServiceId::new("job")).unwrap().runs.as_ref().unwrap().next_ns;
+    w.now = w.service("job").runs.as_ref().unwrap().next_ns;
     let plan = w.plan();
     assert!(!plan.actions.is_empty());
-    w.update("job", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().image = "image:2".into());
+    w.update("job", |s| container(s).image = "image:2".into());
     let reply = w.apply(plan.actions, true);
     assert_eq!(reply.left_out.len(), 1, "the leader's version of the service is old");
     w.rest(2);
     assert_eq!(w.ready("job").iter().map(|task| task.run).collect::<Vec<_>>(), [1]);
     // The update itself starts no run, and does not stop this one.
-    w.update("job", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().image = "image:3".into());
+    w.update("job", |s| container(s).image = "image:3".into());
     w.rest(12);
     assert_eq!(w.tasks("job").len(), 1);
 }
@@ -182,31 +183,22 @@ fn a_run_that_fails_ends_and_one_on_request_starts_at_once() {
     let mut w = World::new(1);
     w.create("job", scheduled(&[("skep.schedule", "0 0 1 1 *")])).unwrap();
     w.rest(2);
-    w.update("job", |s| s.task.as_mut().unwrap().force_update += 1);
+    w.update("job", |s| task(s).force_update += 1);
     let mut failures = 0;
-    while w
-        .state
-        .service(ServiceId::new("job"))
-        .unwrap()
-        .runs
-        .as_ref()
-        .is_none_or(|r| r.runs.is_empty() || r.running().count() == 1)
-    {
+    while w.service("job").runs.as_ref().is_none_or(|r| r.runs.is_empty() || r.running().count() == 1) {
         w.turn(500, 5);
         for task in w.ready("job") {
-            assert!(!progress::of(&w.state, &w.state.service(ServiceId::new("job")).unwrap()).converged);
+            assert!(!progress(&w).converged);
             w.end(&task.id, TaskState::Failed);
             failures += 1;
         }
     }
     assert_eq!(failures, 6);
-    assert!(
-        progress::of(&w.state, &w.state.service(ServiceId::new("job")).unwrap()).stopped.starts_with("run 1 failed")
-    );
+    assert!(progress(&w).stopped.starts_with("run 1 failed"));
     // Without its schedule, it is a job like any other.
     w.update("job", |s| s.annotations.as_mut().unwrap().labels.clear());
     w.rest(4);
-    assert_eq!(w.state.service(ServiceId::new("job")).unwrap().runs, None);
+    assert_eq!(w.service("job").runs, None);
     w.update("job", |s| s.annotations = scheduled(&[("skep.schedule", "* * * * *")]).annotations);
     let present = next_run(&mut w);
     w.end(&present.id, TaskState::Complete);

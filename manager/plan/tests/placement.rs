@@ -3,17 +3,12 @@
 
 mod world;
 
-use skep_proto::id::ServiceId;
 use skep_proto::v1::*;
-use world::{SECOND, World, spec};
+use world::{SECOND, World, container, published, spec};
 
 /// A published service.
 fn web(replicas: u64) -> ServiceSpec {
-    let port = PortConfig { target_port: 80, published_port: 8080, ..PortConfig::default() };
-    ServiceSpec {
-        endpoint: Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() }),
-        ..spec("web", replicas)
-    }
+    ServiceSpec { endpoint: published(8080, PublishMode::Ingress), ..spec("web", replicas) }
 }
 
 /// Tasks in service of a service by node, also those of nodes that have none.
@@ -31,17 +26,13 @@ fn a_start_first_update_keeps_a_service_spread() {
         // The old task has ended before the next one is replaced.
         let delay_ns = 2 * SECOND;
         wanted.update = Some(UpdateConfig { parallelism, order, delay_ns, ..UpdateConfig::default() });
-        w.create("web", wanted).unwrap();
-        w.rest(3);
+        w.start("web", wanted);
         for update in 1..=6 {
             w.update("web", |s| {
-                s.task.as_mut().unwrap().container.as_mut().unwrap().image = format!("image:2.{update}");
+                container(s).image = format!("image:2.{update}");
             });
             w.turn(500, 5);
-            let is_updating = |w: &World| {
-                let service = w.state.service(ServiceId::new("web")).unwrap();
-                service.update_status.as_ref().is_some_and(|s| s.state() == UpdateState::Updating)
-            };
+            let is_updating = |w: &World| w.service("web").update_status().state() == UpdateState::Updating;
             assert!(is_updating(&w));
             for _ in 0..60 {
                 if is_updating(&w) {
@@ -64,12 +55,11 @@ fn a_lost_node_gets_tasks_again_and_one_on_which_a_service_fails_is_avoided_with
         w.settle();
     };
     let on_first = |w: &World| w.ready("web").into_iter().filter(|t| t.node_id == "node0").collect::<Vec<_>>();
-    w.create("web", web(15)).unwrap();
-    w.rest(3);
+    w.start("web", web(15));
     // Its tasks are replaced, and reported as failed when it is back.
     let lost = on_first(&w);
     assert_eq!(lost.len(), 5);
-    w.workers.get_mut("node0").unwrap().connected = false;
+    w.worker("node0").connected = false;
     w.rest(10);
     let worker = w.workers.get_mut("node0").unwrap();
     (worker.connected, worker.last_beat) = (true, w.now);

@@ -24,7 +24,7 @@ proptest! {
         // All faults end.
         world.failing_images.clear();
         for node in 0..NODES {
-            let worker = world.workers.get_mut(&format!("node{node}")).unwrap();
+            let worker = world.worker(&format!("node{node}"));
             (worker.connected, worker.slow) = (true, false);
             world.node(&format!("node{node}"), |s| s.availability = Availability::Active.into());
         }
@@ -34,7 +34,7 @@ proptest! {
         }
         for service in world.state.services() {
             prop_assert!(!service.removing, "{} is still there", service.id);
-            let spec = service.spec.as_ref().unwrap();
+            let spec = service.spec();
             let expected = match spec.mode.as_ref().unwrap() {
                 service_spec::Mode::Replicated(r) => r.replicas,
                 service_spec::Mode::Global(_) => NODES as u64,
@@ -47,7 +47,7 @@ proptest! {
             if !matches!(status.state(), UpdateState::Paused | UpdateState::RollbackPaused) {
                 for task in &ready {
                     let run = world.state.spec_of(task).unwrap();
-                    prop_assert_eq!(&run.container, &spec.task.as_ref().unwrap().container);
+                    prop_assert_eq!(&run.container, &spec.task().container);
                 }
             }
         }

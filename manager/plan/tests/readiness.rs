@@ -3,22 +3,21 @@
 
 mod world;
 
-use skep_proto::id::{ServiceId, TaskId};
+use skep_proto::id::TaskId;
 use skep_proto::v1::*;
-use world::{World, report, spec, unready};
+use world::{World, container, published, report, spec, unready};
 
 #[test]
 fn an_update_goes_on_once_the_new_task_accepts_connections() {
     for (order, serving) in [(UpdateOrder::StopFirst, 2), (UpdateOrder::StartFirst, 3)] {
         let mut w = World::new(2);
         let mut wanted = spec("web", 3);
-        let port = PortConfig { target_port: 80, published_port: 8080, ..PortConfig::default() };
-        wanted.endpoint = Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() });
+        wanted.endpoint = published(8080, PublishMode::Ingress);
         wanted.update = Some(UpdateConfig { parallelism: 1, order: order.into(), ..UpdateConfig::default() });
         w.create("web", wanted).unwrap();
         w.rest(5);
         w.late_images.insert("image:2".into());
-        w.update("web", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().image = "image:2".into());
+        w.update("web", |s| container(s).image = "image:2".into());
         w.rest(20);
         assert_eq!(w.ready("web").len(), serving, "{order:?}: one task is replaced, the others serve");
         let new = w.tasks("web").into_iter().filter(|t| t.in_service() && !t.is_ready()).collect::<Vec<_>>();
@@ -31,7 +30,7 @@ fn an_update_goes_on_once_the_new_task_accepts_connections() {
         assert!(w.state.task(TaskId::new(task)).unwrap().is_ready());
         w.late_images.clear();
         w.rest(40);
-        let version = w.state.service(ServiceId::new("web")).unwrap().spec_version;
+        let version = w.service("web").spec_version;
         let ready = w.ready("web");
         assert!(ready.len() == 3 && ready.iter().all(|t| t.spec_version == version), "{order:?}: {ready:?}");
     }

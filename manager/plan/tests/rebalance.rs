@@ -6,10 +6,9 @@ mod world;
 use std::collections::BTreeMap;
 
 use skep_plan::rebalance;
-use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{World, spec, volume};
+use world::{World, constrain, container, labelled, published, scale, spec, task, volume};
 
 /// The number of ready tasks of the service `web` on each node.
 fn on_nodes(w: &World) -> BTreeMap<String, usize> {
@@ -33,55 +32,28 @@ fn uneven(change: impl FnOnce(&mut ServiceSpec)) -> World {
     w
 }
 
-fn label(w: &mut World, node: &str, zone: &str) {
-    w.node(node, |spec| {
-        spec.annotations =
-            Some(Annotations { labels: [("zone".to_owned(), zone.to_owned())].into(), ..Default::default() });
-    });
-}
-
 #[test]
 fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
     type Change = fn(&mut ServiceSpec);
     let table: [(&str, Change, Result<usize, &str>); 7] = [
         ("two nodes are new", |_| {}, Ok(2)),
-        ("the difference is one", |s| s.mode = Some(service_spec::Mode::Replicated(Replicated { replicas: 2 })), Ok(0)),
-        (
-            "volumes",
-            |s| s.task.as_mut().unwrap().container.as_mut().unwrap().mounts = vec![volume("v")],
-            Err("volumes"),
-        ),
-        (
-            "ports of nodes",
-            |s| {
-                let mode = PublishMode::Host.into();
-                let ports = vec![PortConfig { target_port: 80, mode, ..PortConfig::default() }];
-                s.endpoint = Some(EndpointSpec { ports, ..EndpointSpec::default() });
-            },
-            Err("ports"),
-        ),
-        (
-            "constraints",
-            |s| {
-                let placement = Placement { constraints: vec!["node.id!=node3".into()], ..Placement::default() };
-                s.task.as_mut().unwrap().placement = Some(placement);
-            },
-            Ok(2),
-        ),
+        ("the difference is one", |s| scale(s, 2), Ok(0)),
+        ("volumes", |s| container(s).mounts = vec![volume("v")], Err("volumes")),
+        ("ports of nodes", |s| s.endpoint = published(0, PublishMode::Host), Err("ports")),
+        ("constraints", |s| constrain(s, "node.id!=node3"), Ok(2)),
         ("global", |s| s.mode = Some(service_spec::Mode::Global(Global {})), Err("replicated")),
         (
             "too large for the new nodes",
             |s| {
                 let reservations = Some(Resources { memory_bytes: 2 << 30, ..Resources::default() });
-                s.task.as_mut().unwrap().resources = Some(ResourceRequirements { reservations, ..Default::default() });
+                task(s).resources = Some(ResourceRequirements { reservations, ..Default::default() });
             },
             Ok(2),
         ),
     ];
     for (what, change, expected) in table {
         let w = uneven(change);
-        let found =
-            rebalance::moves(&w.state, &w.state.service(ServiceId::new("web")).unwrap(), UnixTime::from_ns(w.now));
+        let found = rebalance::moves(&w.state, &w.service("web"), UnixTime::from_ns(w.now));
         match (&found, expected) {
             (Ok(moves), Ok(count)) => assert_eq!(moves.len(), count, "{what}: {moves:?}"),
             (Err(why), Err(part)) => assert!(why.to_string().contains(part), "{what}: {why}"),
@@ -93,16 +65,14 @@ fn only_tasks_that_can_move_and_even_out_a_difference_are_chosen() {
 #[test]
 fn preferences_count_before_nodes() {
     let mut w = uneven(|s| {
-        s.task.as_mut().unwrap().placement =
-            Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
+        task(s).placement = Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
     });
     // Three zones: both old nodes are in one.
     for (node, zone) in [("node0", "a"), ("node1", "a"), ("node2", "b"), ("node3", "c")] {
-        label(&mut w, node, zone);
+        w.node(node, |s| s.annotations = labelled(&[("zone", zone)]));
     }
     w.rest(2);
-    let moves =
-        rebalance::moves(&w.state, &w.state.service(ServiceId::new("web")).unwrap(), UnixTime::from_ns(w.now)).unwrap();
+    let moves = rebalance::moves(&w.state, &w.service("web"), UnixTime::from_ns(w.now)).unwrap();
     let to: Vec<&str> = moves.iter().map(|task| task.to_node_id.as_str()).collect();
     assert_eq!(to, ["node2", "node3", "node2", "node3"]);
 }
@@ -110,19 +80,19 @@ fn preferences_count_before_nodes() {
 #[test]
 fn tasks_move_one_after_another_and_all_stay_in_service() {
     let mut w = uneven(|_| {});
-    let service = w.state.service(ServiceId::new("web")).unwrap();
+    let service = w.service("web");
     w.must(vec![Action::put(Service { rebalancing: true, ..service.as_ref().clone() })]);
     for _ in 0..60 {
         w.turn(500, 1);
         w.change_leader();
-        let service = w.state.service(ServiceId::new("web")).unwrap();
+        let service = w.service("web");
         assert!(service.moving.len() <= 1, "the parallelism of updates is one");
         assert!(w.ready("web").len() >= 6);
     }
     let mut counts: Vec<usize> = on_nodes(&w).into_values().collect();
     counts.sort_unstable();
     assert_eq!(counts, [1, 1, 2, 2]);
-    assert!(!w.state.service(ServiceId::new("web")).unwrap().rebalancing);
+    assert!(!w.service("web").rebalancing);
     assert!(w.plan().actions.is_empty());
 }
 
@@ -132,9 +102,9 @@ fn an_automatic_move_waits_until_nodes_have_stayed_for_a_minute() {
     w.rest(100);
     assert_eq!(on_nodes(&w)["node2"], 0);
     // A returning node restarts the one-minute delay.
-    w.workers.get_mut("node3").unwrap().connected = false;
+    w.worker("node3").connected = false;
     w.rest(30);
-    w.workers.get_mut("node3").unwrap().connected = true;
+    w.worker("node3").connected = true;
     w.rest(100);
     assert_eq!(on_nodes(&w)["node2"], 0);
     w.rest(400);

@@ -3,12 +3,10 @@
 
 mod world;
 
-use std::collections::BTreeMap;
-
 use skep_plan::validate;
-use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_proto::id::{NetworkId, NodeId};
 use skep_proto::v1::*;
-use world::{World, annotations, spec};
+use world::{World, annotations, attach, constrain, container, map, spec, task};
 
 const YEARS: i64 = 2 * 366 * 24 * 3600 * 1_000_000_000;
 
@@ -37,18 +35,6 @@ fn replicated(spec: &ServiceSpec) -> bool {
     matches!(spec.mode, Some(service_spec::Mode::Replicated(_)))
 }
 
-fn task(spec: &mut ServiceSpec) -> &mut TaskSpec {
-    spec.task.as_mut().unwrap()
-}
-
-fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
-    task(spec).container.as_mut().unwrap()
-}
-
-fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-}
-
 fn secret(target: &str) -> SecretReference {
     let file = FileTarget { name: target.into(), ..FileTarget::default() };
     SecretReference { secret_name: "key".into(), file: Some(file), ..SecretReference::default() }
@@ -61,10 +47,6 @@ fn config(target: &str) -> ConfigReference {
 
 fn mount(r#type: MountType, source: &str, target: &str) -> Mount {
     Mount { r#type: r#type.into(), source: source.into(), target: target.into(), ..Mount::default() }
-}
-
-fn placed(spec: &mut ServiceSpec, constraint: &str) {
-    task(spec).placement = Some(Placement { constraints: vec![constraint.to_owned()], ..Placement::default() });
 }
 
 fn published(spec: &mut ServiceSpec, port: PortConfig) {
@@ -120,8 +102,8 @@ const WRONG: &[(&str, Change)] = &[
         wrong.file.as_mut().unwrap().uid = "root".into();
         container(s).configs.push(wrong);
     }),
-    ("TaskTemplate.Placement.Constraints", |s| placed(s, "node.role=manager")),
-    ("TaskTemplate.Placement.Constraints", |s| placed(s, "node.labels.a>==1")),
+    ("TaskTemplate.Placement.Constraints", |s| constrain(s, "node.role=manager")),
+    ("TaskTemplate.Placement.Constraints", |s| constrain(s, "node.labels.a>==1")),
     ("TaskTemplate.Placement.MaxReplicas", |s| {
         s.mode = Some(service_spec::Mode::Global(Global {}));
         task(s).placement = Some(Placement { max_replicas: 1, ..Placement::default() });
@@ -142,8 +124,8 @@ const WRONG: &[(&str, Change)] = &[
         task(s).networks.push(NetworkAttachmentConfig { target: "net".into(), aliases, ..Default::default() });
     }),
     ("TaskTemplate.Networks", |s| {
-        let network = || NetworkAttachmentConfig { target: "net".into(), ..Default::default() };
-        task(s).networks = vec![network(), network()];
+        attach(s, "net");
+        attach(s, "net");
     }),
     ("UpdateConfig.Delay", |s| s.update = Some(UpdateConfig { delay_ns: YEARS, ..UpdateConfig::default() })),
     ("UpdateConfig.Monitor", |s| s.update = Some(UpdateConfig { monitor_ns: -1, ..UpdateConfig::default() })),
@@ -158,11 +140,11 @@ const WRONG: &[(&str, Change)] = &[
         s.rollback = Some(UpdateConfig { failure_action, ..UpdateConfig::default() });
     }),
     ("EndpointSpec.Ports", |s| {
-        task(s).networks.push(NetworkAttachmentConfig { target: "host".into(), ..Default::default() });
+        attach(s, "host");
         published(s, PortConfig { target_port: 80, published_port: 80, ..PortConfig::default() });
     }),
     ("TaskTemplate.ContainerSpec.Sysctls", |s| {
-        task(s).networks.push(NetworkAttachmentConfig { target: "host".into(), ..Default::default() });
+        attach(s, "host");
         container(s).sysctls = [("net.ipv4.ip_forward".to_owned(), "1".to_owned())].into();
     }),
     ("TaskTemplate.ContainerSpec.Sysctls", |s| {
@@ -170,8 +152,8 @@ const WRONG: &[(&str, Change)] = &[
         container(s).sysctls = [("kernel.shmmax".to_owned(), "1".to_owned())].into();
     }),
     ("TaskTemplate.Networks", |s| {
-        let network = |target: &str| NetworkAttachmentConfig { target: target.into(), ..Default::default() };
-        task(s).networks = vec![network("net"), network("host")];
+        attach(s, "net");
+        attach(s, "host");
     }),
     ("EndpointSpec.Ports.PublishedPort", |s| {
         published(s, PortConfig { target_port: 80, published_port: 65_536, ..PortConfig::default() });
@@ -185,7 +167,7 @@ const WRONG: &[(&str, Change)] = &[
 fn wrong_specs_are_refused_at_creation_and_at_update() {
     let mut w = world();
     w.create("web-id", spec("web", 1)).unwrap();
-    let old = w.state.service(ServiceId::new("web-id")).unwrap();
+    let old = w.service("web-id");
     let empty = world();
     for (number, (field, change)) in WRONG.iter().enumerate() {
         // The mode of a service is immutable, so the error is about the change.
@@ -214,11 +196,11 @@ fn similar_valid_specs_are_accepted() {
             container(s).secrets = vec![secret(""), secret("a/b"), secret("/etc/key")];
             container(s).configs = vec![config(""), config("/etc/app/config..yml")];
         },
-        |s| placed(s, "node.role != manager"),
-        |s| placed(s, "node.role==x"),
-        |s| placed(s, "node.rule==manager"),
+        |s| constrain(s, "node.role != manager"),
+        |s| constrain(s, "node.role==x"),
+        |s| constrain(s, "node.rule==manager"),
         |s| container(s).secrets.push(secret("../x")),
-        |s| task(s).networks.push(NetworkAttachmentConfig { target: "host".into(), ..Default::default() }),
+        |s| attach(s, "host"),
         |s| published(s, PortConfig { target_port: 80, mode: PublishMode::Host.into(), ..PortConfig::default() }),
         |s| logging(s, "none", ("max-size", "4k")),
         |s| logging(s, "", ("max-size", "4k")),
@@ -352,7 +334,7 @@ fn a_machine_on_a_network_with_the_addresses_of_another_one_does_not_join() {
 fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
     let mut w = world();
     w.create("web-id", spec("web", 1)).unwrap();
-    let service = w.state.service(ServiceId::new("web-id")).unwrap().as_ref().clone();
+    let service = w.service("web-id").as_ref().clone();
     let of_service: Change = |s| s.annotations.as_mut().unwrap().labels = map(&[("skep.rebalanc", "auto")]);
     let of_container: Change = |s| container(s).labels = map(&[("skep.privilege", "true")]);
     for (change, nearest) in [(&of_service, "skep.rebalance;"), (&of_container, "skep.privileged;")] {

@@ -12,7 +12,7 @@ use skep_proto::id::{NetworkId, NodeId, SecretId, ServiceId};
 use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::*;
 use skep_state::State;
-use world::{World, annotations, spec};
+use world::{World, annotations, attach, constrain, container, published, spec, task};
 
 fn port(published: u32, target: u32, protocol: Protocol, mode: PublishMode) -> PortConfig {
     let (protocol, mode) = (protocol.into(), mode.into());
@@ -23,19 +23,19 @@ fn with_ports(name: &str, ports: Vec<PortConfig>) -> ServiceSpec {
     ServiceSpec { endpoint: Some(EndpointSpec { ports, ..EndpointSpec::default() }), ..spec(name, 1) }
 }
 
+fn with_secret(mut spec: ServiceSpec, name: &str) -> ServiceSpec {
+    container(&mut spec).secrets.push(SecretReference { secret_name: name.into(), ..SecretReference::default() });
+    spec
+}
+
 #[test]
 fn service_specs() {
     let mut w = World::new(1);
     w.create_network("net-id", "net", "");
     w.create("web", with_ports("web", vec![port(8080, 80, Protocol::Tcp, PublishMode::Ingress)])).unwrap();
-    let container = |change: fn(&mut ContainerSpec)| {
+    let changed = |change: fn(&mut ServiceSpec)| {
         let mut spec = spec("x", 1);
-        change(spec.task.as_mut().unwrap().container.as_mut().unwrap());
-        spec
-    };
-    let task = |change: fn(&mut TaskSpec)| {
-        let mut spec = spec("x", 1);
-        change(spec.task.as_mut().unwrap());
+        change(&mut spec);
         spec
     };
     let tcp = |published| with_ports("x", vec![port(published, 80, Protocol::Tcp, PublishMode::Ingress)]);
@@ -48,37 +48,22 @@ fn service_specs() {
         (spec("web", 1), "service web already exists"),
         (spec("x", 1_000_001), "at most 1000000 replicas are allowed"),
         (ServiceSpec { task: None, ..spec("x", 1) }, "a service needs a task template"),
-        (container(|c| c.image.clear()), "an image reference without spaces is required"),
-        (container(|c| c.env.push("=1".into())), "write NAME=VALUE"),
-        (container(|c| c.mounts.push(Mount { target: "x".into(), ..Mount::default() })), "absolute path"),
+        (changed(|s| container(s).image.clear()), "an image reference without spaces is required"),
+        (changed(|s| container(s).env.push("=1".into())), "write NAME=VALUE"),
+        (changed(|s| container(s).mounts.push(Mount { target: "x".into(), ..Mount::default() })), "absolute path"),
         (
-            container(|c| c.mounts.push(Mount { target: "/".into(), source: "/a".into(), ..Mount::default() })),
+            changed(|s| {
+                container(s).mounts.push(Mount { target: "/".into(), source: "/a".into(), ..Mount::default() })
+            }),
             "choose another path",
         ),
+        (with_secret(spec("x", 1), "s"), "secret s not found"),
+        (changed(|s| attach(s, "no")), "network no not found"),
+        (changed(|s| attach(s, "ingress")), "can't be attached to the ingress network"),
+        (changed(|s| constrain(s, "zone")), "neither == nor !="),
         (
-            container(|c| c.secrets.push(SecretReference { secret_name: "s".into(), ..SecretReference::default() })),
-            "secret s not found",
-        ),
-        (
-            task(|t| {
-                t.networks.push(NetworkAttachmentConfig { target: "no".into(), ..NetworkAttachmentConfig::default() })
-            }),
-            "network no not found",
-        ),
-        (
-            task(|t| {
-                t.networks
-                    .push(NetworkAttachmentConfig { target: "ingress".into(), ..NetworkAttachmentConfig::default() })
-            }),
-            "can't be attached to the ingress network",
-        ),
-        (
-            task(|t| t.placement = Some(Placement { constraints: vec!["zone".into()], ..Placement::default() })),
-            "neither == nor !=",
-        ),
-        (
-            task(|t| {
-                t.resources = Some(ResourceRequirements {
+            changed(|s| {
+                task(s).resources = Some(ResourceRequirements {
                     limits: Some(Resources { memory_bytes: 1024, nano_cpus: 0 }),
                     ..ResourceRequirements::default()
                 })
@@ -120,15 +105,13 @@ fn service_specs() {
         let error = validate::service(&w.state, spec.clone(), None).unwrap_err().to_string();
         assert!(error.contains(words), "{error:?} does not say {words:?}");
     }
-    for fine in [tcp(8081), udp(8080), udp(2377), spec("a-b_c", 0), container(|c| c.env.push("A".into()))] {
+    for fine in [tcp(8081), udp(8080), udp(2377), spec("a-b_c", 0), changed(|s| container(s).env.push("A".into()))] {
         validate::service(&w.state, fine, None).unwrap();
     }
-    let named = task(|t| {
-        t.networks.push(NetworkAttachmentConfig { target: "net".into(), ..NetworkAttachmentConfig::default() })
-    });
+    let named = changed(|s| attach(s, "net"));
     let accepted = validate::service(&w.state, named, None).unwrap();
     assert_eq!(accepted.task().networks[0].target, "net-id", "names become ids");
-    let old = w.state.service(ServiceId::new("web")).unwrap();
+    let old = w.service("web");
     for (spec, words) in [
         (spec("other", 1), "renaming"),
         (
@@ -188,11 +171,7 @@ fn networks_are_given_subnets_and_vnis_that_nobody_has() {
         assert!(error.contains(words), "{error:?} does not say {words:?}");
     }
     let mut user = spec("web", 1);
-    user.task
-        .as_mut()
-        .unwrap()
-        .networks
-        .push(NetworkAttachmentConfig { target: "b".into(), ..NetworkAttachmentConfig::default() });
+    attach(&mut user, "b");
     w.create("web", user).unwrap();
     let removal =
         |w: &World, id: &str| validate::network_removal(&w.state, &w.state.network(NetworkId::new(id)).unwrap());
@@ -213,12 +192,8 @@ fn address_pools_can_be_exhausted() {
     w.create_network("b", "b", "");
     let subnets: Vec<_> = w.state.networks().map(|n| n.subnet.clone()).collect();
     assert_eq!(subnets, ["10.0.1.0/24", "10.50.0.0/24", "10.0.0.0/24"]);
-    assert!(
-        validate::network(&w.state, net("c", None), NetworkId::new("c"))
-            .unwrap_err()
-            .to_string()
-            .contains("no subnet is left")
-    );
+    let error = validate::network(&w.state, net("c", None), NetworkId::new("c")).unwrap_err();
+    assert!(error.to_string().contains("no subnet is left"));
     cluster.subnet_size = 8;
     assert!(validate::pools(&cluster).is_err());
     cluster = Cluster { default_address_pools: vec!["10.0.0.0/8".into(), "10.1.0.0/16".into()], ..Cluster::default() };
@@ -248,12 +223,9 @@ fn secrets_and_configs() {
     labelled.annotations.as_mut().unwrap().name = "other".into();
     let error = validate::secret_update(&w.state, &stored, labelled).unwrap_err().to_string();
     assert!(error.contains("only updates to Labels are allowed"), "{error}");
-    let mut user = spec("web", 1);
-    let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
-    user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
-    w.create("web", user).unwrap();
-    let service = w.state.service(ServiceId::new("web")).unwrap();
-    let reference = &service.spec.as_ref().unwrap().task.as_ref().unwrap().container.as_ref().unwrap().secrets[0];
+    w.create("web", with_secret(spec("web", 1), "key")).unwrap();
+    let service = w.service("web");
+    let reference = &service.spec().task().container().secrets[0];
     assert_eq!((reference.secret_id.as_str(), reference.file.as_ref().unwrap().name.as_str()), ("secret-id", "key"));
     let error = validate::secret_removal(&w.state, &stored).unwrap_err();
     assert!(error.to_string().starts_with("secret 'key' is in use by the following service: web\n"));
@@ -270,11 +242,11 @@ fn a_service_remembers_its_last_specifications() {
     w.create("web", spec("web", 1)).unwrap();
     for replicas in (2..=15).flat_map(|replicas| [replicas, replicas]) {
         w.now += 1;
-        let service = w.state.service(ServiceId::new("web")).unwrap();
+        let service = w.service("web");
         let next = validate::service(&w.state, spec("web", replicas), Some(&service)).unwrap().update(&service, "");
         w.must(vec![Action::put(next)]);
     }
-    let service = w.state.service(ServiceId::new("web")).unwrap();
+    let service = w.service("web");
     let revisions: Vec<u64> = service.history.iter().map(|earlier| earlier.revision).collect();
     assert_eq!((service.revision, revisions), (14, (5..14).rev().collect()), "the same specification is no revision");
     assert!(service.history.windows(2).all(|pair| pair[0].at_ns > pair[1].at_ns), "each revision has its own time");
@@ -285,13 +257,10 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     let mut w = World::new(1);
     let data = |byte: u8| SecretSpec { annotations: annotations("key"), data: vec![byte].into(), ..Default::default() };
     w.must(vec![Action::put(Secret { id: "first".into(), meta: None, spec: Some(data(1)) })]);
-    let mut user = spec("web", 2);
-    let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
-    user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
-    w.create("web", user).unwrap();
+    w.create("web", with_secret(spec("web", 2), "key")).unwrap();
     w.rest(2);
     let used = |w: &World| {
-        let service = w.state.service(ServiceId::new("web")).unwrap();
+        let service = w.service("web");
         service.spec().task().container().secrets[0].secret_id.clone()
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
@@ -305,29 +274,26 @@ fn a_secret_with_other_data_replaces_the_former_one() {
 
     // Both clients change the secret and then the service. One rollback undoes both.
     let deploy = |w: &mut World, spec| {
-        let service = w.state.service(ServiceId::new("web")).unwrap();
+        let service = w.service("web");
         let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
         w.must(vec![Action::put(next)]);
     };
     for (next, except, meanwhile) in [("docker", vec![], "docker"), ("skep", vec!["web".to_owned()], "third")] {
         w.rest(30);
-        let (old, before) = (
-            w.state.secret(SecretId::new("third")).unwrap(),
-            w.state.service(ServiceId::new("web")).unwrap().spec().clone(),
-        );
+        let (old, before) = (w.state.secret(SecretId::new("third")).unwrap(), w.service("web").spec().clone());
         w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "", &except).unwrap());
         w.settle();
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (meanwhile, next));
         let mut changed = before.clone();
-        let container = changed.task.as_mut().unwrap().container.as_mut().unwrap();
+        let container = container(&mut changed);
         container.secrets[0].secret_id = next.to_owned();
         container.env.push("A=1".to_owned());
         deploy(&mut w, changed);
         w.rest(30);
-        let previous = w.state.service(ServiceId::new("web")).unwrap().previous_spec.clone().unwrap();
+        let previous = w.service("web").previous_spec.clone().unwrap();
         deploy(&mut w, previous);
         w.settle();
-        assert_eq!(w.state.service(ServiceId::new("web")).unwrap().spec(), &before, "{next}");
+        assert_eq!(w.service("web").spec(), &before, "{next}");
         assert_eq!(w.state.find_secret("key").unwrap().id, "third", "the version in use has the name");
     }
 }
@@ -337,10 +303,7 @@ fn a_secret_does_not_wait_for_tasks_that_are_stopping() {
     let mut w = World::new(1);
     let data = SecretSpec { annotations: annotations("key"), data: vec![1].into(), ..Default::default() };
     w.must(vec![Action::put(Secret { id: "secret-id".into(), meta: None, spec: Some(data) })]);
-    let mut user = spec("web", 2);
-    let reference = SecretReference { secret_name: "key".into(), ..SecretReference::default() };
-    user.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
-    w.create("web", user).unwrap();
+    w.create("web", with_secret(spec("web", 2), "key")).unwrap();
     w.rest(2);
     assert_eq!(w.ready("web").len(), 2);
     w.remove("web");
@@ -367,7 +330,7 @@ fn files_of_a_container_have_a_bound_together() {
             let file = FileTarget { name: format!("/c/{n}"), ..FileTarget::default() };
             ConfigReference { config_name: format!("c{n}"), file: Some(file), ..ConfigReference::default() }
         });
-        user.task.as_mut().unwrap().container.as_mut().unwrap().configs = configs.collect();
+        container(&mut user).configs = configs.collect();
         user
     };
     validate::service(&w.state, with(16), None).unwrap();
@@ -380,11 +343,10 @@ fn a_network_waits_for_tasks_of_removed_services_on_nodes_that_are_down() {
     let mut w = World::new(2);
     w.create_network("net", "net", "");
     let mut user = spec("web", 2);
-    let attached = NetworkAttachmentConfig { target: "net".into(), ..NetworkAttachmentConfig::default() };
-    user.task.as_mut().unwrap().networks.push(attached);
+    attach(&mut user, "net");
     w.create("web", user).unwrap();
     w.rest(2);
-    w.workers.get_mut("node1").unwrap().connected = false;
+    w.worker("node1").connected = false;
     w.rest(20);
     w.remove("web");
     w.rest(20);
@@ -400,8 +362,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         let mut w = World::new(2);
         w.create_network("old", "net", "10.7.0.0/24");
         let mut user = spec("web", replicas);
-        let attached = NetworkAttachmentConfig { target: "net".into(), ..NetworkAttachmentConfig::default() };
-        user.task.as_mut().unwrap().networks.push(attached);
+        attach(&mut user, "net");
         w.create("web", user.clone()).unwrap();
         w.rest(2);
         let network = w.state.network(NetworkId::new("old")).unwrap();
@@ -413,12 +374,7 @@ fn a_removed_network_goes_when_the_last_task_on_it_has_ended_and_its_name_is_fre
         w.must(vec![Action::put(Network { removing: true, ..network.as_ref().clone() })]);
         assert!(w.state.find_network("net").is_err() && w.state.find_network("old").is_err());
         // The subnet is still in use, and another one is not.
-        let ipam = |subnet: &str| {
-            let configs = vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
-            Some(Ipam { configs, ..Ipam::default() })
-        };
-        let again =
-            NetworkSpec { annotations: annotations("net"), ipam: ipam("10.7.0.0/24"), ..NetworkSpec::default() };
+        let again = net("net", ipam("10.7.0.0/24", "", ""));
         let error = validate::network(&w.state, again.clone(), NetworkId::new("x")).unwrap_err();
         assert!(matches!(error, validate::Error::Draining(_)), "{error}");
         w.create_network("new", "net", "");
@@ -466,18 +422,7 @@ fn ports_are_chosen_from_the_range_and_kept() {
     w.create("a", with_ports("a", auto())).unwrap();
     w.create("b", with_ports("b", auto())).unwrap();
     w.rest(2);
-    let published = |w: &World, id: &str| -> Vec<u32> {
-        w.state
-            .service(ServiceId::new(id))
-            .unwrap()
-            .endpoint
-            .as_ref()
-            .unwrap()
-            .ports
-            .iter()
-            .map(|p| p.published_port)
-            .collect()
-    };
+    let published = |w: &World, id| Vec::from_iter(w.service(id).endpoint().ports.iter().map(|p| p.published_port));
     let (a, b) = (published(&w, "a"), published(&w, "b"));
     let all: BTreeSet<_> = a.iter().chain(&b).collect();
     assert_eq!(all.len(), 4);
@@ -495,9 +440,7 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
         node.manager = Some(ManagerInfo { raft_id: 1, address: address.into(), ..ManagerInfo::default() });
         w.must(vec![Action::put(node)]);
     }
-    let mut cluster = w.state.cluster().unwrap().as_ref().clone();
-    cluster.data_path_port = 30_001;
-    w.must(vec![Action::put(cluster)]);
+    w.change_cluster(|cluster| cluster.data_path_port = 30_001);
     use Protocol::{Tcp, Udp};
     for (published, protocol, whom) in [
         (2377, Tcp, Some("the managers")),
@@ -527,8 +470,8 @@ fn ports_that_the_cluster_needs_are_neither_published_nor_chosen() {
     let auto = auto.into_iter().zip(80..).map(|(port, target_port)| PortConfig { target_port, ..port }).collect();
     w.create("auto", with_ports("auto", auto)).unwrap();
     w.rest(2);
-    let service = w.state.service(ServiceId::new("auto")).unwrap();
-    let chosen: Vec<_> = service.endpoint.as_ref().unwrap().ports.iter().map(|p| p.published_port).collect();
+    let service = w.service("auto");
+    let chosen: Vec<_> = service.endpoint().ports.iter().map(|p| p.published_port).collect();
     assert_eq!(chosen, [30_001, 30_000, 30_002, 30_002]);
 }
 
@@ -567,24 +510,20 @@ fn released_addresses_are_not_reused_at_once() {
     let mut w = World::new(1);
     w.create_network("net-id", "net", "");
     let mut user = spec("web", 2);
-    user.task
-        .as_mut()
-        .unwrap()
-        .networks
-        .push(NetworkAttachmentConfig { target: "net".into(), ..NetworkAttachmentConfig::default() });
+    attach(&mut user, "net");
     w.create("web", user).unwrap();
     w.rest(2);
     let used =
         |w: &World| -> BTreeSet<String> { w.ready("web").iter().map(|t| t.networks[0].address.clone()).collect() };
     let first = used(&w);
-    let service = w.state.service(ServiceId::new("web")).unwrap();
+    let service = w.service("web");
     let node = w.state.node(NodeId::new("node0")).unwrap();
-    let virtual_ip = &service.endpoint.as_ref().unwrap().virtual_ips[0].address;
+    let virtual_ip = &service.endpoint().virtual_ips[0].address;
     let balancer = &node.attachments.iter().find(|a| a.network_id == "net-id").unwrap().address;
     // The first address is the gateway's.
     assert_eq!((virtual_ip.as_str(), balancer.as_str()), ("10.0.1.2", "10.0.1.5"));
     assert_eq!(first, ["10.0.1.3".to_owned(), "10.0.1.4".to_owned()].into());
-    w.update("web", |s| s.task.as_mut().unwrap().force_update += 1);
+    w.update("web", |s| task(s).force_update += 1);
     w.rest(40);
     assert!(first.is_disjoint(&used(&w)), "{first:?} {:?}", used(&w));
 }
@@ -600,24 +539,13 @@ fn a_node_is_told_what_it_needs_and_no_more() {
     }
     let service = |name: &str, network: &str, node: &str| {
         let mut spec = spec(name, 1);
-        let task = spec.task.as_mut().unwrap();
-        let aliases = vec![format!("{name}-alias")];
-        task.networks.push(NetworkAttachmentConfig {
-            target: network.into(),
-            aliases,
-            ..NetworkAttachmentConfig::default()
-        });
-        task.placement = Some(Placement { constraints: vec![format!("node.id=={node}")], ..Placement::default() });
+        attach(&mut spec, network);
+        task(&mut spec).networks[0].aliases = vec![format!("{name}-alias")];
+        constrain(&mut spec, &format!("node.id=={node}"));
         spec
     };
-    let mut with_secret = service("web", "net", "node0");
-    let reference = SecretReference { secret_name: "mine".into(), ..SecretReference::default() };
-    with_secret.task.as_mut().unwrap().container.as_mut().unwrap().secrets.push(reference);
-    with_secret.endpoint = Some(EndpointSpec {
-        ports: vec![port(80, 80, Protocol::Tcp, PublishMode::Ingress)],
-        ..EndpointSpec::default()
-    });
-    w.create("web", with_secret).unwrap();
+    let web = with_secret(service("web", "net", "node0"), "mine");
+    w.create("web", ServiceSpec { endpoint: published(80, PublishMode::Ingress), ..web }).unwrap();
     w.create("db", service("db", "net", "node1")).unwrap();
     w.create("far", service("far", "other", "node2")).unwrap();
     w.rest(2);

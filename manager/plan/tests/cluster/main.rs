@@ -14,21 +14,12 @@ use std::collections::BTreeSet;
 use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{SECOND, World, spec};
-
-fn network(name: &str) -> NetworkAttachmentConfig {
-    NetworkAttachmentConfig { target: name.into(), ..NetworkAttachmentConfig::default() }
-}
-
-fn published(port: u32, mode: PublishMode) -> Option<EndpointSpec> {
-    let port = PortConfig { target_port: 80, published_port: port, mode: mode.into(), ..PortConfig::default() };
-    Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() })
-}
+use world::{SECOND, World, attach, constrain, container, labelled, published, scale, spec, task};
 
 /// A published service on a network of its own.
 fn web(replicas: u64) -> ServiceSpec {
     let mut spec = spec("web", replicas);
-    spec.task.as_mut().unwrap().networks.push(network("net"));
+    attach(&mut spec, "net");
     spec.endpoint = published(8080, PublishMode::Ingress);
     spec
 }
@@ -54,8 +45,8 @@ fn a_new_service_is_running_after_one_round_and_one_report() {
     }
     let nodes: BTreeSet<_> = tasks.iter().map(|t| (t.node_id.clone(), 2)).collect();
     assert_eq!(nodes.len(), 3, "spread evenly");
-    let service = w.state.service(ServiceId::new("web")).unwrap();
-    let endpoint = service.endpoint.as_ref().unwrap();
+    let service = w.service("web");
+    let endpoint = service.endpoint();
     assert_eq!(endpoint.virtual_ips.len(), 2);
     assert_eq!(endpoint.ports[0].published_port, 8080);
     for node in w.state.nodes() {
@@ -68,9 +59,8 @@ fn a_new_service_is_running_after_one_round_and_one_report() {
 #[test]
 fn scaling_down_takes_the_task_out_of_the_balancers_before_it_is_stopped() {
     let mut w = world(3);
-    w.create("web", web(3)).unwrap();
-    w.rest(3);
-    w.update("web", |s| s.mode = Some(service_spec::Mode::Replicated(Replicated { replicas: 2 })));
+    w.start("web", web(3));
+    w.update("web", |s| scale(s, 2));
     w.settle();
     let draining: Vec<_> = w.tasks("web").into_iter().filter(|t| t.drain_version != 0).collect();
     assert_eq!(draining.len(), 1);
@@ -99,8 +89,7 @@ fn a_plan_says_why_it_creates_and_stops_tasks() {
     ];
     for (event, expected) in table {
         let mut w = world(1);
-        w.create("web", web(1)).unwrap();
-        w.rest(3);
+        w.start("web", web(1));
         event(&mut w);
         assert_eq!(w.plan().reasons.values().map(|reason| reason.text).collect::<Vec<_>>(), expected);
     }
@@ -109,9 +98,8 @@ fn a_plan_says_why_it_creates_and_stops_tasks() {
 #[test]
 fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
     let mut w = world(2);
-    w.create("web", web(2)).unwrap();
-    w.rest(3);
-    w.update("web", |s| s.mode = Some(service_spec::Mode::Replicated(Replicated { replicas: 1 })));
+    w.start("web", web(2));
+    w.update("web", |s| scale(s, 1));
     let plan = w.settle();
     let draining = w.tasks("web").into_iter().find(|t| t.drain_version != 0).unwrap();
     assert_eq!(
@@ -130,8 +118,7 @@ fn a_balancer_that_never_answers_delays_a_stop_by_five_seconds_only() {
 #[test]
 fn removal_drains_then_removes_everything_and_frees_name_and_port_at_once() {
     let mut w = world(2);
-    w.create("web", web(2)).unwrap();
-    w.rest(3);
+    w.start("web", web(2));
     w.remove("web");
     w.create("web-2", web(1)).unwrap();
     w.rest(12);

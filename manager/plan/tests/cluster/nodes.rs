@@ -11,9 +11,9 @@ fn a_node_that_never_connects_is_down_after_its_timeout() {
     let status = NodeStatus { state: NodeState::Unknown.into(), ..NodeStatus::default() };
     let change = NodeChange { id: "node1".into(), status: Some(status), ..NodeChange::default() };
     w.must(vec![Action::new(change)]);
-    w.workers.get_mut("node1").unwrap().connected = false;
+    w.worker("node1").connected = false;
     let begun = w.now;
-    let state = |w: &World| w.state.node(NodeId::new("node1")).unwrap().status.as_ref().unwrap().state();
+    let state = |w: &World| w.status("node1").state();
     while w.now < begun + 14 * SECOND {
         w.turn(500, 5);
         assert_eq!(state(&w), NodeState::Unknown, "after {} ns", w.now - begun);
@@ -44,8 +44,8 @@ fn a_node_whose_join_was_cut_off_is_removed_after_an_hour() {
     let since = w.now;
     w.now += 16 * SECOND;
     w.settle();
-    assert_eq!(w.state.node(NodeId::new("lost")).unwrap().status.as_ref().unwrap().state(), NodeState::Down);
-    w.workers.get_mut("node0").unwrap().last_beat = since + 3600 * SECOND;
+    assert_eq!(w.status("lost").state(), NodeState::Down);
+    w.worker("node0").last_beat = since + 3600 * SECOND;
     w.now = since + 3600 * SECOND;
     w.settle();
     assert!(w.state.node(NodeId::new("lost")).is_some());
@@ -74,14 +74,12 @@ fn a_node_whose_join_was_cut_off_is_removed_when_its_machine_joins_again() {
 #[test]
 fn a_node_that_left_is_down_at_once_and_stays_down() {
     let mut w = world(3);
-    w.create("web", web(3)).unwrap();
-    w.rest(3);
-    let status = |w: &World| w.state.node(NodeId::new("node0")).unwrap().status.as_ref().unwrap().clone();
-    assert_eq!(status(&w).state(), NodeState::Ready);
+    w.start("web", web(3));
+    assert_eq!(w.status("node0").state(), NodeState::Ready);
     let worker = w.workers.get_mut("node0").unwrap();
     (worker.connected, worker.left, worker.last_beat) = (false, true, w.now);
     w.settle();
-    assert_eq!((status(&w).state(), status(&w).message.as_str()), (NodeState::Down, "left the swarm"));
+    assert_eq!((w.status("node0").state(), w.status("node0").message.as_str()), (NodeState::Down, "left the swarm"));
     assert!(w.settle().actions.is_empty());
     w.rest(3);
     assert!(w.ready("web").iter().all(|t| t.node_id != "node0"));
@@ -90,14 +88,11 @@ fn a_node_that_left_is_down_at_once_and_stays_down() {
 #[test]
 fn a_dead_nodes_tasks_run_elsewhere_and_keep_their_addresses_until_it_is_known() {
     let mut w = world(3);
-    w.create("web", web(3)).unwrap();
-    w.rest(3);
+    w.start("web", web(3));
     let on_dead: Vec<_> = w.tasks("web").into_iter().filter(|t| t.node_id == "node0").collect();
-    w.workers.get_mut("node0").unwrap().connected = false;
-    for _ in 0..8 {
-        w.turn(500, 5);
-    }
-    assert_eq!(w.state.node(NodeId::new("node0")).unwrap().status.as_ref().unwrap().state(), NodeState::Down);
+    w.worker("node0").connected = false;
+    w.rest(8);
+    assert_eq!(w.status("node0").state(), NodeState::Down);
     let ready = w.ready("web");
     assert_eq!(ready.len(), 3);
     assert!(ready.iter().all(|t| t.node_id != "node0"));
@@ -106,7 +101,7 @@ fn a_dead_nodes_tasks_run_elsewhere_and_keep_their_addresses_until_it_is_known()
         assert_eq!((old.observed(), old.desired_state()), (TaskState::Running, TaskState::Shutdown));
         assert!(ready.iter().all(|t| t.networks.iter().all(|n| old.networks.iter().all(|o| o.address != n.address))));
     }
-    w.workers.get_mut("node0").unwrap().connected = true;
+    w.worker("node0").connected = true;
     w.rest(20);
     assert!(w.workers["node0"].running.is_empty(), "told to stop what was replaced");
     assert_eq!(w.ready("web").len(), 3);
@@ -121,18 +116,17 @@ fn a_dead_node_is_found_by_a_leader_whose_clock_is_behind() {
     for worker in w.workers.values_mut() {
         worker.last_beat = w.now;
     }
-    w.workers.get_mut("node1").unwrap().last_beat = w.now - 4 * SECOND;
+    w.worker("node1").last_beat = w.now - 4 * SECOND;
     w.change_leader();
     w.settle();
-    let state = |id: &str| w.state.node(NodeId::new(id)).unwrap().status.as_ref().unwrap().state();
+    let state = |id: &str| w.status(id).state();
     assert_eq!((state("node0"), state("node1")), (NodeState::Ready, NodeState::Down));
 }
 
 #[test]
 fn a_drained_node_is_left_and_a_paused_one_is_not() {
     let mut w = world(3);
-    w.create("web", web(3)).unwrap();
-    w.rest(3);
+    w.start("web", web(3));
     w.node("node1", |s| s.availability = Availability::Pause.into());
     w.node("node0", |s| s.availability = Availability::Drain.into());
     w.rest(12);
@@ -147,8 +141,7 @@ fn start_first_leaves_a_drained_node_without_a_gap() {
     let mut w = world(2);
     let mut wanted = web(1);
     wanted.update = Some(UpdateConfig { order: UpdateOrder::StartFirst.into(), ..UpdateConfig::default() });
-    w.create("web", wanted).unwrap();
-    w.rest(3);
+    w.start("web", wanted);
     let node = w.ready("web")[0].node_id.clone();
     w.node(&node, |s| s.availability = Availability::Drain.into());
     for _ in 0..30 {
@@ -166,8 +159,7 @@ fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
         let mut w = world(nodes);
         let mut wanted = web(6);
         wanted.update = Some(UpdateConfig { parallelism, ..UpdateConfig::default() });
-        w.create("web", wanted).unwrap();
-        w.rest(3);
+        w.start("web", wanted);
         w.node("node0", |s| {
             s.availability = Availability::Drain.into();
             s.annotations.get_or_insert_default().labels.insert("skep.drain".into(), "start-first".into());
@@ -191,14 +183,13 @@ fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     task.attached_container_id = "c".repeat(64);
     task.placement = Some(Placement::of_attachment(NodeId::new("node0")));
     task.networks = vec![NetworkAttachmentConfig { target: "net-id".into(), ..NetworkAttachmentConfig::default() }];
-    w.create("place", place.clone()).unwrap();
-    w.rest(3);
+    w.start("place", place.clone());
     assert_eq!(w.ready("place").len(), 1);
-    w.workers.get_mut("node0").unwrap().connected = false;
+    w.worker("node0").connected = false;
     let since = w.now;
     let at = |w: &mut World, hours: i64| {
         w.now = since + hours * 3600 * SECOND;
-        w.workers.get_mut("node1").unwrap().last_beat = w.now;
+        w.worker("node1").last_beat = w.now;
         w.settle();
         w.state.service(ServiceId::new("place")).is_some()
     };

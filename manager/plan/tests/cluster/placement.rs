@@ -5,15 +5,11 @@ use super::*;
 #[test]
 fn a_global_service_has_one_task_on_every_node_that_fits() {
     let mut w = world(3);
-    w.node("node2", |s| {
-        s.annotations = Some(Annotations { labels: [("off".into(), "1".into())].into(), ..Annotations::default() })
-    });
+    w.node("node2", |s| s.annotations = labelled(&[("off", "1")]));
     let mut wanted = spec("agent", 1);
     wanted.mode = Some(service_spec::Mode::Global(Global {}));
-    wanted.task.as_mut().unwrap().placement =
-        Some(Placement { constraints: vec!["node.labels.off != 1".into()], ..Placement::default() });
-    w.create("agent", wanted).unwrap();
-    w.rest(3);
+    constrain(&mut wanted, "node.labels.off != 1");
+    w.start("agent", wanted);
     let nodes = |w: &World| w.ready("agent").iter().map(|t| t.node_id.clone()).collect::<Vec<_>>();
     assert_eq!(nodes(&w).len(), 2);
     assert!(!nodes(&w).contains(&"node2".to_owned()));
@@ -56,8 +52,7 @@ fn an_unschedulable_task_reports_its_reason_once() {
     let mut wanted = spec("plugin", 1);
     let driver = Some(Driver { name: "nosuch".into(), ..Driver::default() });
     let options = Some(VolumeOptions { driver, ..VolumeOptions::default() });
-    wanted.task.as_mut().unwrap().container.as_mut().unwrap().mounts =
-        vec![Mount { volume: options, ..world::volume("data") }];
+    container(&mut wanted).mounts = vec![Mount { volume: options, ..world::volume("data") }];
     w.create("plugin", wanted).unwrap();
     w.rest(2);
     assert_eq!(w.tasks("plugin")[0].status().message, "no suitable node (missing plugin on 3 nodes)");
@@ -70,7 +65,7 @@ fn host_ports_and_max_replicas_bound_a_node() {
     wanted.endpoint = published(9000, PublishMode::Host);
     w.create("edge", wanted).unwrap();
     let mut wanted = spec("two", 7);
-    wanted.task.as_mut().unwrap().placement = Some(Placement { max_replicas: 2, ..Placement::default() });
+    task(&mut wanted).placement = Some(Placement { max_replicas: 2, ..Placement::default() });
     w.create("two", wanted).unwrap();
     w.rest(2);
     assert_eq!(w.ready("edge").len(), 3);
@@ -114,14 +109,10 @@ fn spread_preferences_come_before_load() {
     let mut w = world(5);
     for n in 0..5 {
         let zone = if n == 0 { "a" } else { "b" };
-        w.node(&format!("node{n}"), |s| {
-            s.annotations =
-                Some(Annotations { labels: [("zone".into(), zone.into())].into(), ..Annotations::default() });
-        });
+        w.node(&format!("node{n}"), |s| s.annotations = labelled(&[("zone", zone)]));
     }
     let mut wanted = spec("web", 8);
-    wanted.task.as_mut().unwrap().placement =
-        Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
+    task(&mut wanted).placement = Some(Placement { spread: vec!["node.labels.zone".into()], ..Placement::default() });
     w.create("web", wanted).unwrap();
     w.rest(2);
     let on = |node: &str| w.ready("web").iter().filter(|t| t.node_id == node).count();
@@ -134,9 +125,8 @@ fn a_full_network_keeps_tasks_waiting_with_the_reason() {
     // Six usable addresses: gateway, virtual address, four for tasks and the balancer.
     w.create_network("tiny-id", "tiny", "10.99.0.0/29");
     let mut wanted = spec("web", 9);
-    wanted.task.as_mut().unwrap().networks.push(network("tiny"));
-    w.create("web", wanted).unwrap();
-    w.rest(3);
+    attach(&mut wanted, "tiny");
+    w.start("web", wanted);
     let waiting: Vec<_> = w.tasks("web").into_iter().filter(|t| t.observed() == TaskState::New).collect();
     assert!(!waiting.is_empty());
     let status = waiting[0].status.as_ref().unwrap();
@@ -154,7 +144,7 @@ fn a_full_network_runs_as_many_tasks_as_it_has_addresses() {
         let mut w = World::new(nodes);
         w.create_network("tiny-id", "tiny", subnet);
         let mut wanted = spec("web", 20);
-        wanted.task.as_mut().unwrap().networks.push(network("tiny"));
+        attach(&mut wanted, "tiny");
         w.create("web", wanted).unwrap();
         w.rest(6);
         assert_eq!(w.ready("web").len(), running, "{nodes} nodes on {subnet}");

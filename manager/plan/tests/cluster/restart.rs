@@ -7,10 +7,8 @@ use crate::world::MS;
 fn a_failed_task_is_replaced_in_its_slot_after_the_delay() {
     let mut w = world(2);
     let mut wanted = web(2);
-    wanted.task.as_mut().unwrap().restart =
-        Some(RestartPolicy { delay_ns: Some(2 * SECOND), ..RestartPolicy::default() });
-    w.create("web", wanted).unwrap();
-    w.rest(3);
+    task(&mut wanted).restart = Some(RestartPolicy { delay_ns: Some(2 * SECOND), ..RestartPolicy::default() });
+    w.start("web", wanted);
     let victim = w.ready("web")[0].clone();
     w.fail(&victim.id);
     let plan = w.settle();
@@ -38,12 +36,10 @@ fn restart_policies_end_where_they_say_and_history_is_bounded() {
         (Any, 0, 0, None, 2),
     ] {
         let mut w = world(2);
-        let mut cluster = w.state.cluster().unwrap().as_ref().clone();
-        cluster.spec.as_mut().unwrap().task_history_limit = Some(history);
-        w.must(vec![Action::put(cluster)]);
+        w.change_cluster(|cluster| cluster.spec.as_mut().unwrap().task_history_limit = Some(history));
         let mut wanted = spec("job", 1);
         let delay_ns = Some(100 * MS);
-        wanted.task.as_mut().unwrap().restart =
+        task(&mut wanted).restart =
             Some(RestartPolicy { condition: condition.into(), delay_ns, max_attempts, window_ns: None });
         w.failing_images.insert("image:1".into());
         w.create("job", wanted).unwrap();
@@ -72,7 +68,7 @@ fn a_task_that_ends_stays_or_is_replaced_as_the_restart_condition_says() {
         let mut w = world(2);
         let mut wanted = spec("job", 1);
         let policy = RestartPolicy { condition: condition.into(), delay_ns: Some(0), ..RestartPolicy::default() };
-        wanted.task.as_mut().unwrap().restart = Some(policy);
+        task(&mut wanted).restart = Some(policy);
         w.create("job", wanted).unwrap();
         w.rest(2);
         let task = w.ready("job")[0].clone();
@@ -88,7 +84,7 @@ fn a_task_that_ends_stays_or_is_replaced_as_the_restart_condition_says() {
 fn a_crash_loop_is_restarted_with_back_off() {
     let mut w = world(2);
     let mut wanted = spec("job", 1);
-    wanted.task.as_mut().unwrap().restart = Some(RestartPolicy { delay_ns: Some(0), ..RestartPolicy::default() });
+    task(&mut wanted).restart = Some(RestartPolicy { delay_ns: Some(0), ..RestartPolicy::default() });
     w.failing_images.insert("image:1".into());
     w.create("job", wanted).unwrap();
     let mut seen = BTreeSet::new();

@@ -7,18 +7,13 @@ use super::*;
 /// A database: one task whose volume is on one node.
 fn database() -> ServiceSpec {
     let mut spec = spec("db", 1);
-    let task = spec.task.as_mut().unwrap();
-    task.networks.push(network("net"));
-    task.container.as_mut().unwrap().mounts.push(world::volume("data"));
+    attach(&mut spec, "net");
+    container(&mut spec).mounts.push(world::volume("data"));
     spec
 }
 
-fn status(w: &World, node: &str) -> NodeStatus {
-    w.state.node(NodeId::new(node)).unwrap().status.clone().unwrap()
-}
-
 fn cut_off(w: &mut World, node: &str, answer: PortAnswer) {
-    let worker = w.workers.get_mut(node).unwrap();
+    let worker = w.worker(node);
     (worker.connected, worker.answer) = (false, answer);
 }
 
@@ -48,24 +43,21 @@ fn the_probe_of_a_silent_node_decides_about_its_tasks() {
         let what = format!("{seconds} s, {answer:?}");
         let mut w = world(2);
         w.create("db", database()).unwrap();
-        w.create("web", web(2)).unwrap();
-        w.rest(3);
+        w.start("web", web(2));
         let database = w.ready("db")[0].clone();
         let home = database.node_id.clone();
         let before = w.ready("web");
         cut_off(&mut w, &home, answer);
-        for _ in 0..seconds * 2 {
-            w.turn(500, 5);
-        }
-        let told = status(&w, &home);
+        w.rest(seconds * 2);
+        let told = w.status(&home);
         assert_eq!(told.state(), state, "{what}");
         assert_eq!(told.message.starts_with("slow"), seconds == 300, "{what}: {}", told.message);
         assert_eq!(w.ready("web") != before, replaced, "{what}");
         assert_eq!(gets_requests(&w, &database.id), served, "{what}");
         assert_eq!(w.tasks("db").len(), 1, "{what}: a successor could run on the same node only");
-        w.workers.get_mut(&home).unwrap().connected = true;
+        w.worker(&home).connected = true;
         w.rest(30);
-        assert_eq!(status(&w, &home).state(), Ready, "{what}");
+        assert_eq!(w.status(&home).state(), Ready, "{what}");
         assert!(gets_requests(&w, &database.id), "{what}");
         assert_eq!(w.ready("db")[0].id, database.id, "{what}: it was never stopped");
     }
@@ -84,9 +76,9 @@ fn a_new_leader_goes_on_with_the_timeout_of_a_disconnected_node() {
         pass(&mut w, 40);
         w.change_leader();
         w.elected_ns = w.now;
-        w.workers.get_mut("node0").unwrap().answer = answer;
+        w.worker("node0").answer = answer;
         pass(&mut w, seconds);
-        assert_eq!(status(&w, "node0").state(), state, "{answer:?}, {seconds} s after the change");
+        assert_eq!(w.status("node0").state(), state, "{answer:?}, {seconds} s after the change");
     }
 }
 
@@ -95,8 +87,7 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
     for (label, seconds, state) in [("5m", 200, NodeState::Disconnected), ("0", 6, NodeState::Down)] {
         let mut w = world(2);
         let mut cluster = w.state.cluster().unwrap().as_ref().clone();
-        let labels = [("skep.node.disconnected".to_owned(), label.to_owned())].into();
-        let annotations = Some(Annotations { labels, ..Annotations::default() });
+        let annotations = labelled(&[("skep.node.disconnected", label)]);
         let spec = ClusterSpec { annotations, ..cluster.spec().clone() };
         cluster.spec = Some(skep_plan::validate::cluster(&cluster, spec.clone()).unwrap());
         w.must(vec![Action::put(cluster)]);
@@ -104,7 +95,7 @@ fn a_daemon_that_is_gone_has_as_much_time_as_the_cluster_gives_it() {
         for _ in 0..seconds {
             w.turn(1000, 5);
         }
-        assert_eq!(status(&w, "node0").state(), state, "{label}");
+        assert_eq!(w.status("node0").state(), state, "{label}");
         let mut wrong = spec;
         wrong.annotations.as_mut().unwrap().labels.insert("skep.node.disconnected".into(), "soon".into());
         let refused = skep_plan::validate::cluster(&w.state.cluster().unwrap(), wrong);
@@ -124,12 +115,11 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
     let mut w = world(2);
     let mut spec = database();
     spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst.into(), ..UpdateConfig::default() });
-    w.create("db", spec).unwrap();
-    w.rest(3);
+    w.start("db", spec);
     let old = w.ready("db")[0].clone();
     cut_off(&mut w, &old.node_id, PortAnswer::None);
     w.rest(10);
-    w.update("db", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().image = "image:2".into());
+    w.update("db", |s| container(s).image = "image:2".into());
     // Longer than a task may take to stop.
     for _ in 0..100 {
         w.turn(1000, 5);
@@ -151,17 +141,15 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
 #[test]
 fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
     let mut w = world(3);
-    w.create("db", database()).unwrap();
-    w.rest(3);
+    w.start("db", database());
     let home = w.ready("db")[0].node_id.clone();
-    let placement = Placement { constraints: vec![format!("node.id != {home}")], ..Placement::default() };
-    w.update("db", |s| s.task.as_mut().unwrap().placement = Some(placement));
+    w.update("db", |s| constrain(s, &format!("node.id != {home}")));
     w.rest(20);
     let (_, why) = waiting(&w);
     assert_eq!(w.ready("db"), []);
     assert!(why.contains(&format!("its volumes are on node host-{home}")) && why.contains("another volume"), "{why}");
     // Follows the advice in the message.
-    w.update("db", |s| s.task.as_mut().unwrap().container.as_mut().unwrap().mounts[0].source = "new".into());
+    w.update("db", |s| container(s).mounts[0].source = "new".into());
     w.rest(20);
     let elsewhere = w.ready("db")[0].node_id.clone();
     assert_ne!(elsewhere, home);
@@ -174,15 +162,10 @@ fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
     w.rest(20);
     assert_eq!(w.ready("db")[0].node_id, home);
     // The volumes of a removed node are lost.
-    w.workers.get_mut(&home).unwrap().connected = false;
+    w.worker(&home).connected = false;
     w.rest(10);
-    let remove = |kind: ObjectKind, id: &str| {
-        let reference = ObjectRef { kind: kind.into(), id: id.into(), version: 0 };
-        Action::new(reference)
-    };
-    let tasks: Vec<_> =
-        w.state.tasks_of_node(NodeId::new(&home)).map(|task| remove(ObjectKind::Task, &task.id)).collect();
-    w.must(tasks.into_iter().chain([remove(ObjectKind::Node, &home)]).collect());
+    let tasks = w.state.tasks_of_node(NodeId::new(&home)).map(|task| Action::remove(task.id(), 0));
+    w.must(tasks.chain([Action::remove(NodeId::new(&home), 0)]).collect());
     w.workers.remove(&home);
     w.rest(5);
     assert_eq!(w.ready("db").len(), 1);

@@ -1,34 +1,22 @@
 //! Rolling updates and rollbacks.
 
-use skep_proto::id::ServiceId;
-
 use super::*;
-
-fn image(spec: &mut ServiceSpec, image: &str) {
-    spec.task.as_mut().unwrap().container.as_mut().unwrap().image = image.into();
-}
 
 fn updated(replicas: u64, config: UpdateConfig) -> World {
     let mut w = world(3);
     let mut wanted = web(replicas);
     wanted.update = Some(config);
-    w.create("web", wanted).unwrap();
-    w.rest(3);
-    w.update("web", |s| image(s, "image:2"));
+    w.start("web", wanted);
+    w.update("web", |s| container(s).image = "image:2".into());
     w
 }
 
 fn state(w: &World) -> UpdateState {
-    w.state
-        .service(ServiceId::new("web"))
-        .unwrap()
-        .update_status
-        .as_ref()
-        .map_or(UpdateState::Unknown, UpdateStatus::state)
+    w.service("web").update_status().state()
 }
 
 fn new_ones(w: &World) -> usize {
-    let version = w.state.service(ServiceId::new("web")).unwrap().spec_version;
+    let version = w.service("web").spec_version;
     w.ready("web").iter().filter(|t| t.spec_version == version).count()
 }
 
@@ -75,14 +63,13 @@ fn the_delay_lies_between_two_steps() {
 #[test]
 fn a_failing_update_pauses_and_leaves_the_rest_alone() {
     let mut w = world(3);
-    w.create("web", web(3)).unwrap();
-    w.rest(3);
+    w.start("web", web(3));
     w.failing_images.insert("image:2".into());
-    w.update("web", |s| image(s, "image:2"));
+    w.update("web", |s| container(s).image = "image:2".into());
     w.rest(40);
     assert_eq!(state(&w), UpdateState::Paused);
     assert_eq!(w.ready("web").len(), 2);
-    let status = w.state.service(ServiceId::new("web")).unwrap().update_status.clone().unwrap();
+    let status = w.service("web").update_status.clone().unwrap();
     assert!(
         status.message.starts_with("update paused due to failure or early termination of task t"),
         "{}",
@@ -107,9 +94,7 @@ fn an_update_that_cannot_come_up_ends_in_one_result() {
         (Continue, 0.0, StartFirst, 0, false, Completed, 5),
     ] {
         let mut w = world(3);
-        let mut cluster = w.state.cluster().unwrap().as_ref().clone();
-        cluster.spec.as_mut().unwrap().task_history_limit = Some(history);
-        w.must(vec![Action::put(cluster)]);
+        w.change_cluster(|cluster| cluster.spec.as_mut().unwrap().task_history_limit = Some(history));
         let mut wanted = web(5);
         wanted.update = Some(UpdateConfig {
             parallelism: 1,
@@ -118,10 +103,9 @@ fn an_update_that_cannot_come_up_ends_in_one_result() {
             order: order.into(),
             ..UpdateConfig::default()
         });
-        w.create("web", wanted).unwrap();
-        w.rest(3);
+        w.start("web", wanted);
         if unhealthy { &mut w.unhealthy_images } else { &mut w.failing_images }.insert("image:2".into());
-        w.update("web", |s| image(s, "image:2"));
+        w.update("web", |s| container(s).image = "image:2".into());
         w.rest(50);
         let what = format!("{action:?} {ratio} {order:?} {history} {unhealthy}");
         assert_eq!((state(&w), w.ready("web").len()), (expected, ready), "{what}");
@@ -141,10 +125,9 @@ fn a_new_task_that_ends_within_the_monitoring_period_has_failed() {
         let mut w = world(2);
         let mut wanted = web(1);
         let condition = RestartCondition::None.into();
-        wanted.task.as_mut().unwrap().restart = Some(RestartPolicy { condition, ..RestartPolicy::default() });
-        w.create("web", wanted).unwrap();
-        w.rest(3);
-        w.update("web", |s| image(s, "image:2"));
+        task(&mut wanted).restart = Some(RestartPolicy { condition, ..RestartPolicy::default() });
+        w.start("web", wanted);
+        w.update("web", |s| container(s).image = "image:2".into());
         w.rest(turns);
         assert_eq!(new_ones(&w), 1);
         let task = w.ready("web")[0].id.clone();
@@ -162,12 +145,11 @@ fn start_first_with_room_for_one_task_only_stops_the_old_one() {
         if limit == 0 {
             wanted.endpoint = published(8080, PublishMode::Host);
         }
-        wanted.task.as_mut().unwrap().placement = Some(Placement { max_replicas: limit, ..Placement::default() });
+        task(&mut wanted).placement = Some(Placement { max_replicas: limit, ..Placement::default() });
         let order = UpdateOrder::StartFirst.into();
         wanted.update = Some(UpdateConfig { parallelism: 1, order, ..UpdateConfig::default() });
-        w.create("web", wanted).unwrap();
-        w.rest(3);
-        w.update("web", |s| image(s, "image:2"));
+        w.start("web", wanted);
+        w.update("web", |s| container(s).image = "image:2".into());
         for _ in 0..60 {
             w.turn(500, 5);
             assert!(nodes == replicas as usize || w.ready("web").len() >= replicas as usize, "there is a free node");
@@ -186,11 +168,10 @@ fn a_failing_update_is_rolled_back() {
     let mut w = world(3);
     let mut wanted = web(3);
     wanted.update = Some(UpdateConfig { parallelism: 1, failure_action, ..UpdateConfig::default() });
-    w.create("web", wanted).unwrap();
-    w.rest(3);
+    w.start("web", wanted);
     let before: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
     w.failing_images.insert("image:2".into());
-    w.update("web", |s| image(s, "image:2"));
+    w.update("web", |s| container(s).image = "image:2".into());
     w.rest(60);
     assert_eq!(state(&w), UpdateState::RollbackCompleted);
     assert_eq!(w.ready("web").len(), 3);
@@ -201,8 +182,7 @@ fn a_failing_update_is_rolled_back() {
 #[test]
 fn only_what_a_container_sees_makes_new_tasks() {
     let mut w = world(3);
-    w.create("web", web(2)).unwrap();
-    w.rest(3);
+    w.start("web", web(2));
     let before: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
     w.update("web", |s| {
         let task = s.task.as_mut().unwrap();
@@ -212,7 +192,7 @@ fn only_what_a_container_sees_makes_new_tasks() {
     w.rest(5);
     let after: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
     assert_eq!(before, after);
-    w.update("web", |s| s.task.as_mut().unwrap().force_update += 1);
+    w.update("web", |s| task(s).force_update += 1);
     w.rest(30);
     let after: BTreeSet<_> = w.ready("web").into_iter().map(|t| t.id).collect();
     assert!(before.is_disjoint(&after));
@@ -223,9 +203,8 @@ fn a_global_service_is_updated_too() {
     let mut w = world(3);
     let mut wanted = spec("web", 1);
     wanted.mode = Some(service_spec::Mode::Global(Global {}));
-    w.create("web", wanted).unwrap();
-    w.rest(3);
-    w.update("web", |s| image(s, "image:2"));
+    w.start("web", wanted);
+    w.update("web", |s| container(s).image = "image:2".into());
     w.rest(30);
     assert_eq!((new_ones(&w), state(&w)), (3, UpdateState::Completed));
 }

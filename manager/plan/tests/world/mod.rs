@@ -4,6 +4,7 @@
 pub mod random;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use skep_plan::{Heartbeat, Inputs, LeaderTime, Plan, Planner, assignment, plan, validate};
 use skep_proto::id::{NetworkId, NodeId, OwnedTaskId, ServiceId, TaskId};
@@ -62,6 +63,40 @@ pub fn spec(name: &str, replicas: u64) -> ServiceSpec {
         mode: Some(service_spec::Mode::Replicated(Replicated { replicas })),
         ..ServiceSpec::default()
     }
+}
+
+pub fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+pub fn labelled(pairs: &[(&str, &str)]) -> Option<Annotations> {
+    Some(Annotations { labels: map(pairs), ..Annotations::default() })
+}
+
+pub fn task(spec: &mut ServiceSpec) -> &mut TaskSpec {
+    spec.task.as_mut().unwrap()
+}
+
+pub fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    task(spec).container.as_mut().unwrap()
+}
+
+pub fn scale(spec: &mut ServiceSpec, replicas: u64) {
+    spec.mode = Some(service_spec::Mode::Replicated(Replicated { replicas }));
+}
+
+pub fn attach(spec: &mut ServiceSpec, network: &str) {
+    task(spec).networks.push(NetworkAttachmentConfig { target: network.into(), ..NetworkAttachmentConfig::default() });
+}
+
+pub fn constrain(spec: &mut ServiceSpec, constraint: &str) {
+    task(spec).placement = Some(Placement { constraints: vec![constraint.to_owned()], ..Placement::default() });
+}
+
+/// Publishes the container's port 80. `port`: 0 lets the cluster choose.
+pub fn published(port: u32, mode: PublishMode) -> Option<EndpointSpec> {
+    let port = PortConfig { target_port: 80, published_port: port, mode: mode.into(), ..PortConfig::default() };
+    Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() })
 }
 
 /// A volume that is on one node only.
@@ -132,6 +167,30 @@ impl World {
         let spec = validate::service(&self.state, spec, None)?;
         self.must(vec![Action::put(spec.into_service(ServiceId::new(id), ""))]);
         Ok(())
+    }
+
+    /// Creates a service, and runs rounds until its tasks run.
+    pub fn start(&mut self, id: &str, spec: ServiceSpec) {
+        self.create(id, spec).unwrap();
+        self.rest(3);
+    }
+
+    pub fn service(&self, id: &str) -> Arc<Service> {
+        self.state.service(ServiceId::new(id)).unwrap()
+    }
+
+    pub fn status(&self, node: &str) -> NodeStatus {
+        self.state.node(NodeId::new(node)).unwrap().status.clone().unwrap()
+    }
+
+    pub fn worker(&mut self, node: &str) -> &mut Worker {
+        self.workers.get_mut(node).unwrap()
+    }
+
+    pub fn change_cluster(&mut self, change: impl FnOnce(&mut Cluster)) {
+        let mut cluster = self.state.cluster().unwrap().as_ref().clone();
+        change(&mut cluster);
+        self.must(vec![Action::put(cluster)]);
     }
 
     pub fn create_network(&mut self, id: &str, name: &str, subnet: &str) {

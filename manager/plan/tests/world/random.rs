@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use skep_proto::v1::*;
 
-use super::{World, spec};
+use super::{World, attach, container, published, spec};
 
 pub const NODES: usize = 4;
 
@@ -51,17 +51,14 @@ pub fn run(world: &mut World, op: Op) {
             if global {
                 wanted.mode = Some(service_spec::Mode::Global(Global {}));
             }
-            let task = wanted.task.as_mut().unwrap();
             if network {
-                let target = "net-id".to_owned();
-                task.networks.push(NetworkAttachmentConfig { target, ..NetworkAttachmentConfig::default() });
+                attach(&mut wanted, "net-id");
             }
             if volume {
-                task.container.as_mut().unwrap().mounts.push(super::volume("data"));
+                container(&mut wanted).mounts.push(super::volume("data"));
             }
             if port {
-                let ports = vec![PortConfig { target_port: 80, ..PortConfig::default() }];
-                wanted.endpoint = Some(EndpointSpec { ports, ..EndpointSpec::default() });
+                wanted.endpoint = published(0, PublishMode::Ingress);
             }
             let order = if start_first { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
             wanted.update = Some(UpdateConfig { parallelism: 1, order: order.into(), ..UpdateConfig::default() });
@@ -74,7 +71,7 @@ pub fn run(world: &mut World, op: Op) {
             }
         }),
         Op::Update { service, image, parallelism, action } => with(world, service, |s| {
-            s.task.as_mut().unwrap().container.as_mut().unwrap().image = format!("image:{image}");
+            container(s).image = format!("image:{image}");
             let update = s.update.as_mut().unwrap();
             update.parallelism = u64::from(parallelism);
             update.failure_action = i32::from(action);
@@ -88,11 +85,11 @@ pub fn run(world: &mut World, op: Op) {
             world.node(&format!("node{node}"), |s| s.availability = i32::from(availability));
         }
         Op::Partition { node, answer } => {
-            let worker = world.workers.get_mut(&format!("node{node}")).unwrap();
+            let worker = world.worker(&format!("node{node}"));
             (worker.connected, worker.answer) = (false, PortAnswer::try_from(answer).unwrap());
         }
-        Op::Heal { node } => world.workers.get_mut(&format!("node{node}")).unwrap().connected = true,
-        Op::Slow { node, slow } => world.workers.get_mut(&format!("node{node}")).unwrap().slow = slow,
+        Op::Heal { node } => world.worker(&format!("node{node}")).connected = true,
+        Op::Slow { node, slow } => world.worker(&format!("node{node}")).slow = slow,
         Op::Fail { pick } => {
             let running: Vec<_> =
                 world.state.tasks().filter(|t| t.observed() == TaskState::Running).map(|t| t.id.clone()).collect();
@@ -117,7 +114,7 @@ pub fn check(world: &World) {
     let mut serving: BTreeMap<(String, u64, String), u32> = BTreeMap::new();
     for task in world.state.tasks().filter(|t| t.is_ready()) {
         let service = world.state.service(task.service_id()).unwrap();
-        let update = service.spec.as_ref().unwrap().update.unwrap_or_default();
+        let update = service.spec().update.unwrap_or_default();
         let node = if task.slot == 0 { task.node_id.clone() } else { String::new() };
         let count = serving.entry((task.service_id.clone(), task.slot, node)).or_default();
         *count += 1;
