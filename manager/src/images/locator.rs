@@ -180,47 +180,41 @@ impl ImageLocator {
 mod tests {
     use super::*;
 
+    const A: &NodeId = NodeId::new("a");
+    const B: &NodeId = NodeId::new("b");
+    const C: &NodeId = NodeId::new("c");
+    const D: &NodeId = NodeId::new("d");
+    const HOSTILE: &NodeId = NodeId::new("hostile");
+
     #[test]
     fn one_node_pulls_an_image_and_the_others_copy_it_from_that_node() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let holders = |nodes: &[&str]| LocatorReply::Holders(nodes.iter().map(|node| (*node).into()).collect());
-        assert_eq!(locator.locate(at(0), "x", NodeId::new("a"), &[]), LocatorReply::AskNodes);
-        assert_eq!(locator.locate(at(100), "x", NodeId::new("b"), &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(500), "x", NodeId::new("b"), &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(600), "x", NodeId::new("a"), &[]), LocatorReply::Wait);
-        assert_eq!(
-            locator.locate(at(5000), "x", NodeId::new("b"), &[]),
-            LocatorReply::Fetch,
-            "the puller keeps its lease"
-        );
-        locator.report(at(6000), "x", NodeId::new("b"), true);
-        assert_eq!(locator.locate(at(6100), "x", NodeId::new("a"), &[]), holders(&["b"]));
-        locator.report(at(6200), "x", NodeId::new("a"), true);
-        assert_eq!(locator.locate(at(6300), "x", NodeId::new("c"), &[]), holders(&["b", "a"]));
-        assert_eq!(
-            locator.locate(at(6400), "x", NodeId::new("d"), &[]),
-            holders(&["a", "b"]),
-            "the first holder alternates"
-        );
-        assert_eq!(locator.locate(at(6500), "x", NodeId::new("d"), &["a".into()]), holders(&["b"]));
+        assert_eq!(locator.locate(at(0), "x", A, &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(100), "x", B, &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(500), "x", B, &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(600), "x", A, &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(5000), "x", B, &[]), LocatorReply::Fetch, "the puller keeps its lease");
+        locator.report(at(6000), "x", B, true);
+        assert_eq!(locator.locate(at(6100), "x", A, &[]), holders(&["b"]));
+        locator.report(at(6200), "x", A, true);
+        assert_eq!(locator.locate(at(6300), "x", C, &[]), holders(&["b", "a"]));
+        assert_eq!(locator.locate(at(6400), "x", D, &[]), holders(&["a", "b"]), "the first holder alternates");
+        assert_eq!(locator.locate(at(6500), "x", D, &["a".into()]), holders(&["b"]));
     }
 
     #[test]
     fn another_node_pulls_the_image_if_the_first_one_is_lost_or_fails() {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert_eq!(locator.locate(at(0), "x", NodeId::new("a"), &[]), LocatorReply::AskNodes);
-        assert_eq!(locator.locate(at(1), "x", NodeId::new("a"), &[]), LocatorReply::Fetch);
-        assert_eq!(locator.locate(at(15), "x", NodeId::new("b"), &[]), LocatorReply::Wait);
-        assert_eq!(locator.locate(at(17), "x", NodeId::new("b"), &[]), LocatorReply::Fetch);
-        locator.report(at(18), "x", NodeId::new("b"), false);
-        assert_eq!(locator.locate(at(19), "x", NodeId::new("c"), &[]), LocatorReply::Fetch);
-        assert_eq!(
-            locator.locate(at(200), "x", NodeId::new("d"), &[]),
-            LocatorReply::AskNodes,
-            "the image was forgotten"
-        );
+        assert_eq!(locator.locate(at(0), "x", A, &[]), LocatorReply::AskNodes);
+        assert_eq!(locator.locate(at(1), "x", A, &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(15), "x", B, &[]), LocatorReply::Wait);
+        assert_eq!(locator.locate(at(17), "x", B, &[]), LocatorReply::Fetch);
+        locator.report(at(18), "x", B, false);
+        assert_eq!(locator.locate(at(19), "x", C, &[]), LocatorReply::Fetch);
+        assert_eq!(locator.locate(at(200), "x", D, &[]), LocatorReply::AskNodes, "the image was forgotten");
     }
 
     #[test]
@@ -229,22 +223,19 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let wait =
             |nodes: &[&str], ask| LocatorReply::AwaitNodes { nodes: nodes.iter().map(|n| (*n).into()).collect(), ask };
-        let ready = || ["a", "b", "c"].map(NodeId::new).into_iter();
-        let locate = |locator: &mut ImageLocator, seconds| {
-            locator.locate_elsewhere(at(seconds), "x", NodeId::new("a"), &[], ready())
-        };
+        let ready = || [A, B, C].into_iter();
+        let locate = |locator: &mut ImageLocator, seconds| locator.locate_elsewhere(at(seconds), "x", A, &[], ready());
         assert_eq!(locate(&mut locator, 0), wait(&["b", "c"], true));
-        locator.report(at(1), "x", NodeId::new("c"), false);
+        locator.report(at(1), "x", C, false);
         assert_eq!(locate(&mut locator, 1), wait(&["b"], false));
         assert_eq!(locate(&mut locator, 6), wait(&["b"], true), "the message may have been lost");
-        locator.report(at(7), "x", NodeId::new("b"), false);
+        locator.report(at(7), "x", B, false);
         assert_eq!(locate(&mut locator, 7), LocatorReply::NotFound);
         assert_eq!(locate(&mut locator, 17), wait(&["c"], true), "the node may have the image now");
-        locator.report(at(18), "x", NodeId::new("b"), true);
+        locator.report(at(18), "x", B, true);
         assert_eq!(locate(&mut locator, 18), LocatorReply::Holders(vec!["b".into()]));
         let failed = ["b".into()];
-        let answer =
-            locator.locate_elsewhere(at(18), "x", NodeId::new("a"), &failed, ["a", "b"].map(NodeId::new).into_iter());
+        let answer = locator.locate_elsewhere(at(18), "x", A, &failed, [A, B].into_iter());
         assert_eq!(answer, LocatorReply::NotFound);
     }
 
@@ -253,28 +244,24 @@ mod tests {
         let (mut locator, start) = (ImageLocator::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for seconds in 0..140 {
-            locator.locate(at(seconds), "x", NodeId::new("hostile"), &[]);
+            locator.locate(at(seconds), "x", HOSTILE, &[]);
         }
-        assert_eq!(
-            locator.locate(at(140), "x", NodeId::new("a"), &[]),
-            LocatorReply::Fetch,
-            "the endless pull does not count"
-        );
-        locator.report(at(141), "x", NodeId::new("a"), true);
-        locator.locate(at(142), "x", NodeId::new("hostile"), &["a".into()]);
+        assert_eq!(locator.locate(at(140), "x", A, &[]), LocatorReply::Fetch, "the endless pull does not count");
+        locator.report(at(141), "x", A, true);
+        locator.locate(at(142), "x", HOSTILE, &["a".into()]);
         for n in 0..2 * MAX_IMAGES {
-            locator.report(at(143), &n.to_string(), NodeId::new("hostile"), true);
+            locator.report(at(143), &n.to_string(), HOSTILE, true);
         }
-        assert_eq!(locator.locate(at(144), "x", NodeId::new("b"), &[]), LocatorReply::Holders(vec!["a".into()]));
+        assert_eq!(locator.locate(at(144), "x", B, &[]), LocatorReply::Holders(vec!["a".into()]));
     }
 
     #[test]
     fn the_numbers_of_images_and_holders_are_limited() {
         let (mut locator, now) = (ImageLocator::default(), Instant::now());
         for n in 0..2 * MAX_IMAGES {
-            locator.locate(now + Duration::from_millis(n as u64), &n.to_string(), NodeId::new("a"), &[]);
+            locator.locate(now + Duration::from_millis(n as u64), &n.to_string(), A, &[]);
         }
-        locator.locate(now, "x", NodeId::new("a"), &[]);
+        locator.locate(now, "x", A, &[]);
         for n in 0..2 * MAX_HOLDERS {
             locator.report(now, "x", NodeId::new(&n.to_string()), true);
         }

@@ -127,12 +127,19 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) {
     wait.await.unwrap().unwrap();
 }
 
-async fn close(closer: Closer) {
+async fn close(log: LogStore, closer: Closer) {
+    drop(log);
     tokio::task::spawn_blocking(move || closer.close()).await.unwrap().unwrap();
 }
 
-async fn open(dir: &Path) -> (LogStore, Closer) {
+fn open(dir: &Path) -> (LogStore, Closer) {
     LogStore::open(dir, cipher(KEY)).unwrap()
+}
+
+fn create() -> (TempDir, LogStore, Closer) {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, closer) = open(dir.path());
+    (dir, log, closer)
 }
 
 fn refusal(dir: &Path, key: [u8; 32]) -> String {
@@ -144,18 +151,16 @@ fn refusal(dir: &Path, key: [u8; 32]) -> String {
 
 #[tokio::test]
 async fn the_log_is_the_same_after_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
     append(&mut log, (0..500).map(|i| entry(1, i, format!("old {i}").as_bytes())).collect()).await;
     log.truncate_after(Some(id(1, 399))).await.unwrap();
     append(&mut log, (400..600).map(|i| entry(3, i, format!("new {i}").as_bytes())).collect()).await;
     log.save_committed(Some(id(3, 590))).await.unwrap();
     log.purge(id(1, 99)).await.unwrap();
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 
-    let (mut log, closer) = open(dir.path()).await;
+    let (mut log, closer) = open(dir.path());
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 1)));
     assert_eq!(log.read_committed().await.unwrap(), Some(id(3, 590)));
     let state = log.get_log_state().await.unwrap();
@@ -165,26 +170,22 @@ async fn the_log_is_the_same_after_a_restart() {
     assert_eq!(all[0], entry(1, 100, b"old 100"));
     assert_eq!(all[299], entry(1, 399, b"old 399"));
     assert_eq!(all[300], entry(3, 400, b"new 400"));
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 }
 
 #[tokio::test]
 async fn incompletely_created_tables_are_created_again_and_complete_ones_are_kept() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     append(&mut log, vec![entry(1, 0, b"kept")]).await;
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
     assert!(!dir.path().join("log.making").exists());
-    let (mut log, closer) = open(dir.path()).await;
+    let (mut log, closer) = open(dir.path());
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 0, b"kept")]);
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 
     // A crash may leave any one of the files.
     let complete = tempfile::tempdir().unwrap();
-    drop(open(complete.path()).await);
+    drop(open(complete.path()));
     let mut names: Vec<_> = std::fs::read_dir(complete.path().join("log")).unwrap().flatten().collect();
     names.sort_by_key(std::fs::DirEntry::file_name);
     assert!(names.len() > 1, "{names:?}");
@@ -197,15 +198,13 @@ async fn incompletely_created_tables_are_created_again_and_complete_ones_are_kep
             std::fs::write(half.path().join("log").join(name.file_name()), b"").unwrap();
         }
         std::fs::write(half.path().join("log.making"), b"").unwrap();
-        let (mut log, closer) = open(half.path()).await;
+        let (mut log, closer) = open(half.path());
         append(&mut log, vec![entry(1, 0, b"new")]).await;
         assert!(!half.path().join("log.making").exists());
-        drop(log);
-        close(closer).await;
-        let (mut log, closer) = open(half.path()).await;
+        close(log, closer).await;
+        let (mut log, closer) = open(half.path());
         assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 0, b"new")], "{name:?}");
-        drop(log);
-        close(closer).await;
+        close(log, closer).await;
     }
 }
 
@@ -222,20 +221,18 @@ async fn a_purge_returns_immediately_and_is_written_in_order() {
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 100, b"new")]);
     drop(hanging);
     durable.await.unwrap().unwrap();
-    drop((log, storage));
-    close(closer).await;
-    let (mut log, closer) = open(dir.path()).await;
+    drop(storage);
+    close(log, closer).await;
+    let (mut log, closer) = open(dir.path());
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(id(1, 99)), Some(id(1, 100))));
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(1, 100, b"new")]);
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 }
 
 #[tokio::test]
 async fn reads_combine_memory_and_disk_within_the_size_limit() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (_dir, mut log, closer) = create();
     // 15 MB: more than the log keeps in memory.
     for i in 0..150 {
         append(&mut log, vec![entry(1, i, &vec![i as u8; 100_000])]).await;
@@ -254,14 +251,12 @@ async fn reads_combine_memory_and_disk_within_the_size_limit() {
     let indexes: Vec<u64> =
         futures::StreamExt::collect::<Vec<_>>(stream).await.into_iter().map(|e| e.unwrap().log_id.index).collect();
     assert_eq!(indexes, (0..150).collect::<Vec<_>>());
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 }
 
 #[tokio::test]
 async fn a_gap_is_not_written_and_a_read_of_purged_entries_returns_the_next_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (_dir, mut log, closer) = create();
     append(&mut log, (0..100).map(|i| entry(1, i, b"x")).collect()).await;
     log.purge(id(1, 49)).await.unwrap();
     for (start, end, first) in [(10, 60, Some(50)), (10, 20, Some(50)), (50, 60, Some(50)), (100, 110, None)] {
@@ -280,25 +275,21 @@ async fn a_gap_is_not_written_and_a_read_of_purged_entries_returns_the_next_one(
         assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(id(1, 99)), "{what}");
     }
     append(&mut log, vec![entry(1, 100, b"y")]).await;
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 }
 
 #[tokio::test]
 async fn a_second_process_and_another_key_are_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     append(&mut log, vec![entry(1, 0, b"x")]).await;
     assert!(refusal(dir.path(), KEY).contains("in use by another process"), "{}", refusal(dir.path(), KEY));
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
     let message = refusal(dir.path(), [1; 32]);
     assert!(message.contains("another data-encryption key"), "{message}");
     // The refusal changed nothing.
-    let (log, closer) = open(dir.path()).await;
+    let (log, closer) = open(dir.path());
     assert_eq!(log.position().last, Some(id(1, 0)));
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
 }
 
 fn files(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -317,14 +308,12 @@ fn journal(dir: &Path) -> std::path::PathBuf {
 
 /// Writes a log of 50 entries, changes the journal with `damage`, and opens the log again. Returns the last entry.
 async fn reopen_damaged(damage: impl Fn(&mut Vec<u8>)) -> Result<Option<LogId>, String> {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     for i in 0..50 {
         append(&mut log, vec![entry(1, i, &[i as u8; 300])]).await;
     }
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
     let path = journal(dir.path());
     // The journal is preallocated; its unused part contains zeros.
     let size = std::fs::metadata(&path).unwrap().len();
@@ -338,8 +327,7 @@ async fn reopen_damaged(damage: impl Fn(&mut Vec<u8>)) -> Result<Option<LogId>, 
     match LogStore::open(dir.path(), cipher(KEY)) {
         Ok((log, closer)) => {
             let last = log.position().last;
-            drop(log);
-            close(closer).await;
+            close(log, closer).await;
             Ok(last)
         }
         Err(e) => Err(e.to_string()),
@@ -380,11 +368,9 @@ async fn a_log_without_acknowledged_entries_is_refused() {
 
 #[tokio::test]
 async fn a_log_with_a_missing_entry_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     append(&mut log, (0..10).map(|i| entry(1, i, b"x")).collect()).await;
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
     let (disk, _) = Disk::open(dir.path(), cipher(KEY)).unwrap();
     disk.truncate(5, 5).unwrap();
     drop(disk);
@@ -410,15 +396,13 @@ async fn an_incomplete_write_that_was_not_acknowledged_is_dropped() {
 #[tokio::test]
 async fn all_files_are_encrypted() {
     const SECRET: &[u8] = b"correct horse battery staple";
-    let dir = tempfile::tempdir().unwrap();
-    let (mut log, closer) = open(dir.path()).await;
+    let (dir, mut log, closer) = create();
     let command = [SECRET, b" ", SECRET].concat();
     append(&mut log, (0..200).map(|i| entry(1, i, &command)).collect()).await;
     let snapshots = SnapshotStore::open(dir.path().join("snapshots"), cipher(KEY)).unwrap();
     let file = snapshots.write(&SnapshotMeta::default(), |out| out.write_all(SECRET)).unwrap();
     snapshots.set_current(file, false).unwrap();
-    drop(log);
-    close(closer).await;
+    close(log, closer).await;
     let all = files(dir.path());
     assert!(all.len() >= 4, "{all:?}");
     for path in all {
