@@ -25,7 +25,7 @@ pub(crate) fn sole_manager(state: &State, node_id: &NodeId, raft_id: u64, addres
 /// Raises the generations: nodes may have newer ones from the lost managers, and they refuse older ones. If the state has
 /// this manager's new Raft id, this was done before.
 fn raise_generations(state: &State, node_id: &NodeId, raft_id: u64, now: UnixTime) -> Option<Action> {
-    let is_done = state.node(node_id).is_some_and(|n| n.manager.as_ref().is_some_and(|m| m.raft_id == raft_id));
+    let is_done = state.node(node_id).is_some_and(|n| n.raft_id() == Some(raft_id));
     let mut cluster = state.cluster().filter(|_| !is_done)?.as_ref().clone();
     let seconds = now.since(UnixTime::EPOCH).as_secs();
     let higher = cluster.generation_base.saturating_add(GENERATION_OFFSET);

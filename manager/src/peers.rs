@@ -68,8 +68,7 @@ impl peers_server::Peers for PeersService {
             return Err(Status::failed_precondition(reason));
         }
         let raft_id = request.raft_id;
-        let other =
-            view.state.nodes().find(|n| n.id != node.id && n.manager.as_ref().is_some_and(|m| m.raft_id == raft_id));
+        let other = view.state.nodes().find(|n| n.id != node.id && n.raft_id() == Some(raft_id));
         if let Some(other) = other.filter(|_| raft_id != 0) {
             return Err(Status::already_exists(format!(
                 "node {} has the Raft id {raft_id}; choose another one",
@@ -89,10 +88,9 @@ impl peers_server::Peers for PeersService {
         // The state lists the manager before it is a member, so that no member is unlisted.
         let manager = ManagerInfo { raft_id, address: request.address.clone(), ..ManagerInfo::default() };
         let change = NodeChange { id: request.node_id.clone(), manager: Some(manager), ..NodeChange::default() };
-        let action = Action::new(change);
-        store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
+        change_node(&self.control, change).await?;
         // Other members with this address or with the node's former Raft id are this node before it lost its log.
-        let former = node.manager.as_ref().map(|manager| manager.raft_id);
+        let former = node.raft_id();
         let members = self.control.raft.members().into_iter();
         let former = members.filter(|m| m.id != raft_id && (m.address == request.address || Some(m.id) == former));
         let former = former.map(|m| m.id).collect();
@@ -190,10 +188,12 @@ impl PeersService {
             manager: before.manager.clone(),
             ..NodeChange::default()
         };
-        let action = Action::new(change);
-        let restored = store::propose(&self.control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await;
-        if let Err(error) = restored {
-            tracing::warn!(node.id = before.id, error = %error, "a manager that was not added is still listed");
+        if let Err(status) = change_node(&self.control, change).await {
+            tracing::warn!(
+                node.id = before.id,
+                error = status.message(),
+                "a manager that was not added is still listed"
+            );
         }
     }
 
@@ -233,7 +233,10 @@ pub(crate) async fn remove_member(control: &Control, node_id: &NodeId) -> Result
         Err(_) => return Err(Status::deadline_exceeded("the change of members did not finish within 30 s")),
     }
     let change = NodeChange { id: node_id.to_string(), clear_manager: true, ..NodeChange::default() };
-    let action = Action::new(change);
-    store::propose(&control.raft, now(), vec![action], MEMBERSHIP_DEADLINE).await.map_err(store_error)?;
-    Ok(())
+    change_node(control, change).await
+}
+
+async fn change_node(control: &Control, change: NodeChange) -> Result<(), Status> {
+    let actions = vec![Action::new(change)];
+    store::propose(&control.raft, now(), actions, MEMBERSHIP_DEADLINE).await.map(drop).map_err(store_error)
 }

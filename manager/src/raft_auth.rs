@@ -131,7 +131,7 @@ impl raft::Authorizer for MemberAuthorizer {
     fn authorize(&self, caller: &Extensions, id: u64) -> Result<(), Status> {
         let peer = peer::manager_of(caller)?;
         let state = self.store.view().state;
-        let owner = state.managers().find(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == id));
+        let owner = state.managers().find(|node| node.raft_id() == Some(id));
         if owner.is_some_and(|owner| peer.node_id != owner.id()) {
             let text = format!("the Raft id {id:x} belongs to another manager than node {}", peer.node_id);
             return Err(Status::permission_denied(text));

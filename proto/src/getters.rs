@@ -94,6 +94,19 @@ ids! {
     NetworkChange { network_id: NetworkId }
 }
 
+impl Node {
+    /// The name for messages: the host name, or the id if the node has not reported one.
+    pub fn name(&self) -> &str {
+        let hostname = &self.description().hostname;
+        if hostname.is_empty() { &self.id } else { hostname }
+    }
+
+    /// The id in the managers' Raft group. `None`: the node is no member.
+    pub fn raft_id(&self) -> Option<u64> {
+        self.manager.as_ref().map(|manager| manager.raft_id)
+    }
+}
+
 impl Task {
     /// The node of the task. `None`: it has none yet.
     pub fn node_id(&self) -> Option<&NodeId> {

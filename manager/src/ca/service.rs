@@ -197,7 +197,7 @@ fn check_token(token: &str, root: &RootCa, cluster: &Cluster) -> Result<Role, St
     match token.check(root, &current) {
         Validity::Valid(role) => Ok(role),
         Validity::Rotated(role) => {
-            let role = if role == Role::Manager { "manager" } else { "worker" };
+            let role = role.word();
             let text = format!("this {role} token was rotated and is not valid any more");
             let hint = format!("run `skep swarm join-token {role}` on a manager to get the current one");
             Err(Reason::TokenRotated.status(Hinted::new(text, hint)))

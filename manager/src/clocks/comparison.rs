@@ -115,7 +115,7 @@ async fn step_down_if_wrong(control: &Control) {
     }
     let (state, readings) = (control.store.view().state, control.clocks.0.lock().managers.clone());
     let successor = state.managers().find_map(|node| {
-        let raft_id = node.manager.as_ref()?.raft_id;
+        let raft_id = node.raft_id()?;
         let is_right = agree(readings.get(node.id())?.offset(), right);
         (is_right && node.spec().role() == Role::Manager && control.raft.is_reachable(raft_id)).then_some(raft_id)
     });

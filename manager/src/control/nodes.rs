@@ -70,9 +70,8 @@ pub(super) async fn remove(control: &Control, call: &Call, request: RemoveNodeRe
                 request.reference
             )));
         }
-        let node_state = node.status.as_ref().map(skep_proto::v1::NodeStatus::state);
         // The containers of a disconnected node continue to run.
-        let is_up = matches!(node_state, Some(NodeState::Ready | NodeState::Disconnected));
+        let is_up = matches!(node.status().state(), NodeState::Ready | NodeState::Disconnected);
         if is_up && !request.force {
             let text = format!("node {} is not down and can't be removed", request.reference);
             let hint = "run \"docker swarm leave\" on the node first, or use --force";
@@ -112,7 +111,7 @@ impl Control {
 
 /// Whether the manager with this Raft id was demoted.
 pub(super) fn demoted(state: &State, raft_id: u64) -> bool {
-    state.nodes().any(|n| n.manager.as_ref().is_some_and(|m| m.raft_id == raft_id) && role(n) == Role::Worker)
+    state.nodes().any(|n| n.raft_id() == Some(raft_id) && role(n) == Role::Worker)
 }
 
 fn role(node: &Node) -> Role {
@@ -125,9 +124,7 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
     let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     loop {
         let (state, members) = (control.store.view().state, control.raft.members());
-        let votes = |n: &&Arc<Node>| {
-            n.manager.as_ref().is_some_and(|own| members.iter().any(|member| member.id == own.raft_id && member.voter))
-        };
+        let votes = |n: &&Arc<Node>| members.iter().any(|member| Some(member.id) == n.raft_id() && member.voter);
         let others: Vec<_> =
             state.nodes().filter(|other| other.id != node.id && role(other) == Role::Manager).collect();
         if others.iter().any(votes) {
@@ -135,8 +132,8 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
         }
         let is_coming = others.iter().any(|other| other.status().state() == NodeState::Ready);
         if !is_coming || tokio::time::Instant::now() > deadline {
-            let names: Vec<String> = others.iter().map(|other| hostname(other)).collect();
-            let (node, names) = (hostname(node), names.join(", "));
+            let names: Vec<&str> = others.iter().map(|other| other.name()).collect();
+            let (node, names) = (node.name(), names.join(", "));
             let text = format!("manager {node} can't be demoted now: it has the only copy of the swarm's state");
             let hint =
                 format!("the promotion of {names} is not complete; wait until \"node ls\" shows it as Reachable");
@@ -150,12 +147,12 @@ async fn wait_for_other_voter(control: &Control, node: &Node) -> Result<(), Stat
 async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result<(), Status> {
     let Some(manager) = &node.manager else { return Ok(()) };
     let others = state.nodes().filter(|other| other.id != node.id);
-    let managers: Vec<(&Arc<Node>, u64)> = others.filter_map(|n| Some((n, n.manager.as_ref()?.raft_id))).collect();
+    let managers: Vec<(&Arc<Node>, u64)> = others.filter_map(|n| Some((n, n.raft_id()?))).collect();
     let leaving = managers.iter().filter(|(n, _)| role(n) == Role::Worker).map(|(_, id)| *id).collect();
     match control.raft.check_quorum_without(manager.raft_id, &leaving).await {
         Err(raft::Error::WouldLoseQuorum { reachable, needed, .. }) => {
             let down = managers.iter().filter(|(n, id)| role(n) == Role::Manager && !control.raft.is_reachable(*id));
-            let down: Vec<String> = down.map(|(n, _)| hostname(n)).collect();
+            let down: Vec<&str> = down.map(|(n, _)| n.name()).collect();
             let hint = match down.as_slice() {
                 [] => "check the disks of the managers whose logs are behind".to_owned(),
                 down => format!("start {} again, or demote the managers that are down first", down.join(", ")),
@@ -163,7 +160,7 @@ async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result
             let text = format!(
                 "manager {} can't be demoted now: of the remaining managers, {needed} must be reachable and up to date, but \
                  only {reachable} would be",
-                hostname(node)
+                node.name()
             );
             Err(Status::failed_precondition(Hinted::new(text, hint)))
         }
@@ -171,11 +168,6 @@ async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result
         // Other errors may be temporary. The leader repeats the removal from the Raft group.
         _ => Ok(()),
     }
-}
-
-fn hostname(node: &Node) -> String {
-    let name = node.description().hostname.as_str();
-    if name.is_empty() { node.id.clone() } else { name.to_owned() }
 }
 
 fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
@@ -196,7 +188,7 @@ fn show(control: &Control, node: &Node) -> Node {
     {
         NO_HEARTBEAT_YET.clone_into(&mut status.message);
     }
-    let is_self = node.manager.as_ref().is_some_and(|manager| manager.raft_id == control.raft.id());
+    let is_self = node.raft_id() == Some(control.raft.id());
     if let Some(status) = &mut shown.status
         && status.state() == NodeState::Ready
         && !status.machine_answers
@@ -205,9 +197,7 @@ fn show(control: &Control, node: &Node) -> Node {
         status.message = message;
     }
     if let Some(manager) = &mut shown.manager {
-        if manager.raft_id == control.raft.id()
-            && let Some(successor) = control.successor()
-        {
+        if is_self && let Some(successor) = control.successor() {
             let Hinted { message, hint } = successor.conflict();
             shown.status.get_or_insert_default().message = format!("{message}; {hint}");
         }

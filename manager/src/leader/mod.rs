@@ -125,7 +125,7 @@ fn is_demoted(node: &Node) -> bool {
 fn has_failed_to_join(node: &Node, has_vote: impl Fn(u64) -> bool, now: UnixTime) -> bool {
     let has_connected = node.description.as_ref().is_some_and(|d| !d.data_path_address.is_empty());
     let age = now.since(node.meta.map_or(now, |meta| meta.created_at()));
-    let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
+    let raft_id = node.raft_id();
     !has_connected && age > JOIN_TIMEOUT && !raft_id.is_some_and(has_vote)
 }
 

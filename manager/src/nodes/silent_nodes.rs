@@ -172,7 +172,7 @@ impl Lockout {
                 "at {}; run `skep swarm leave --force` on it, and then the command that \
                  `skep swarm join-token {}` prints",
                 clocks::text(at),
-                if role == Role::Manager { "manager" } else { "worker" }
+                role.word()
             )),
             Self::ClockAhead => NodeProblem::ClockDiffers
                 .message("so far ahead of the leader's that certificates look expired there; set it with NTP"),
@@ -184,7 +184,7 @@ impl Lockout {
 /// node and this manager may be broken.
 async fn probe_from_managers(control: &Control, node: &Node) -> (PortAnswer, Option<TcpStream>) {
     // The leader's own daemon runs. Behind NAT, a machine often can't reach its own address.
-    if node.manager.as_ref().is_some_and(|manager| manager.raft_id == control.raft.id()) {
+    if node.raft_id() == Some(control.raft.id()) {
         return (PortAnswer::Accepted, None);
     }
     let from_others = async {

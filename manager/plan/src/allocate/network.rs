@@ -1,7 +1,6 @@
 //! Chooses the subnet, the gateway and the VNI of a new network.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use skep_common::{Hinted, Subnet};
@@ -125,13 +124,13 @@ fn check_free(state: &State, wanted: Ipv4Net, used: &[(Ipv4Net, &Network)]) -> R
         return Err(Error::Overlap { wanted, other: *other, network, removing });
     }
     if let Some((address, node)) = node_addresses(state).find(|(address, _)| wanted.contains(address)) {
-        return Err(Error::NodeInside { wanted, address: address.to_string(), node: name(&node) });
+        return Err(Error::NodeInside { wanted, address: address.to_string(), node: node.name().to_owned() });
     }
     if let Some((other, node)) = gateways(state).find(|(other, _)| other.overlaps(&wanted)) {
-        return Err(Error::Gateway { wanted, other, node: name(&node) });
+        return Err(Error::Gateway { wanted, other, node: node.name().to_owned() });
     }
     match host_networks(state).find(|(other, _)| other.overlaps(&wanted)) {
-        Some((other, node)) => Err(Error::Machine { wanted, other, node: name(&node) }),
+        Some((other, node)) => Err(Error::Machine { wanted, other, node: node.name().to_owned() }),
         None => Ok(()),
     }
 }
@@ -154,43 +153,38 @@ pub(crate) fn can_join(state: &State, networks: &[String]) -> Result<(), Error> 
 fn no_subnet(state: &State) -> Error {
     for pool in pools(state) {
         if let Some((other, node)) = host_networks(state).find(|(other, _)| other.overlaps(&pool)) {
-            return Error::CoveredPool { pool, other, node: name(&node) };
+            return Error::CoveredPool { pool, other, node: node.name().to_owned() };
         }
     }
     Error::NoSubnet
 }
 
 /// The subnets of the nodes' gateway bridges.
-fn gateways(state: &State) -> impl Iterator<Item = (Ipv4Net, Arc<Node>)> + '_ {
+fn gateways(state: &State) -> impl Iterator<Item = (Ipv4Net, &Node)> {
     let gateway = |node: &Node| parse_subnet(&node.description().gateway_subnet).ok();
-    state.nodes().filter_map(move |node| Some((gateway(node)?, Arc::clone(node))))
+    state.nodes().filter_map(move |node| Some((gateway(node)?, node.as_ref())))
 }
 
 /// The subnets of the nodes' network interfaces.
-fn host_networks(state: &State) -> impl Iterator<Item = (Ipv4Net, Arc<Node>)> + '_ {
+fn host_networks(state: &State) -> impl Iterator<Item = (Ipv4Net, &Node)> {
     state.nodes().flat_map(|node| {
         let subnets = node.description().networks.iter().filter_map(|subnet| parse_subnet(subnet).ok());
-        subnets.map(|subnet| (subnet, Arc::clone(node))).collect::<Vec<_>>()
+        subnets.map(move |subnet| (subnet, node.as_ref()))
     })
 }
 
 /// The addresses that nodes use to reach each other.
-fn node_addresses(state: &State) -> impl Iterator<Item = (Ipv4Addr, Arc<Node>)> + '_ {
+fn node_addresses(state: &State) -> impl Iterator<Item = (Ipv4Addr, &Node)> {
     state.nodes().flat_map(|node| {
         let manager = node.manager.iter().map(|manager| &manager.address);
         let texts = [&node.status().address, &node.description().data_path_address].into_iter().chain(manager);
         let host = |text: &str| text.rsplit_once(':').map_or(text, |(host, _)| host).parse::<Ipv4Addr>().ok();
-        texts.filter_map(|text| host(text)).map(|address| (address, Arc::clone(node))).collect::<Vec<_>>()
+        texts.filter_map(move |text| Some((host(text)?, node.as_ref())))
     })
 }
 
 fn network_name(network: &Network) -> &str {
     if network.name().is_empty() { &network.id } else { network.name() }
-}
-
-fn name(node: &Node) -> String {
-    let hostname = node.description().hostname.as_str();
-    if hostname.is_empty() { node.id.clone() } else { hostname.to_owned() }
 }
 
 fn default_pools() -> Vec<Ipv4Net> {

@@ -34,7 +34,7 @@ pub(super) fn bound(
     before: Option<&Arc<Task>>,
 ) -> String {
     let Some(at) = node else { return "its node is not part of the cluster any more".to_owned() };
-    let name = hostname(table, at);
+    let name = table.node(at).name();
     let reason = reason(table, at, group, full);
     let why = match (before, reason) {
         (Some(before), reason) if reason != Reason::NotReady => {
@@ -69,18 +69,11 @@ pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&Network
 
 /// Names the nodes that were avoided because the service fails there repeatedly.
 pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String> {
-    let nodes = failing.iter().map(|at| hostname(table, *at)).collect::<Vec<_>>().join(", ");
+    let nodes = failing.iter().map(|at| table.node(*at).name()).collect::<Vec<_>>().join(", ");
     let minutes = FAILURE_WINDOW.as_secs() / 60;
     (!failing.is_empty()).then(|| {
         format!("avoided {nodes}: {FAILURES} or more tasks of the service failed there within {minutes} minutes")
     })
-}
-
-/// The host name of a node, or its id.
-fn hostname(table: &NodeTable<'_>, at: usize) -> String {
-    let node = table.node(at);
-    let hostname = node.description().hostname.as_str();
-    if hostname.is_empty() { node.id.clone() } else { hostname.to_owned() }
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
