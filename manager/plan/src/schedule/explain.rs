@@ -11,19 +11,6 @@ use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
 use crate::defaults::TASKS_PER_NODE;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Reason {
-    NotReady,
-    Tasks,
-    Resources,
-    Plugin,
-    Constraint,
-    Platform,
-    HostPort,
-    MaxReplicas,
-    Network,
-}
-
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
     table: &NodeTable<'_>,
@@ -37,7 +24,7 @@ pub(super) fn bound(
     let name = table.node(at).name();
     let reason = reason(table, at, group, full);
     let why = match (before, reason) {
-        (Some(before), reason) if reason != Reason::NotReady => {
+        (Some(before), reason) if reason != Refusal::NotReady => {
             // The reason why the container does not stop, if its node has reported one.
             let error = Some(before.status().error.as_str()).filter(|error| !error.is_empty());
             let error = error.map(|error| format!(": {error}")).unwrap_or_default();
@@ -49,10 +36,10 @@ pub(super) fn bound(
         return why;
     }
     let advice = match reason {
-        Reason::Constraint | Reason::Platform => {
+        Refusal::Constraint | Refusal::Platform => {
             "; let the service run there, or give it another volume: this one would be empty on other nodes"
         }
-        Reason::NotReady => "; bring the node back, or remove it from the swarm to start with empty volumes",
+        Refusal::NotReady => "; bring the node back, or remove it from the swarm to start with empty volumes",
         _ => "",
     };
     format!("its volumes are on node {name}: {why}{advice}")
@@ -60,7 +47,7 @@ pub(super) fn bound(
 
 /// Why no node is suitable for the tasks of a group.
 pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&NetworkId]) -> String {
-    let mut counts: BTreeMap<Reason, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<Refusal, usize> = BTreeMap::new();
     for at in 0..table.len() {
         *counts.entry(reason(table, at, group, full)).or_default() += 1;
     }
@@ -77,40 +64,29 @@ pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
-fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Reason {
-    let refusal = table.refusal(at, group, full);
-    if refusal == Some(Refusal::NotReady) {
-        return Reason::NotReady;
-    }
-    match group.class.check(table.node(at)) {
-        Err(Mismatch::Constraint) => return Reason::Constraint,
-        Err(Mismatch::Platform) => return Reason::Platform,
-        Ok(()) => {}
-    }
-    match refusal {
-        Some(Refusal::Tasks) => Reason::Tasks,
-        Some(Refusal::Plugin) => Reason::Plugin,
-        Some(Refusal::HostPort) => Reason::HostPort,
-        Some(Refusal::MaxReplicas) => Reason::MaxReplicas,
-        Some(Refusal::Network) => Reason::Network,
-        _ => Reason::Resources,
+fn reason(table: &NodeTable<'_>, at: usize, group: &Group<'_>, full: &[&NetworkId]) -> Refusal {
+    match (table.refusal(at, group, full), group.class.check(table.node(at))) {
+        (Some(Refusal::NotReady), _) => Refusal::NotReady,
+        (_, Err(Mismatch::Constraint)) => Refusal::Constraint,
+        (_, Err(Mismatch::Platform)) => Refusal::Platform,
+        (refusal, Ok(())) => refusal.unwrap_or(Refusal::Resources),
     }
 }
 
-fn text(counts: &BTreeMap<Reason, usize>) -> String {
+fn text(counts: &BTreeMap<Refusal, usize>) -> String {
     let nodes = |count: usize| if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
-    let words = |(reason, count): (&Reason, &usize)| {
+    let words = |(reason, count): (&Refusal, &usize)| {
         let nodes = nodes(*count);
         match reason {
-            Reason::NotReady => format!("{nodes} not available for new tasks"),
-            Reason::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks on {nodes}"),
-            Reason::Resources => format!("insufficient resources on {nodes}"),
-            Reason::Plugin => format!("missing plugin on {nodes}"),
-            Reason::Constraint => format!("scheduling constraints not satisfied on {nodes}"),
-            Reason::Platform => format!("unsupported platform on {nodes}"),
-            Reason::HostPort => format!("host-mode port already in use on {nodes}"),
-            Reason::MaxReplicas => format!("max replicas per node limit exceeded on {nodes}"),
-            Reason::Network => format!("no free network address for {nodes}"),
+            Refusal::NotReady => format!("{nodes} not available for new tasks"),
+            Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks on {nodes}"),
+            Refusal::Resources => format!("insufficient resources on {nodes}"),
+            Refusal::Plugin => format!("missing plugin on {nodes}"),
+            Refusal::Constraint => format!("scheduling constraints not satisfied on {nodes}"),
+            Refusal::Platform => format!("unsupported platform on {nodes}"),
+            Refusal::HostPort => format!("host-mode port already in use on {nodes}"),
+            Refusal::MaxReplicas => format!("max replicas per node limit exceeded on {nodes}"),
+            Refusal::Network => format!("no free network address for {nodes}"),
         }
     };
     counts.iter().map(words).collect::<Vec<_>>().join("; ")

@@ -35,14 +35,7 @@ pub(super) fn place(
 ) -> Vec<usize> {
     let bad: BTreeMap<usize, bool> = table.count_service(view, group, now);
     let mut root = build(table, members.to_vec(), &group.spread);
-    let mut chosen = Vec::with_capacity(group.unbound.len());
-    while chosen.len() < group.unbound.len() {
-        match root.take(table, group, full, &bad) {
-            Some(at) => chosen.push(at),
-            None => break,
-        }
-    }
-    chosen
+    std::iter::from_fn(|| root.take(table, group, full, &bad)).take(group.unbound.len()).collect()
 }
 
 fn build(table: &NodeTable<'_>, nodes: Vec<usize>, spread: &[String]) -> Branch {

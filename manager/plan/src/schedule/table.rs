@@ -18,13 +18,16 @@ use crate::nodes::{machine_answers, node_state};
 pub(super) const FAILURES: usize = 5;
 pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 
-/// Why a node of the right class is not suitable at the moment.
+/// Why a node is not suitable, in the order of messages. The table knows nothing of classes, so only explanations have
+/// `Constraint` and `Platform`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Refusal {
     NotReady,
     Tasks,
     Resources,
     Plugin,
+    Constraint,
+    Platform,
     HostPort,
     MaxReplicas,
     Network,
