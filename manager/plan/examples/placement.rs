@@ -1,4 +1,4 @@
-//! How long one round of planning takes for a big cluster: `cargo run --profile dist -p skep-plan --example placement`.
+//! How long one round of planning takes for a big cluster: `cargo run --release -p skep-plan --example placement`.
 #![expect(clippy::print_stdout, reason = "an example shows its figures")]
 
 use std::time::{Duration, Instant};

@@ -73,12 +73,6 @@ pub struct CaService {
     registry: Arc<dyn NodeRegistry>,
 }
 
-impl std::fmt::Debug for CaService {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CaService").finish_non_exhaustive()
-    }
-}
-
 impl CaService {
     pub(super) fn new(registry: Arc<dyn NodeRegistry>) -> Self {
         Self { registry }

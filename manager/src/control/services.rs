@@ -60,9 +60,8 @@ pub(super) async fn update(
         let spec = validate::service(state, requested, Some(&service)).map_err(errors::invalid)?;
         let mut warnings = validate::warnings(&spec);
         warnings.append(&mut replaced);
-        let is_job = matches!(spec.mode, Some(service_spec::Mode::ReplicatedJob(_) | service_spec::Mode::GlobalJob(_)));
         // A job has no rolling updates, so a rollback status would never end.
-        let next = if request.rollback && !is_job {
+        let next = if request.rollback && !spec.is_job() {
             spec.roll_back(&service, &call.author, super::now())
         } else {
             spec.update(&service, &call.author)

@@ -1,5 +1,7 @@
 //! Calls for tasks. Clients can only read tasks; the leader's plans create and change them.
 
+use std::sync::Arc;
+
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::v1::{GetRequest, ListTasksRequest, ListTasksResponse, ObjectKind, Task, TaskView};
 use skep_state::State;
@@ -19,25 +21,15 @@ pub(super) async fn get(control: &Control, request: GetRequest) -> Result<TaskVi
 pub(super) async fn list(control: &Control, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
     let view = control.current().await?;
     let state = &view.state;
-    let is_requested = |task: &Task| {
-        let is_attachment =
-            || state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());
-        (if request.service_id.is_empty() {
-            is_attachment() == request.attachments
-        } else {
-            task.service_id == request.service_id
-        }) && (request.node_id.is_empty() || task.node_id == request.node_id)
-    };
-    let tasks = if !request.service_id.is_empty() {
-        state
-            .tasks_of_service(ServiceId::new(&request.service_id))
-            .filter(|t| is_requested(t))
-            .map(|t| show(state, t))
-            .collect()
-    } else if !request.node_id.is_empty() {
-        state.tasks_of_node(NodeId::new(&request.node_id)).filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
-    } else {
-        state.tasks().filter(|t| is_requested(t)).map(|t| show(state, t)).collect()
+    let is_attachment =
+        |task: &Task| state.service(task.service_id()).is_some_and(|service| service.attached_container().is_some());
+    let is_listed = |task: &&Arc<Task>| is_attachment(task) == request.attachments;
+    let is_on_node = |task: &&Arc<Task>| request.node_id.is_empty() || task.node_id == request.node_id;
+    let show = |task: &Arc<Task>| show(state, task);
+    let tasks = match (request.service_id.as_str(), request.node_id.as_str()) {
+        ("", "") => state.tasks().filter(is_listed).map(show).collect(),
+        ("", node) => state.tasks_of_node(NodeId::new(node)).filter(is_listed).map(show).collect(),
+        (service, _) => state.tasks_of_service(ServiceId::new(service)).filter(is_on_node).map(show).collect(),
     };
     Ok(ListTasksResponse { tasks })
 }

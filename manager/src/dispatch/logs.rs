@@ -205,11 +205,7 @@ impl Dispatcher {
             let _ = session.to_worker.try_send(Ok(SessionMessage { kind: Some(Kind::Logs(subscription)) }));
         }
         let (owner, nodes) = (Arc::clone(self), by_node.into_keys().collect::<Vec<_>>());
-        let reader = {
-            let weak = reader.downgrade();
-            drop(reader);
-            weak
-        };
+        let reader = reader.downgrade();
         self.tasks.spawn(async move { owner.watch_subscription(&id, &nodes, reader).await });
         Ok(lines)
     }

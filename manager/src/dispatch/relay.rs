@@ -108,12 +108,8 @@ pub(crate) async fn run(
         }
         tokio::time::sleep_until(debounce.next_run(Instant::now()).into()).await;
         let started = Instant::now();
-        while batch.len() < BATCH_SIZE {
-            match items.try_recv() {
-                Ok(item) => batch.push(item),
-                Err(_) => break,
-            }
-        }
+        let room = BATCH_SIZE - batch.len();
+        batch.extend(std::iter::from_fn(|| items.try_recv().ok()).take(room));
         let request = request_of(batch);
         tokio::select! {
             (leadership, beats) = deliver(request, &raft, &leader, &reports) => {

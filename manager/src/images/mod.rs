@@ -57,7 +57,7 @@ impl Images {
     /// Tells the leader that a node has an image, or that it could not get it.
     pub(crate) async fn report(&self, request: ReportImageRequest) -> Result<(), Status> {
         let Some(mut leader) = self.leader()? else {
-            self.locator().report(Instant::now(), &request.digest, request.node_id(), request.present);
+            self.locator.lock().report(Instant::now(), &request.digest, request.node_id(), request.present);
             return Ok(());
         };
         let answer = tokio::time::timeout(DEADLINE, leader.report_image(request)).await;
@@ -85,10 +85,6 @@ impl Images {
         self.dispatcher.want_image(&request.digest, request.answer_always);
     }
 
-    fn locator(&self) -> parking_lot::MutexGuard<'_, ImageLocator> {
-        self.locator.lock()
-    }
-
     /// A client of the leader. `None`: this manager leads.
     fn leader(&self) -> Result<Option<PeersClient<Channel>>, Status> {
         let leadership = self.control.raft.leadership().borrow().clone();
@@ -107,9 +103,9 @@ impl Images {
         let answer = if request.not_in_registry {
             let is_ready = |node: &&Arc<Node>| node.status.as_ref().is_some_and(|s| s.state() == NodeState::Ready);
             let ready = state.nodes().filter(is_ready).map(|node| node.id());
-            self.locator().locate_elsewhere(now, digest, node, &failed, ready)
+            self.locator.lock().locate_elsewhere(now, digest, node, &failed, ready)
         } else {
-            self.locator().locate(now, digest, node, &failed)
+            self.locator.lock().locate(now, digest, node, &failed)
         };
         match answer {
             LocatorReply::Holders(nodes) => {
@@ -129,10 +125,8 @@ impl Images {
                 if ask {
                     self.ask_all(&request.digest, true, state);
                 }
-                let name = |id: &OwnedNodeId| {
-                    let hostname = state.node(id).and_then(|node| Some(node.description.as_ref()?.hostname.clone()));
-                    hostname.unwrap_or_else(|| id.to_string())
-                };
+                let name =
+                    |id: &OwnedNodeId| state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned());
                 LocateImageResponse { awaited: nodes.iter().map(name).collect(), ..LocateImageResponse::default() }
             }
         }
@@ -149,20 +143,10 @@ impl Images {
             let request = WantImageRequest { digest: digest.to_owned(), answer_always };
             // Detached: it ends at its deadline, and its result is only logged.
             tokio::spawn(async move {
-                let call = async { PeersClient::new(channel).want_image(request).await };
-                match tokio::time::timeout(DEADLINE, call).await {
-                    Ok(Ok(_)) => {}
-                    Ok(Err(status)) => {
-                        let error = status.message();
-                        tracing::debug!(
-                            manager.address = address,
-                            error,
-                            "a manager did not ask its nodes for an image"
-                        );
-                    }
-                    Err(_) => {
-                        tracing::debug!(manager.address = address, "a manager did not answer within {DEADLINE:?}")
-                    }
+                let answer = tokio::time::timeout(DEADLINE, PeersClient::new(channel).want_image(request)).await;
+                if let Err(status) = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it did not answer"))) {
+                    let error = status.message();
+                    tracing::debug!(manager.address = address, error, "a manager did not ask its nodes for an image");
                 }
             });
         }

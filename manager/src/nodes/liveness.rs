@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use imbl::OrdMap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_plan::{Heartbeat, Inputs, LeaderTime};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::v1::{Node, NodeBeat, NodeState, PortAnswer};
@@ -30,7 +30,7 @@ pub struct Liveness {
     /// How nodes without heartbeats answer a TCP connection; see `silent_nodes`.
     answers: Mutex<OrdMap<OwnedNodeId, PortAnswer>>,
     /// See [`Inputs::locked_out`].
-    locked_out: parking_lot::Mutex<OrdMap<OwnedNodeId, String>>,
+    locked_out: Mutex<OrdMap<OwnedNodeId, String>>,
     /// See [`Inputs::disconnected`]. Followers keep this, too.
     disconnected: Mutex<OrdMap<OwnedNodeId, LeaderTime>>,
     changed: watch::Sender<u64>,
@@ -44,7 +44,7 @@ impl Default for Liveness {
             epoch: Instant::now(),
             known: Mutex::default(),
             answers: Mutex::default(),
-            locked_out: parking_lot::Mutex::default(),
+            locked_out: Mutex::default(),
             disconnected: Mutex::default(),
             changed: watch::Sender::new(0),
             leadership: AtomicU64::default(),
@@ -60,7 +60,7 @@ impl Liveness {
     /// Forgets everything: called when leadership begins.
     pub fn reset(&self, now: Instant) {
         *self.known.lock() = Received { heartbeats: OrdMap::new(), since: self.clock(now) };
-        self.answers().clear();
+        self.answers.lock().clear();
         self.locked_out.lock().clear();
         self.leadership.store(rand::random::<u64>().max(1), Ordering::Release);
     }
@@ -70,15 +70,11 @@ impl Liveness {
         self.leadership.load(Ordering::Acquire)
     }
 
-    fn answers(&self) -> MutexGuard<'_, OrdMap<OwnedNodeId, PortAnswer>> {
-        self.answers.lock()
-    }
-
     /// Stores how a silent node answers a TCP connection. `None`: the node sends heartbeats again.
     pub fn set_answer(&self, id: &NodeId, answer: Option<PortAnswer>) {
         let before = match answer {
-            Some(answer) => self.answers().insert(id.to_owned(), answer),
-            None => self.answers().remove(id),
+            Some(answer) => self.answers.lock().insert(id.to_owned(), answer),
+            None => self.answers.lock().remove(id),
         };
         if answer != Some(PortAnswer::Accepted) {
             self.set_locked_out(id, None);
@@ -186,7 +182,7 @@ impl Liveness {
     /// The planner's input. Cheap: it shares memory with this value.
     pub fn inputs(&self, now: Instant) -> Inputs {
         let known = self.known.lock();
-        let answers = self.answers().clone();
+        let answers = self.answers.lock().clone();
         let disconnected = self.disconnected.lock().clone();
         let locked_out = self.locked_out.lock().clone();
         Inputs {

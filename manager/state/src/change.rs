@@ -91,7 +91,7 @@ impl Change {
 }
 
 /// The network without the allocator's position. Each new task moves it, which clients do not see.
-fn without_allocation(network: &Network) -> Network {
+pub(crate) fn without_allocation(network: &Network) -> Network {
     Network { meta: None, last_address: String::new(), ..network.clone() }
 }
 

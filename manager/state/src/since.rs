@@ -7,6 +7,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use skep_proto::v1::{Network, Node, Service, Task};
 
+use crate::change::without_allocation;
 use crate::tables::{State, Table};
 
 /// An object in the old and in the new state.
@@ -59,9 +60,7 @@ fn differ<T: PartialEq>(old: &Table<T>, new: &Table<T>) -> bool {
 
 /// Whether only the last allocated address of a network has changed.
 fn is_allocation(pair: &Pair<Network>) -> bool {
-    let (Some(old), Some(new)) = pair else { return false };
-    let rest = |network: &Network| Network { meta: None, last_address: String::new(), ..network.clone() };
-    rest(old) == rest(new)
+    matches!(pair, (Some(old), Some(new)) if without_allocation(old) == without_allocation(new))
 }
 
 #[cfg(test)]

@@ -181,26 +181,23 @@ impl State {
     /// The tasks of a service by slot and id, also if the service was already removed.
     pub fn tasks_of_service(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         let from = (service_id.to_owned(), 0, OwnedId::default());
-        let id = from.0.clone();
-        self.index.by_service.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
+        self.index.by_service.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
     }
 
     /// The tasks in a slot of a service by id, including ended ones.
     pub fn tasks_of_slot(&self, service_id: &ServiceId, slot: u64) -> impl Iterator<Item = &Arc<Task>> {
         let from = (service_id.to_owned(), slot, OwnedId::default());
-        let id = from.0.clone();
         self.index
             .by_service
             .range(from..)
-            .take_while(move |(key, _)| key.0 == id && key.1 == slot)
+            .take_while(move |(key, _)| key.0 == service_id && key.1 == slot)
             .map(|(_, task)| task)
     }
 
     /// The tasks of a node by id, including ended ones.
     pub fn tasks_of_node(&self, node_id: &NodeId) -> impl Iterator<Item = &Arc<Task>> {
         let from = (node_id.to_owned(), OwnedId::default());
-        let id = from.0.clone();
-        self.index.by_node.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
+        self.index.by_node.range(from..).take_while(move |(key, _)| key.0 == node_id).map(|(_, task)| task)
     }
 
     /// The specification of tasks by service id and version.
@@ -277,8 +274,7 @@ impl State {
     /// The failed tasks of a service by id, without tasks that were told to stop.
     pub fn failed_tasks(&self, service_id: &ServiceId) -> impl Iterator<Item = &Arc<Task>> {
         let from = (service_id.to_owned(), OwnedId::default());
-        let id = from.0.clone();
-        self.index.workload.failed.range(from..).take_while(move |(key, _)| key.0 == id).map(|(_, task)| task)
+        self.index.workload.failed.range(from..).take_while(move |(key, _)| key.0 == service_id).map(|(_, task)| task)
     }
 
     /// The resources in use on a node. `None`: it has no tasks.
@@ -289,19 +285,17 @@ impl State {
     /// The nodes on which a service has tasks, with the number of tasks.
     pub fn placed(&self, service_id: &ServiceId) -> impl Iterator<Item = (&NodeId, u32)> {
         let from = (service_id.to_owned(), OwnedId::default());
-        let id = from.0.clone();
         self.index
             .workload
             .placed
             .range(from..)
-            .take_while(move |(key, _)| key.0 == id)
+            .take_while(move |(key, _)| key.0 == service_id)
             .map(|(key, count)| (&*key.1, *count))
     }
 
     /// The slots of a service with several tasks in service.
     pub fn crowded_slots(&self, service_id: &ServiceId) -> impl Iterator<Item = u64> {
         let from = (service_id.to_owned(), 0);
-        let id = from.0.clone();
-        self.index.workload.crowded.range(from..).take_while(move |key| key.0 == id).map(|key| key.1)
+        self.index.workload.crowded.range(from..).take_while(move |key| key.0 == service_id).map(|key| key.1)
     }
 }

@@ -181,15 +181,13 @@ fn usable_ipv6(field: &str, text: &str, prefix: Ipv6Net) -> Result<Ipv6Addr, Err
 fn network_of(id: &NetworkId, spec: NetworkSpec, plan: allocate::NetworkPlan, ipv6: Option<Ipv6>) -> Network {
     Network {
         id: id.to_string(),
-        meta: None,
         spec: Some(spec),
         vni: plan.vni,
         subnet: plan.subnet.to_string(),
         gateway: plan.gateway,
         more_subnets: plan.more.iter().map(ToString::to_string).collect(),
-        last_address: String::new(),
-        removing: false,
         ipv6,
+        ..Network::default()
     }
 }
 

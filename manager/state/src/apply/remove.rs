@@ -5,7 +5,7 @@ use skep_proto::v1::{Meta, ObjectKind, ObjectRef, Refusal, RefusalReason, TaskSp
 
 use super::{CommandStamp, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
-use crate::tables::State;
+use crate::tables::{Owner, State};
 
 /// Advice for objects whose address is still in use.
 const RETRY_HINT: &str = "try again once that has ended";
@@ -52,10 +52,8 @@ impl State {
                 None => Ok(()),
             },
             ObjectKind::Service => {
-                let wanted = |t: &&std::sync::Arc<skep_proto::v1::Task>| {
-                    t.desired_state() <= TaskState::Running && !t.observed().is_terminal()
-                };
-                match self.tasks_of_service(ServiceId::new(id)).find(wanted) {
+                let mut tasks = self.tasks_of_service(ServiceId::new(id));
+                match tasks.find(|t| t.desired_state() <= TaskState::Running && !t.observed().is_terminal()) {
                     Some(task) => Err(in_use(kind, id, format!("task {} of service {id} is still wanted", task.id))),
                     None => Ok(()),
                 }
@@ -64,10 +62,7 @@ impl State {
                 self.check_no_service(kind, id, TaskState::Complete, |spec| {
                     spec.networks.iter().any(|n| n.target == id)
                 })?;
-                match self
-                    .addresses_of(NetworkId::new(id))
-                    .find(|(_, owner)| !matches!(owner, crate::tables::Owner::Node(_)))
-                {
+                match self.addresses_of(NetworkId::new(id)).find(|(_, owner)| !matches!(owner, Owner::Node(_))) {
                     Some((_, owner)) => {
                         Err(in_use(kind, id, format!("network {id} is in use by {owner}: {RETRY_HINT}")))
                     }
