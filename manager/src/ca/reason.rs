@@ -5,8 +5,9 @@ use tonic::Status;
 /// Metadata key of [`Reason`].
 const REASON_KEY: &str = "skep-reason";
 
-/// The machine-readable reason of an error of the CA.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The machine-readable reason of an error of the CA. The names of the variants are part of the wire format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Reason {
     /// The text is not a token.
     TokenMalformed,
@@ -27,34 +28,9 @@ pub enum Reason {
 }
 
 impl Reason {
-    const ALL: [Self; 8] = [
-        Self::TokenMalformed,
-        Self::TokenOtherCluster,
-        Self::TokenWrong,
-        Self::TokenRotated,
-        Self::Clock,
-        Self::NodeRemoved,
-        Self::Network,
-        Self::Request,
-    ];
-
     /// The reason in an error of the CA.
     pub fn of(status: &Status) -> Option<Self> {
-        let text = status.metadata().get(REASON_KEY)?.to_str().ok()?;
-        Self::ALL.into_iter().find(|reason| reason.text() == text)
-    }
-
-    fn text(self) -> &'static str {
-        match self {
-            Self::TokenMalformed => "token-malformed",
-            Self::TokenOtherCluster => "token-other-cluster",
-            Self::TokenWrong => "token-wrong",
-            Self::TokenRotated => "token-rotated",
-            Self::Clock => "clock",
-            Self::NodeRemoved => "node-removed",
-            Self::Network => "network",
-            Self::Request => "request",
-        }
+        status.metadata().get(REASON_KEY)?.to_str().ok()?.parse().ok()
     }
 
     pub(crate) fn status(self, message: impl Into<String>) -> Status {
@@ -64,7 +40,7 @@ impl Reason {
             Self::Clock | Self::Network => Status::failed_precondition(message),
             Self::NodeRemoved => Status::permission_denied(message),
         };
-        status.metadata_mut().insert(REASON_KEY, tonic::metadata::MetadataValue::from_static(self.text()));
+        status.metadata_mut().insert(REASON_KEY, tonic::metadata::MetadataValue::from_static(self.into()));
         status
     }
 }
