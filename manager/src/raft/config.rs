@@ -115,7 +115,7 @@ impl Config {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        let refuse = |reason: String| Err(Error::Config { reason });
+        let refuse = |reason: String| Err(Error::Config(reason));
         if self.commands.size > MAX_COMMAND_BYTES {
             return refuse(format!(
                 "the size limit of a command is {} bytes; it may be {MAX_COMMAND_BYTES} at most",
@@ -165,7 +165,7 @@ impl Config {
             // The other defaults affect only the speed. The timers (`enable_tick`, `enable_heartbeat`, `enable_elect`) are on.
             ..openraft::Config::default()
         };
-        config.validate().map_err(|e| Error::Config { reason: e.to_string() })
+        config.validate().map_err(|e| Error::Config(e.to_string()))
     }
 }
 

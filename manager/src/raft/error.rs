@@ -163,17 +163,11 @@ pub enum Error {
         address: String,
     },
     /// No other manager became leader.
-    #[error("leadership was not transferred: {reason}")]
-    Transfer {
-        /// The reason.
-        reason: String,
-    },
+    #[error("leadership was not transferred: {0}")]
+    Transfer(String),
     /// This node has stopped.
-    #[error("this manager has stopped: {reason}")]
-    Stopped {
-        /// The reason.
-        reason: String,
-    },
+    #[error("this manager has stopped: {0}")]
+    Stopped(String),
     /// Another manager has created a new cluster without this one.
     #[error(
         "a new cluster was created on another manager, with --force-new-cluster or from a backup, and manager {id:x} is not \
@@ -183,18 +177,12 @@ pub enum Error {
         /// This manager's Raft id.
         id: u64,
     },
-    /// The log or a snapshot cannot be used.
-    #[error("{reason}")]
-    Storage {
-        /// The error, the file, and what to do.
-        reason: String,
-    },
-    /// The log or a snapshot of this manager is damaged.
-    #[error("{reason}")]
-    Damaged {
-        /// The file, the damage, and what to do.
-        reason: String,
-    },
+    /// The log or a snapshot cannot be used. The text has the error, the file, and what to do.
+    #[error("{0}")]
+    Storage(String),
+    /// The log or a snapshot of this manager is damaged. The text has the file, the damage, and what to do.
+    #[error("{0}")]
+    Damaged(String),
     /// This manager's log is missing, and with it its votes and acknowledged entries.
     #[error(
         "the raft log of this manager is missing in {dir}: this manager must join the other managers again under a new id"
@@ -213,17 +201,11 @@ pub enum Error {
         index: u64,
     },
     /// A setting is invalid.
-    #[error("the raft configuration is invalid: {reason}")]
-    Config {
-        /// The setting and the reason.
-        reason: String,
-    },
+    #[error("the raft configuration is invalid: {0}")]
+    Config(String),
     /// A change of the members was refused.
-    #[error("the members of the raft group were not changed: {reason}")]
-    Membership {
-        /// The reason.
-        reason: String,
-    },
+    #[error("the members of the raft group were not changed: {0}")]
+    Membership(String),
 }
 
 /// Result of a call to [`super::Raft`].
@@ -231,20 +213,20 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
     pub(crate) fn storage(error: impl std::fmt::Display) -> Self {
-        Self::Storage { reason: error.to_string() }
+        Self::Storage(error.to_string())
     }
 
     /// The error for a snapshot that can't be read.
     pub(crate) fn snapshot(error: &io::Error) -> Self {
         let is_damaged = error.kind() == io::ErrorKind::InvalidData && !is_newer_format(error);
-        if is_damaged { Self::Damaged { reason: error.to_string() } } else { Self::storage(error) }
+        if is_damaged { Self::Damaged(error.to_string()) } else { Self::storage(error) }
     }
 }
 
 impl From<DiskError> for Error {
     fn from(error: DiskError) -> Self {
         match error {
-            DiskError::Damaged { .. } => Self::Damaged { reason: error.to_string() },
+            DiskError::Damaged { .. } => Self::Damaged(error.to_string()),
             DiskError::WrongKey { .. } | DiskError::Locked { .. } | DiskError::Io { .. } => Self::storage(error),
         }
     }
@@ -259,6 +241,6 @@ impl From<openraft::errors::Fatal<TypeConfig>> for Error {
             }
             error => format!("{error}; see this node's log, then restart its daemon"),
         };
-        Self::Stopped { reason }
+        Self::Stopped(reason)
     }
 }

@@ -260,7 +260,7 @@ fn check_log_complete(config: &Config, parts: &Parts) -> Result<()> {
     if parts.log.purged() > snapshot {
         let dir = config.dir.display();
         let reason = format!("the snapshot before the first entry of the raft log in {dir} is missing; {REJOIN}");
-        return Err(Error::Damaged { reason });
+        return Err(Error::Damaged(reason));
     }
     Ok(())
 }
@@ -370,7 +370,7 @@ impl Raft {
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
                 return Err(Error::AlreadyBootstrapped { id: config.node });
             }
-            Err(RaftError::APIError(other)) => return Err(Error::Membership { reason: other.to_string() }),
+            Err(RaftError::APIError(other)) => return Err(Error::Membership(other.to_string())),
             Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
         }
         self.wait_until_leading().await?;

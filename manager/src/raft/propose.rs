@@ -87,7 +87,7 @@ impl Inner {
                     let reason = "another manager has become leader".into();
                     return Err(Error::OutcomeUnknown { waited: deadline.waited(), reason });
                 }
-                Err(RaftError::APIError(other)) => return Err(Error::Membership { reason: other.to_string() }),
+                Err(RaftError::APIError(other)) => return Err(Error::Membership(other.to_string())),
                 Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             }
         }
@@ -160,7 +160,7 @@ impl Inner {
         let both = async { tokio::try_join!(self.in_flight.acquire(), self.in_flight_bytes.acquire_many(bytes)) };
         match timeout_at(deadline.end, both).await {
             Ok(Ok(permits)) => Ok(permits),
-            Ok(Err(_)) => Err(Error::Stopped { reason: "it was shut down".into() }),
+            Ok(Err(_)) => Err(Error::Stopped("it was shut down".into())),
             Err(_) => Err(deadline.timeout("waiting for too many other changes")),
         }
     }

@@ -65,13 +65,13 @@ async fn append_sole_membership(log: &mut LogStore, snapshot: Option<LogId>, con
     let position = log.position();
     let (Some(last), Some(vote)) = (position.last, position.vote) else {
         let reason = format!("manager {:x} never belonged to a cluster; create a cluster instead", config.node);
-        return Err(Error::Membership { reason });
+        return Err(Error::Membership(reason));
     };
     let term = vote.leader_id.term.max(last.leader_id.term) + 1;
     let leader_id = LeaderId { term, node_id: config.node };
     let nodes = BTreeMap::from([(config.node, Node { addr: config.address.clone() })]);
     let membership = Membership::new(vec![BTreeSet::from([config.node])], nodes);
-    let membership = membership.map_err(|e| Error::Membership { reason: e.to_string() })?;
+    let membership = membership.map_err(|e| Error::Membership(e.to_string()))?;
     let log_id = LogId { leader_id, index: last.index + 1 };
     let entry = Entry { log_id, payload: Payload::Membership(membership) };
     // The vote first, because the log must not have an entry of a higher term than the vote.

@@ -78,7 +78,7 @@ fn write_snapshot(config: &Config, index: u64, state: SnapshotFn) -> Result<(Log
 fn sole_member(config: &Config) -> Result<Membership> {
     let nodes = BTreeMap::from([(config.node, Node { addr: config.address.clone() })]);
     let members = Membership::new(vec![BTreeSet::from([config.node])], nodes);
-    members.map_err(|error| Error::Membership { reason: error.to_string() })
+    members.map_err(|error| Error::Membership(error.to_string()))
 }
 
 /// Makes the log continue after the snapshot.

@@ -254,7 +254,7 @@ async fn leadership_can_be_transferred() {
     let follower = cluster.follower().await;
     cluster.raft(leader).transfer_leadership_to(follower).await.unwrap();
     until("the chosen one leads", || cluster.leads(follower)).await;
-    assert!(matches!(cluster.raft(follower).transfer_leadership_to(99).await, Err(Error::Transfer { .. })));
+    assert!(matches!(cluster.raft(follower).transfer_leadership_to(99).await, Err(Error::Transfer(_))));
     cluster.raft(follower).step_down().await.unwrap();
     cluster.raft(follower).step_down().await.unwrap();
     cluster.stop().await;

@@ -170,15 +170,18 @@ impl Inner {
         }
         self.check_removal(id).await?;
         let leader = self.transfer_leadership(None, &deadline).await?;
-        let (mut client, _) = self.pool.client(&leader.address, Purpose::Control).map_err(|e| Error::Membership {
-            reason: format!("the new leader at {} is not reachable: {e}", leader.address),
-        })?;
+        let (mut client, _) = self
+            .pool
+            .client(&leader.address, Purpose::Control)
+            .map_err(|e| Error::Membership(format!("the new leader at {} is not reachable: {e}", leader.address)))?;
         let request = v1::RaftRemoveMemberRequest { to: leader.id, id, from: self.config.node };
         match timeout_at(deadline.end, client.remove_member(request)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) => Err(Error::Membership {
-                reason: format!("the new leader, manager {:x}, refused: {}", leader.id, status.message()),
-            }),
+            Ok(Err(status)) => Err(Error::Membership(format!(
+                "the new leader, manager {:x}, refused: {}",
+                leader.id,
+                status.message()
+            ))),
             Err(_) => Err(self.outcome_unknown(&deadline)),
         }
     }
@@ -189,7 +192,7 @@ impl Inner {
         self.wait_for_leader(&deadline).await?;
         let _guard = self.lock_changes(&deadline).await?;
         if id == self.config.node {
-            return Err(Error::Membership { reason: format!("manager {id:x} leads again; try again") });
+            return Err(Error::Membership(format!("manager {id:x} leads again; try again")));
         }
         let is_voter = self.check_removal(id).await?;
         let ids = BTreeSet::from([id]);
@@ -292,7 +295,7 @@ impl Inner {
             return Ok(leader.clone());
         }
         self.running()?;
-        Err(Error::Transfer { reason: format!("manager {to:x} did not become leader within {:?}", deadline.waited()) })
+        Err(Error::Transfer(format!("manager {to:x} did not become leader within {:?}", deadline.waited())))
     }
 
     /// The voter that can become leader: `to`, or the one whose log is the most complete.
@@ -305,11 +308,11 @@ impl Inner {
             .collect();
         match to {
             Some(to) if reachable.contains(&to) => Ok(to),
-            Some(to) => Err(Error::Transfer { reason: format!("manager {to:x} is not reachable or has no vote") }),
+            Some(to) => Err(Error::Transfer(format!("manager {to:x} is not reachable or has no vote"))),
             None => reachable
                 .into_iter()
                 .max_by_key(matched)
-                .ok_or_else(|| Error::Transfer { reason: "no other manager is reachable".into() }),
+                .ok_or_else(|| Error::Transfer("no other manager is reachable".into())),
         }
     }
 
@@ -347,7 +350,7 @@ impl Inner {
                 Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                     return Err(self.outcome_unknown(deadline));
                 }
-                Err(RaftError::APIError(other)) => return Err(Error::Membership { reason: other.to_string() }),
+                Err(RaftError::APIError(other)) => return Err(Error::Membership(other.to_string())),
                 Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             }
         }

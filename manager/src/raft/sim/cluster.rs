@@ -252,7 +252,7 @@ impl Cluster {
             return;
         }
         if let Err(error) = self.open(node).await {
-            let is_lost = matches!(error, Error::LogLost { .. } | Error::Damaged { .. });
+            let is_lost = matches!(error, Error::LogLost { .. } | Error::Damaged(_));
             assert!(is_lost, "manager {node} does not start: {error}");
             self.lose_disk(node);
             let manager = &mut self.managers[node];
@@ -275,7 +275,7 @@ impl Cluster {
         self.runs += 1;
         let manager = &self.managers[node];
         let process = ManagerProcess { node, crashed: CancellationToken::new() };
-        let loaded = manager.disk.load().map_err(|error| Error::Damaged { reason: error.to_string() })?;
+        let loaded = manager.disk.load().map_err(|error| Error::Damaged(error.to_string()))?;
         let (log, writer) = LogStore::with_writer(Arc::clone(&manager.disk) as _, loaded);
         tokio::spawn(disk::run_writer(writer, Arc::clone(&manager.disk), process.crashed.clone()));
         let cipher = Arc::new(Cipher::new(KEY).unwrap());
