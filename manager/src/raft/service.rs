@@ -394,11 +394,12 @@ mod tests {
     use super::super::snapshot::SnapshotStore;
     use super::super::tests::HangingStorage;
     use super::super::types::{Entry, LeaderId, Payload, Runtime};
-    use super::super::{Config, Dialer, Parts, Raft, SnapshotFn, StateMachine, network};
+    use super::super::{Config, Parts, Raft, SnapshotFn, StateMachine, network};
     use super::*;
     use crate::raft::log::crypt::Cipher;
+    use crate::testing::NoPeers;
 
-    /// An empty state machine, no connections, and no authorization.
+    /// An empty state machine, and no authorization.
     struct Nothing;
 
     impl StateMachine for Nothing {
@@ -410,12 +411,6 @@ mod tests {
         }
         fn restore(&self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
             Ok(())
-        }
-    }
-
-    impl Dialer for Nothing {
-        fn channel(&self, _: &str) -> std::io::Result<tonic::transport::Channel> {
-            Err(std::io::Error::other("this test has no other managers"))
         }
     }
 
@@ -442,7 +437,7 @@ mod tests {
         let (log, closer, storage) = HangingStorage::open(dir.path(), config.key);
         let cipher = Arc::new(Cipher::new(config.key).unwrap());
         let snapshots = Arc::new(SnapshotStore::open(dir.path().join("snapshots"), cipher).unwrap());
-        let parts = Parts { log, closer: Some(closer), snapshots, connect: network::connect_with(Arc::new(Nothing)) };
+        let parts = Parts { log, closer: Some(closer), snapshots, connect: network::connect_with(Arc::new(NoPeers)) };
         let engine = config.engine().unwrap();
         let raft = Runtime::scope(1, Raft::start(config, engine, Arc::new(Nothing), parts)).await.unwrap();
         let service = RaftService { inner: Arc::clone(&raft.inner), authorizer: Arc::new(Nothing) };

@@ -50,6 +50,11 @@ fn address(network_id: &str, address: &str) -> TaskNetwork {
     TaskNetwork { network_id: network_id.into(), address: address.into(), ..TaskNetwork::default() }
 }
 
+/// A change of a task that changes nothing.
+fn of_task(id: &str) -> TaskChange {
+    TaskChange { id: id.into(), ..TaskChange::default() }
+}
+
 fn status(state: TaskState) -> Option<TaskStatus> {
     Some(TaskStatus { state: state.into(), ..TaskStatus::default() })
 }
@@ -111,10 +116,9 @@ fn invalid_actions_are_refused() {
     };
     let with_status = |reporter: &str| {
         Action::new(TaskChange {
-            id: "t".into(),
             status: status(TaskState::Running),
             reporter_node_id: reporter.into(),
-            ..TaskChange::default()
+            ..of_task("t")
         })
     };
     for (why, action, expected) in [
@@ -127,10 +131,10 @@ fn invalid_actions_are_refused() {
         ("unknown spec", Action::put(task("t2", "s", 7, 1)), RefusalReason::NotFound),
         (
             "unknown node",
-            Action::new(TaskChange { id: "t".into(), node_id: Some("n9".into()), ..TaskChange::default() }),
+            Action::new(TaskChange { node_id: Some("n9".into()), ..of_task("t") }),
             RefusalReason::NotFound,
         ),
-        ("unknown task", Action::new(TaskChange { id: "t9".into(), ..TaskChange::default() }), RefusalReason::NotFound),
+        ("unknown task", Action::new(of_task("t9")), RefusalReason::NotFound),
         ("report of another node", with_status("n2"), RefusalReason::Invalid),
         ("service with a wanted task", remove(ObjectKind::Service, "s"), RefusalReason::InUse),
         ("unknown object", remove(ObjectKind::Secret, "x"), RefusalReason::NotFound),
@@ -189,21 +193,10 @@ fn a_repeated_call_changes_nothing_and_gets_the_same_response() {
 fn a_task_is_assigned_once_and_goes_forward_only() {
     let mut state = base();
     let assign = |node: &str| {
-        Action::new(TaskChange {
-            id: "t".into(),
-            node_id: Some(node.into()),
-            status: status(TaskState::Assigned),
-            ..TaskChange::default()
-        })
+        Action::new(TaskChange { node_id: Some(node.into()), status: status(TaskState::Assigned), ..of_task("t") })
     };
-    let report = |state| {
-        Action::new(TaskChange {
-            id: "t".into(),
-            status: status(state),
-            reporter_node_id: "n1".into(),
-            ..TaskChange::default()
-        })
-    };
+    let report =
+        |state| Action::new(TaskChange { status: status(state), reporter_node_id: "n1".into(), ..of_task("t") });
     apply(&mut state, 2, vec![assign("n1")]);
     assert_eq!(refused(&state, assign("n2")), Some(RefusalReason::Invalid));
     assert_eq!(state.tasks_of_node(NodeId::new("n1")).count(), 1);
@@ -220,7 +213,7 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
         TaskState::Failed,
         "the state of an ended task does not change"
     );
-    let bold = TaskChange { id: "t".into(), drain: true, reporter_node_id: "n1".into(), ..TaskChange::default() };
+    let bold = TaskChange { drain: true, reporter_node_id: "n1".into(), ..of_task("t") };
     assert_eq!(refused(&state, Action::new(bold)), Some(RefusalReason::Invalid), "a worker reports only a status");
 }
 
@@ -228,12 +221,7 @@ fn a_task_is_assigned_once_and_goes_forward_only() {
 fn desired_state_and_drain_are_set_once() {
     let mut state = base();
     let stop = |desired: TaskState| {
-        Action::new(TaskChange {
-            id: "t".into(),
-            desired_state: Some(desired.into()),
-            drain: true,
-            ..TaskChange::default()
-        })
+        Action::new(TaskChange { desired_state: Some(desired.into()), drain: true, ..of_task("t") })
     };
     apply(&mut state, 4, vec![stop(TaskState::Shutdown)]);
     apply(&mut state, 5, vec![stop(TaskState::Running)]);
@@ -245,9 +233,7 @@ fn desired_state_and_drain_are_set_once() {
 #[test]
 fn an_address_has_one_owner() {
     let mut state = base();
-    let give = |id: &str| {
-        Action::new(TaskChange { id: id.into(), networks: vec![address("net", "10.0.1.5")], ..TaskChange::default() })
-    };
+    let give = |id: &str| Action::new(TaskChange { networks: vec![address("net", "10.0.1.5")], ..of_task(id) });
     apply(&mut state, 2, vec![Action::put(task("u", "s", 1, 2))]);
     apply(&mut state, 3, vec![give("t")]);
     assert_eq!(refused(&state, give("u")), Some(RefusalReason::InUse));
@@ -262,18 +248,10 @@ fn an_address_has_one_owner() {
     apply(
         &mut state,
         4,
-        vec![Action::new(TaskChange {
-            id: "t".into(),
-            desired_state: Some(TaskState::Shutdown.into()),
-            ..TaskChange::default()
-        })],
+        vec![Action::new(TaskChange { desired_state: Some(TaskState::Shutdown.into()), ..of_task("t") })],
     );
     assert_eq!(refused(&state, give("u")), Some(RefusalReason::InUse));
-    apply(
-        &mut state,
-        5,
-        vec![Action::new(TaskChange { id: "t".into(), status: status(TaskState::Shutdown), ..TaskChange::default() })],
-    );
+    apply(&mut state, 5, vec![Action::new(TaskChange { status: status(TaskState::Shutdown), ..of_task("t") })]);
     assert_eq!(refused(&state, give("u")), None);
     assert_eq!(refused(&state, remove(ObjectKind::Network, "net")), None);
 }

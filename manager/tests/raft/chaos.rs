@@ -69,14 +69,7 @@ async fn nothing_acknowledged_is_lost_under_many_faults() {
                 cluster.reconnect(victim);
             }
             // All managers at the same time.
-            2 => {
-                for id in cluster.ids() {
-                    cluster.kill(id).await;
-                }
-                for id in cluster.ids() {
-                    cluster.restart(id).await;
-                }
-            }
+            2 => cluster.restart_all().await,
             _ => {
                 let leader = cluster.leader().await;
                 // May fail after the previous faults.
@@ -101,19 +94,7 @@ async fn nothing_acknowledged_is_lost_under_many_faults() {
 async fn three_managers_share_a_load() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    for writers in [16, 256] {
-        let started = Instant::now();
-        let mut done = 0;
-        while started.elapsed() < SECOND {
-            let raft = cluster.raft(leader);
-            let all = (0..writers).map(|i| raft.propose(put(&format!("k{i}"), "value"), 10 * SECOND));
-            done += futures::future::join_all(all).await.into_iter().map(Result::unwrap).count();
-        }
-        eprintln!(
-            "three managers, {writers} writers: {:.0} commits/s",
-            f64::from(done as u32) / started.elapsed().as_secs_f64()
-        );
-    }
+    cluster.measure_load(10 * SECOND).await;
     // The followers must not be far behind.
     let last = cluster.raft(leader).propose(put("last", "1"), 10 * SECOND).await.unwrap();
     for id in cluster.ids() {

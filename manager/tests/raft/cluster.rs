@@ -94,12 +94,7 @@ async fn acknowledged_commands_survive_a_restart_of_all_managers() {
                 done.unwrap();
             }
         }
-        for id in cluster.ids() {
-            cluster.kill(id).await;
-        }
-        for id in cluster.ids() {
-            cluster.restart(id).await;
-        }
+        cluster.restart_all().await;
         cluster.leader().await;
         for id in cluster.ids() {
             cluster.raft(id).read_barrier(LONG).await.unwrap();
@@ -293,9 +288,7 @@ async fn force_new_cluster_recovers_from_a_lost_quorum() {
     }
     let survivor = cluster.follower().await;
     until("the survivor has all entries", || cluster.get(survivor, "k19").is_some()).await;
-    for id in cluster.ids() {
-        cluster.kill(id).await;
-    }
+    cluster.kill_all().await;
     cluster.restart(survivor).await;
     let refused = cluster.raft(survivor).propose(put("no", "quorum"), SECOND).await.unwrap_err();
     eprintln!("without a quorum: {refused}");
@@ -321,9 +314,7 @@ async fn forced() -> Cluster {
     let leader = cluster.leader().await;
     cluster.raft(leader).propose(put("before", "v"), LONG).await.unwrap();
     until("the third manager has all entries", || cluster.get(3, "before").is_some()).await;
-    for id in cluster.ids() {
-        cluster.kill(id).await;
-    }
+    cluster.kill_all().await;
     cluster.force(3).await;
     cluster
 }
@@ -477,15 +468,6 @@ async fn a_manager_with_the_wrong_key_does_not_start() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_manager_accepts_a_load() {
     let cluster = Cluster::start(1).await;
-    let raft = cluster.raft(1);
-    for writers in [16, 256] {
-        let started = Instant::now();
-        let mut done = 0;
-        while started.elapsed() < SECOND {
-            let all = (0..writers).map(|i| raft.propose(put(&format!("k{i}"), "value"), LONG));
-            done += futures::future::join_all(all).await.into_iter().map(Result::unwrap).count();
-        }
-        eprintln!("one manager, {writers} writers: {:.0} commits/s", done as f64 / started.elapsed().as_secs_f64());
-    }
+    cluster.measure_load(LONG).await;
     cluster.stop().await;
 }

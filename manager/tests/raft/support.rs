@@ -396,9 +396,35 @@ impl Cluster {
         self.net.disconnected.lock().unwrap().remove(&id);
     }
 
-    pub async fn stop(mut self) {
+    pub async fn kill_all(&mut self) {
         for id in self.ids() {
             self.kill(id).await;
         }
+    }
+
+    /// Kills all managers before it starts them again.
+    pub async fn restart_all(&mut self) {
+        self.kill_all().await;
+        for id in self.ids() {
+            self.restart(id).await;
+        }
+    }
+
+    /// Sends commands of many writers to the leader, and prints their rate. Each has to succeed within the deadline.
+    pub async fn measure_load(&self, deadline: Duration) {
+        let (raft, managers) = (self.raft(self.leader().await), self.managers.len());
+        for writers in [16, 256] {
+            let (started, mut done) = (Instant::now(), 0);
+            while started.elapsed() < SECOND {
+                let all = (0..writers).map(|i| raft.propose(put(&format!("k{i}"), "value"), deadline));
+                done += futures::future::join_all(all).await.into_iter().map(Result::unwrap).count();
+            }
+            let rate = done as f64 / started.elapsed().as_secs_f64();
+            eprintln!("{managers} managers, {writers} writers: {rate:.0} commits/s");
+        }
+    }
+
+    pub async fn stop(mut self) {
+        self.kill_all().await;
     }
 }

@@ -7,7 +7,7 @@ use skep_proto::id::SecretId;
 
 use super::*;
 use crate::subnet::parse_address;
-use crate::tables::{Names, Owner};
+use crate::tables::Names;
 
 /// A random command, which is often but not always valid.
 #[derive(Debug, Clone)]
@@ -176,11 +176,11 @@ impl Op {
     }
 }
 
-/// Compares every index with what a full rescan of the tables says.
 fn entries<T>(kind: ObjectKind, names: &Names<T>) -> impl Iterator<Item = ((ObjectKind, String), String)> {
     names.iter().map(move |(name, id)| ((kind, name.to_string()), id.to_string()))
 }
 
+/// Compares every index with what a full rescan of the tables says.
 fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     let by_service: BTreeMap<_, _> =
         state.tasks.values().map(|t| ((t.service_id.clone(), t.slot, t.id.clone()), t.clone())).collect();
@@ -198,15 +198,14 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!(by_node, held);
 
     let mut names = BTreeMap::new();
-    let name = |a: Option<&Annotations>| a.map(|a| a.name.clone()).unwrap_or_default();
     for s in state.services.values().filter(|s| !s.removing) {
-        names.insert((ObjectKind::Service, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
+        names.insert((ObjectKind::Service, s.name().to_owned()), s.id.clone());
     }
     for n in state.networks.values().filter(|n| !n.removing) {
-        names.insert((ObjectKind::Network, name(n.spec.as_ref().and_then(|s| s.annotations.as_ref()))), n.id.clone());
+        names.insert((ObjectKind::Network, n.name().to_owned()), n.id.clone());
     }
     for s in state.secrets.values() {
-        names.insert((ObjectKind::Secret, name(s.spec.as_ref().and_then(|s| s.annotations.as_ref()))), s.id.clone());
+        names.insert((ObjectKind::Secret, s.name().to_owned()), s.id.clone());
     }
     let held: BTreeMap<_, _> = entries(ObjectKind::Service, &state.index.service_names)
         .chain(entries(ObjectKind::Network, &state.index.network_names))
@@ -231,13 +230,8 @@ fn check_indexes(state: &State) -> Result<(), TestCaseError> {
         let ips = s.endpoint.iter().flat_map(|e| &e.virtual_ips);
         ips.into_iter().try_for_each(|v| hold(&v.network_id, &v.address, format!("service {}", s.id)))?;
     }
-    let owner = |o: &Owner| match o {
-        Owner::Task(id) => format!("task {id}"),
-        Owner::Node(id) => format!("node {id}"),
-        Owner::Service(id) => format!("service {id}"),
-    };
     let held: BTreeMap<_, _> =
-        state.index.addresses.iter().map(|(k, o)| ((k.network.to_string(), k.address), owner(o))).collect();
+        state.index.addresses.iter().map(|(k, o)| ((k.network.to_string(), k.address), o.to_string())).collect();
     prop_assert_eq!(&addresses, &held);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     addresses.keys().for_each(|(network, _)| *counts.entry(network.clone()).or_default() += 1);
