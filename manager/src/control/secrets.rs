@@ -4,7 +4,7 @@ use skep_plan::{validate, versions};
 use skep_proto::v1::{
     Action, Config, CreateConfigRequest, CreateSecretRequest, Empty, GetRequest, ListConfigsRequest,
     ListConfigsResponse, ListSecretsRequest, ListSecretsResponse, ObjectKind, Secret, UpdateConfigRequest,
-    UpdateSecretRequest, object,
+    UpdateSecretRequest,
 };
 use skep_state::State;
 use tonic::Status;
@@ -22,7 +22,7 @@ fn without_data(secret: &Secret) -> Secret {
 /// The handlers for one kind of object. Secrets and configs differ only in names, and in whether the data is returned.
 macro_rules! handlers {
     (
-        $kind:ident, $object:ident, $create:ident($create_request:ident), $get:ident,
+        $object:ident, $create:ident($create_request:ident), $get:ident,
         $list:ident($list_request:ident) -> $list_response:ident.$field:ident,
         $update:ident($update_request:ident), $remove:ident;
         $validate:path, $validate_update:path, $replace:path, $validate_removal:path, $find:ident, $all:ident, $visible:expr
@@ -44,7 +44,7 @@ macro_rules! handlers {
         pub(super) async fn $get(control: &Control, request: GetRequest) -> Result<$object, Status> {
             let view = control.current().await?;
             let found = view.state.$find(&request.reference);
-            let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
+            let found = found.map_err(|e| errors::find(ObjectKind::$object, &request.reference, &e))?;
             Ok($visible(found.as_ref()))
         }
 
@@ -64,8 +64,8 @@ macro_rules! handlers {
             // Repeated if a service that uses the object has changed at the same time.
             let plan = |state: &State| {
                 let found = state.$find(&request.reference);
-                let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
-                errors::versioned(ObjectKind::$kind, &request.reference, found.meta.as_ref(), request.version)?;
+                let found = found.map_err(|e| errors::find(ObjectKind::$object, &request.reference, &e))?;
+                errors::versioned(ObjectKind::$object, &request.reference, found.meta.as_ref(), request.version)?;
                 let spec = $validate_update(state, &found, given.clone()).map_err(errors::invalid)?;
                 if spec.data != found.spec().data {
                     let actions = $replace(state, &found, spec, &call.id, &call.author, &request.except_services);
@@ -85,7 +85,7 @@ macro_rules! handlers {
         pub(super) async fn $remove(control: &Control, call: &Call, request: GetRequest) -> Result<Empty, Status> {
             let plan = |state: &State| {
                 let found = state.$find(&request.reference);
-                let found = found.map_err(|e| errors::find(ObjectKind::$kind, &request.reference, &e))?;
+                let found = found.map_err(|e| errors::find(ObjectKind::$object, &request.reference, &e))?;
                 $validate_removal(state, &found).map_err(errors::invalid)?;
                 let version = found.meta().version;
                 Ok((vec![Action::remove(found.id(), version)], Empty {}))
@@ -96,14 +96,14 @@ macro_rules! handlers {
 }
 
 handlers! {
-    Secret, Secret, create_secret(CreateSecretRequest), get_secret,
+    Secret, create_secret(CreateSecretRequest), get_secret,
     list_secrets(ListSecretsRequest) -> ListSecretsResponse.secrets,
     update_secret(UpdateSecretRequest), remove_secret;
     validate::secret, validate::secret_update, versions::replace_secret, validate::secret_removal, find_secret, secrets, without_data
 }
 
 handlers! {
-    Config, Config, create_config(CreateConfigRequest), get_config,
+    Config, create_config(CreateConfigRequest), get_config,
     list_configs(ListConfigsRequest) -> ListConfigsResponse.configs,
     update_config(UpdateConfigRequest), remove_config;
     validate::config, validate::config_update, versions::replace_config, validate::config_removal, find_config, configs, Config::clone
