@@ -73,7 +73,8 @@ pub struct UploadOptions<'a> {
 }
 
 /// The end of a wait for a container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum WaitFor {
     /// It does not run, which may already be the case.
     NotRunning,
@@ -109,11 +110,6 @@ impl<'a> Containers<'a> {
 
     /// Reads a container.
     pub async fn get(self, container: &str) -> Result<ContainerInspectResponse> {
-        self.read(container, "json").json().await
-    }
-
-    /// Reads a container as the node sends it.
-    pub async fn inspect(self, container: &str) -> Result<Value> {
         self.read(container, "json").json().await
     }
 
@@ -180,12 +176,7 @@ impl<'a> Containers<'a> {
 
     /// Begins to wait. Returns as soon as the node watches the container, with a future for its exit code.
     pub async fn wait(self, container: &str, end: WaitFor) -> Result<impl Future<Output = Result<i64>> + use<>> {
-        let condition = match end {
-            WaitFor::NotRunning => "not-running",
-            WaitFor::NextExit => "next-exit",
-            WaitFor::Removed => "removed",
-        };
-        let response = self.change(container, "wait").query("condition", condition).send().await?;
+        let response = self.change(container, "wait").query("condition", end).send().await?;
         Ok(async move { Ok(response.json::<ContainerWaitResponse>().await?.status_code) })
     }
 

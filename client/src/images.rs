@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use skep_model::docker::{
     AuthConfig, BuildInfo, CreateImageInfo, ErrorDetail, IdResponse, ImageDeleteResponseItem, ImageHistoryResponseItem,
     ImagePruneResponse, ImageSearchResponseItem, ImageSummary,
@@ -61,11 +60,6 @@ impl ImageCalls<'_> {
     /// The id of the image that a name refers to.
     pub async fn id(self, image: &str) -> Result<String> {
         Ok(self.0.get(path(image, "/json")).json::<IdResponse>().await?.id)
-    }
-
-    /// Reads an image as the node sends it.
-    pub async fn inspect(self, image: &str) -> Result<Value> {
-        self.0.get(path(image, "/json")).json().await
     }
 
     /// Lists the steps that made an image, the newest first.

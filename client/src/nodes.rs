@@ -1,6 +1,5 @@
 //! The nodes of the swarm.
 
-use serde_json::Value;
 use skep_common::phrases::NodeProblem;
 use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
@@ -29,11 +28,6 @@ impl Nodes<'_> {
 
     /// Reads a node.
     pub async fn get(self, node: &str) -> Result<Node> {
-        self.0.get(path(node)).json().await
-    }
-
-    /// Reads a node as the manager sends it.
-    pub async fn inspect(self, node: &str) -> Result<Value> {
         self.0.get(path(node)).json().await
     }
 

@@ -1,52 +1,32 @@
 //! Secrets and configs. They have the same calls, and a config is a [`Secret`] without a driver whose data can be read.
 
-use std::fmt;
-
-use serde_json::Value;
 use skep_model::docker::{IdResponse, Secret, SecretSpec};
 
+use crate::system::ObjectKind;
 use crate::{Client, Filters, Result, escape};
-
-/// Whether the calls are for secrets or for configs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SecretKind {
-    /// Its data is never returned.
-    Secret,
-    /// Its data is part of its spec.
-    Config,
-}
-
-impl fmt::Display for SecretKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Secret => "secret",
-            Self::Config => "config",
-        })
-    }
-}
 
 /// The calls for secrets or for configs. A `name` can also be an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
 pub struct Secrets<'a> {
     client: &'a Client,
-    kind: SecretKind,
+    kind: ObjectKind,
 }
 
 impl Client {
     /// The calls for secrets.
     pub fn secrets(&self) -> Secrets<'_> {
-        Secrets { client: self, kind: SecretKind::Secret }
+        Secrets { client: self, kind: ObjectKind::Secret }
     }
 
     /// The calls for configs.
     pub fn configs(&self) -> Secrets<'_> {
-        Secrets { client: self, kind: SecretKind::Config }
+        Secrets { client: self, kind: ObjectKind::Config }
     }
 }
 
 impl Secrets<'_> {
-    /// The kind of the objects.
-    pub fn kind(self) -> SecretKind {
+    /// Whether the calls are for secrets or for configs.
+    pub fn kind(self) -> ObjectKind {
         self.kind
     }
 
@@ -57,11 +37,6 @@ impl Secrets<'_> {
 
     /// Reads an object.
     pub async fn get(self, name: &str) -> Result<Secret> {
-        self.client.get(self.path(name)).json().await
-    }
-
-    /// Reads an object as the node sends it.
-    pub async fn inspect(self, name: &str) -> Result<Value> {
         self.client.get(self.path(name)).json().await
     }
 

@@ -1,6 +1,5 @@
 //! Services.
 
-use serde_json::Value;
 use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
 use skep_model::service::{Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, Updated};
 
@@ -31,11 +30,6 @@ impl<'a> Services<'a> {
     /// Reads a service, with the default values of the settings that its spec leaves out.
     pub async fn get_with_defaults(self, service: &str) -> Result<Service> {
         self.0.get(path(service)).query("insertDefaults", true).json().await
-    }
-
-    /// Reads a service as the node sends it.
-    pub async fn inspect(self, service: &str) -> Result<Value> {
-        self.0.get(path(service)).json().await
     }
 
     /// Creates a service.

@@ -93,7 +93,8 @@ pub struct StorageTotals {
 }
 
 /// The kinds of objects that have names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[expect(missing_docs, reason = "the names say it all")]
 pub enum ObjectKind {
     Container,
@@ -113,21 +114,6 @@ impl ObjectKind {
         use ObjectKind::{Config, Container, Image, Network, Node, Secret, Service, Task, Volume};
         [Container, Image, Network, Volume, Service, Task, Node, Secret, Config]
     };
-
-    /// The API's word for it.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Container => "container",
-            Self::Image => "image",
-            Self::Network => "network",
-            Self::Volume => "volume",
-            Self::Service => "service",
-            Self::Task => "task",
-            Self::Node => "node",
-            Self::Secret => "secret",
-            Self::Config => "config",
-        }
-    }
 }
 
 impl Client {
@@ -161,7 +147,7 @@ impl System<'_> {
     /// Reads an object of any kind as the node sends it. `size`: a container's files are measured.
     pub async fn inspect(self, kind: ObjectKind, name: &str, size: bool) -> Result<Value> {
         let suffix = if matches!(kind, ObjectKind::Container | ObjectKind::Image) { "/json" } else { "" };
-        let path = format!("/{}s/{}{suffix}", kind.name(), escape(name));
+        let path = format!("/{kind}s/{}{suffix}", escape(name));
         self.0.get(path).query_each("size", size.then_some(true)).json().await
     }
 

@@ -1,6 +1,5 @@
 //! Tasks.
 
-use serde_json::Value;
 use skep_model::task::Task;
 
 use crate::services::ContainerSpecExt;
@@ -25,11 +24,6 @@ impl Tasks<'_> {
 
     /// Reads a task.
     pub async fn get(self, task: &str) -> Result<Task> {
-        self.0.get(path(task)).json().await
-    }
-
-    /// Reads a task as the node sends it.
-    pub async fn inspect(self, task: &str) -> Result<Value> {
         self.0.get(path(task)).json().await
     }
 

@@ -1,6 +1,5 @@
 //! Volumes.
 
-use serde_json::Value;
 use skep_model::docker::{VolumeCreateRequest, VolumePruneResponse};
 use skep_model::volume::{Volume, VolumeList};
 
@@ -25,11 +24,6 @@ impl Volumes<'_> {
 
     /// Reads a volume.
     pub async fn get(self, volume: &str) -> Result<Volume> {
-        self.0.get(path(volume)).json().await
-    }
-
-    /// Reads a volume as the node sends it.
-    pub async fn inspect(self, volume: &str) -> Result<Value> {
         self.0.get(path(volume)).json().await
     }
 

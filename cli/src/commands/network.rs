@@ -134,7 +134,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
                 .print(format.as_deref())
         }
         Command::Rm { force, networks } => {
-            batch::remove(&networks, async |network| remove(api, network, force).await).await
+            batch::report(&networks, async |network| Ok(remove(api, network, force).await?.then_some(network))).await
         }
         Command::Prune { filters, force } => {
             if !force && !prompt::confirmed("WARNING! This will remove all networks not used by at least one service.")?

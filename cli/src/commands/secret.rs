@@ -6,15 +6,15 @@ use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
-use skep_client::secrets::{SecretKind, Secrets};
-use skep_client::{Filters, OrNone as _};
+use skep_client::secrets::Secrets;
+use skep_client::system::ObjectKind;
+use skep_client::{Client, Filters};
 use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
-use crate::ui::batch::{self, Outcomes};
-use crate::ui::human;
 use crate::ui::output::{ListArgs, line};
 use crate::ui::table::Table;
+use crate::ui::{batch, human};
 
 /// Maximum bytes that are read. This is above the node's limits, so that the node reports the exact limit.
 const MAX_BYTES: u64 = 2 << 20;
@@ -63,7 +63,7 @@ pub(crate) enum Command {
 }
 
 /// Runs a command for secrets or for configs.
-pub(crate) async fn run(api: Secrets<'_>, command: Command) -> Result<()> {
+pub(crate) async fn run(client: &Client, api: Secrets<'_>, command: Command) -> Result<()> {
     match command {
         Command::Create { labels, name, file } => {
             let (labels, data) = (Some(parse::pairs(&labels)), Some(data(&file)?));
@@ -76,13 +76,8 @@ pub(crate) async fn run(api: Secrets<'_>, command: Command) -> Result<()> {
             line(name)
         }
         Command::Ls(args) => ls(api, &args).await,
-        Command::Inspect { format, names } => {
-            let inspect = async |name: &str| {
-                api.inspect(name).await.or_none()?.with_context(|| format!("no such {}: {name}", api.kind()))
-            };
-            Outcomes::read(&names, inspect).await.print(format.as_deref())
-        }
-        Command::Rm { names } => batch::remove(&names, async |name| Ok(api.remove(name).await.map(|()| true)?)).await,
+        Command::Inspect { format, names } => batch::inspect(client, api.kind(), &names, format.as_deref()).await,
+        Command::Rm { names } => batch::change(&names, |name| api.remove(name)).await,
     }
 }
 
@@ -106,7 +101,7 @@ async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
     table.column("ID", "ID", |secret| &secret.id).low_priority();
     table.column("Name", "NAME", name).essential();
     // Skep has no drivers for secrets, but scripts expect Docker's columns.
-    table.column("Driver", "DRIVER", |_| "").low_priority().shown_if(api.kind() == SecretKind::Secret);
+    table.column("Driver", "DRIVER", |_| "").low_priority().shown_if(api.kind() == ObjectKind::Secret);
     table.column("CreatedAt", "CREATED", |secret| secret.created_at.as_deref().map(human::ago));
     table.column("UpdatedAt", "UPDATED", |secret| secret.updated_at.as_deref().map(human::ago));
     table.labels(|secret| secret.spec.as_ref()?.labels.as_ref());

@@ -1,10 +1,11 @@
 //! `skep task`.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Subcommand;
-use skep_client::{Client, Filters, OrNone};
+use skep_client::system::ObjectKind;
+use skep_client::{Client, Filters};
 
-use crate::ui::batch::Outcomes;
+use crate::ui::batch;
 use crate::ui::logs::{self, LogSource};
 use crate::ui::tasks::{self, PsArgs};
 
@@ -36,17 +37,10 @@ pub(crate) enum Command {
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Ls(args) => tasks::print(client, &args, &Filters::parse(&args.list.filters)?).await,
-        Command::Inspect { format, tasks } => inspect(client, format.as_deref(), &tasks).await,
+        Command::Inspect { format, tasks } => batch::inspect(client, ObjectKind::Task, &tasks, format.as_deref()).await,
         Command::Logs { flags, task } => {
-            let task = client.tasks().get(&task).await.or_none()?.with_context(|| format!("no such task: {task}"))?;
+            let task = batch::require(ObjectKind::Task, &task, client.tasks().get(&task).await)?;
             logs::print(client, &[LogSource::Task(&task)], &flags).await
         }
     }
-}
-
-async fn inspect(client: &Client, format: Option<&str>, tasks: &[String]) -> Result<()> {
-    let read = async |task: &str| {
-        client.tasks().inspect(task).await.or_none()?.with_context(|| format!("no such task: {task}"))
-    };
-    Outcomes::read(tasks, read).await.print(format)
 }

@@ -15,8 +15,9 @@ use super::attach::{self, ExecArgs, RunArgs};
 use super::create::{self, Flags};
 use super::{copy, stats, usage};
 use crate::flags::parse;
+use crate::ui::batch::{self, change, excuse_missing};
 use crate::ui::download;
-use crate::ui::output::{self, error_text, line};
+use crate::ui::output::line;
 use crate::ui::style::Tone;
 
 /// Commands that exist with and without `container`.
@@ -225,15 +226,17 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
             let [container] = &containers[..] else { bail!("you cannot start and attach multiple containers at once") };
             return attach::start(client, container, interactive, WaitFor::NextExit).await;
         }
-        Command::Start { containers, .. } => each(&containers, |name| api.start(name)).await?,
-        Command::Stop(StopArgs { time, containers }) => each(&containers, |name| api.stop(name, time)).await?,
-        Command::Restart(StopArgs { time, containers }) => each(&containers, |name| api.restart(name, time)).await?,
-        Command::Kill { signal, containers } => each(&containers, |name| api.kill(name, &signal)).await?,
+        Command::Start { containers, .. } => change(&containers, |name| api.start(name)).await?,
+        Command::Stop(StopArgs { time, containers }) => change(&containers, |name| api.stop(name, time)).await?,
+        Command::Restart(StopArgs { time, containers }) => change(&containers, |name| api.restart(name, time)).await?,
+        Command::Kill { signal, containers } => change(&containers, |name| api.kill(name, &signal)).await?,
         Command::Rm { force, volumes, containers } => {
-            remove(client, &containers, RemoveOptions { force, volumes }).await?;
+            let remove = |name| api.remove(name, RemoveOptions { force, volumes });
+            batch::report(&containers, async |name| Ok(excuse_missing(force, remove(name).await)?.map(|()| name)))
+                .await?;
         }
-        Command::Pause { containers } => each(&containers, |name| api.pause(name)).await?,
-        Command::Unpause { containers } => each(&containers, |name| api.unpause(name)).await?,
+        Command::Pause { containers } => change(&containers, |name| api.pause(name)).await?,
+        Command::Unpause { containers } => change(&containers, |name| api.unpause(name)).await?,
         Command::Rename { container, name } => api.rename(&container, &name).await?,
         Command::Update(args) => update(client, args).await?,
         Command::Wait { containers } => {
@@ -264,33 +267,6 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Stats { view, containers } => stats::resources(client, &containers, view.only_format()?).await?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Makes the same call for several containers. Prints the name of each container that it succeeded for.
-async fn each<'a, F>(containers: &'a [String], call: impl Fn(&'a str) -> F) -> Result<()>
-where
-    F: Future<Output = skep_client::Result<()>>,
-{
-    let mut failed = Vec::new();
-    for container in containers {
-        match call(container).await {
-            Ok(()) => line(container)?,
-            Err(error) => failed.push(error_text(&error.into())),
-        }
-    }
-    output::join_errors(failed)
-}
-
-async fn remove(client: &Client, containers: &[String], options: RemoveOptions) -> Result<()> {
-    let mut failed = Vec::new();
-    for container in containers {
-        match client.containers().remove(container, options).await {
-            Ok(()) => line(container)?,
-            Err(error) if options.force && error.is_not_found() => output::note(error_text(&error.into())),
-            Err(error) => failed.push(error_text(&error.into())),
-        }
-    }
-    output::join_errors(failed)
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<()> {

@@ -12,11 +12,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-use skep_client::{Client, Filters, OrNone as _};
+use skep_client::system::ObjectKind;
+use skep_client::{Client, Filters};
 
 use crate::ui::logs::LogFlags;
-use crate::ui::output::{self, error_text};
-use crate::ui::{prompt, terminal};
+use crate::ui::{batch, output, prompt, terminal};
 pub(crate) use list::{LsArgs, ls};
 
 /// Manage the containers of this node
@@ -71,16 +71,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
         }
         Command::Ls(args) => ls(client, args).await?,
         Command::Inspect { format, containers } => {
-            let (mut found, mut failed) = (Vec::new(), Vec::new());
-            for container in containers {
-                match client.containers().inspect(&container).await.or_none() {
-                    Ok(Some(value)) => found.push(value),
-                    Ok(None) => failed.push(format!("No such container: {container}")),
-                    Err(error) => failed.push(error_text(&error.into())),
-                }
-            }
-            output::inspect(&found, format.as_deref())?;
-            output::join_errors(failed)?;
+            batch::inspect(client, ObjectKind::Container, &containers, format.as_deref()).await?;
         }
         Command::Logs(args) => logs(client, args).await?,
     }

@@ -12,12 +12,14 @@ use clap::Subcommand;
 use futures::StreamExt;
 use indicatif::ProgressBar;
 use skep_client::images::ImportOptions;
-use skep_client::{Client, Filters, OrNone as _};
+use skep_client::system::ObjectKind;
+use skep_client::{Client, Filters};
 use skep_image::reference::Parts;
+use skep_model::docker::ImageDeleteResponseItem;
 
 use crate::ui::bars::Bars;
-use crate::ui::output::{self, ListArgs, error_text, line};
-use crate::ui::{download, human, prompt, upload};
+use crate::ui::output::{ListArgs, line};
+use crate::ui::{batch, download, human, prompt, upload};
 pub(crate) use list::{LsArgs, ls};
 
 /// Manage images
@@ -141,16 +143,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Pull(args) => registry::pull(client, args).await,
         Command::Push(args) => registry::push(client, args).await,
         Command::Inspect { format, images } => {
-            let (mut found, mut failed) = (Vec::new(), Vec::new());
-            for image in images {
-                match client.images().inspect(&image).await.or_none() {
-                    Ok(Some(value)) => found.push(value),
-                    Ok(None) => failed.push(format!("No such image: {image}")),
-                    Err(error) => failed.push(error_text(&error.into())),
-                }
-            }
-            output::inspect(&found, format.as_deref())?;
-            output::join_errors(failed)
+            batch::inspect(client, ObjectKind::Image, &images, format.as_deref()).await
         }
         Command::Rm(args) => rm(client, &args).await,
         Command::Prune { all, filters, force } => prune(client, all, &filters, force).await,
@@ -203,20 +196,14 @@ pub(crate) async fn load(client: &Client, args: LoadArgs) -> Result<()> {
 
 /// Removes images.
 pub(crate) async fn rm(client: &Client, args: &RmArgs) -> Result<()> {
-    let mut failed = Vec::new();
-    for image in &args.images {
-        match client.images().remove(image, args.force).await {
-            Ok(removed) => {
-                for step in removed {
-                    step.untagged.iter().try_for_each(|name| line(format!("Untagged: {name}")))?;
-                    step.deleted.iter().try_for_each(|id| line(format!("Deleted: {id}")))?;
-                }
-            }
-            Err(error) if args.force && error.is_not_found() => output::note(error_text(&error.into())),
-            Err(error) => failed.push(error_text(&error.into())),
-        }
-    }
-    output::join_errors(failed)
+    let lines = |item: ImageDeleteResponseItem| {
+        [item.untagged.map(|name| format!("Untagged: {name}")), item.deleted.map(|id| format!("Deleted: {id}"))]
+    };
+    let remove = async |image| {
+        let removed = batch::excuse_missing(args.force, client.images().remove(image, args.force).await)?;
+        Ok(removed.unwrap_or_default().into_iter().flat_map(lines).flatten())
+    };
+    batch::report(&args.images, remove).await
 }
 
 async fn prune(client: &Client, all: bool, filters: &[String], force: bool) -> Result<()> {

@@ -7,10 +7,11 @@ mod pretty;
 mod ssh;
 mod update;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Subcommand;
 use skep_client::nodes::NodeExt as _;
-use skep_client::{Client, Filters, OrNone as _};
+use skep_client::system::ObjectKind;
+use skep_client::{Client, Filters};
 use skep_model::docker::NodeSpecRoleEnum as Role;
 
 use crate::ui::batch::{self, Outcomes};
@@ -94,27 +95,18 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Drain { wait, nodes } => drain::run(client, &nodes, wait).await,
         Command::Promote { nodes } => update::set_role(client, &nodes, Role::MANAGER).await,
         Command::Demote { nodes } => update::set_role(client, &nodes, Role::WORKER).await,
-        Command::Rm { force, nodes } => {
-            batch::remove(&nodes, async |node| Ok(client.nodes().remove(node, force).await.map(|()| true)?)).await
-        }
+        Command::Rm { force, nodes } => batch::change(&nodes, |node| client.nodes().remove(node, force)).await,
     }
 }
 
 async fn inspect(client: &Client, args: &Inspect) -> Result<()> {
-    let nodes = client.nodes();
-    if args.pretty {
-        let batch = Outcomes::read(&args.nodes, async |node| require(node, nodes.get(node).await)).await;
-        batch.found.iter().try_for_each(pretty::print)?;
-        return batch.finish();
+    if !args.pretty {
+        return batch::inspect(client, ObjectKind::Node, &args.nodes, args.format.as_deref()).await;
     }
-    Outcomes::read(&args.nodes, async |node| require(node, nodes.inspect(node).await))
-        .await
-        .print(args.format.as_deref())
-}
-
-/// Replaces the manager's text for a missing node by that of `docker node inspect`.
-fn require<T>(node: &str, found: skep_client::Result<T>) -> Result<T> {
-    found.or_none()?.with_context(|| format!("No such node: {node}"))
+    let read = async |node: &str| batch::require(ObjectKind::Node, node, client.nodes().get(node).await);
+    let batch = Outcomes::read(&args.nodes, read).await;
+    batch.found.iter().try_for_each(pretty::print)?;
+    batch.finish()
 }
 
 async fn ps(client: &Client, args: &tasks::PsArgs, mut nodes: Vec<String>) -> Result<()> {

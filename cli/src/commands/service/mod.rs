@@ -12,10 +12,9 @@ mod runs;
 mod spec;
 mod update;
 
-use std::process::ExitCode;
-
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
+use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters, OrNone};
 use skep_model::service::{Service, Updated};
 
@@ -131,25 +130,22 @@ pub(crate) struct Scale {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
-        Command::Create(args) => create::run(client, *args).await?,
-        Command::Ls(args) => ls(client, args).await?,
-        Command::Ps { args, services } => ps(client, args, services).await?,
-        Command::Inspect(args) => inspect(client, args).await?,
-        Command::Logs { flags, target } => Box::pin(print_logs(client, &flags, &target)).await?,
-        Command::PortForward(args) => port_forward::run(client, &args).await?,
-        Command::Scale(args) => scale(client, args).await?,
-        Command::Update(args) => update::run(client, *args).await?,
-        Command::Runs(args) => runs::print(client, &args).await?,
-        Command::Rebalance(args) => rebalance::run(client, &args).await?,
-        Command::History { format, service } => history::print(client, &service, format.as_deref()).await?,
-        Command::Rollback { waiting, to, service } => rollback(client, waiting, to, &service).await?,
-        Command::Rm { services } => {
-            batch::remove(&services, async |name| Ok(client.services().remove(name).await.map(|()| true)?)).await?;
-        }
+        Command::Create(args) => create::run(client, *args).await,
+        Command::Ls(args) => ls(client, args).await,
+        Command::Ps { args, services } => ps(client, args, services).await,
+        Command::Inspect(args) => inspect(client, args).await,
+        Command::Logs { flags, target } => Box::pin(print_logs(client, &flags, &target)).await,
+        Command::PortForward(args) => port_forward::run(client, &args).await,
+        Command::Scale(args) => scale(client, args).await,
+        Command::Update(args) => update::run(client, *args).await,
+        Command::Runs(args) => runs::print(client, &args).await,
+        Command::Rebalance(args) => rebalance::run(client, &args).await,
+        Command::History { format, service } => history::print(client, &service, format.as_deref()).await,
+        Command::Rollback { waiting, to, service } => rollback(client, waiting, to, &service).await,
+        Command::Rm { services } => batch::change(&services, |name| client.services().remove(name)).await,
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the meantime,
@@ -193,10 +189,7 @@ async fn wait(client: &Client, waiting: WaitFlags, service: &Changed, operation:
 
 /// Reads several services, with Docker's error for a missing one.
 async fn read_each<T>(services: &[String], read: impl AsyncFn(&str) -> skep_client::Result<T>) -> Outcomes<T> {
-    Outcomes::read(services, async |name| {
-        read(name).await.or_none()?.with_context(|| format!("no such service: {name}"))
-    })
-    .await
+    Outcomes::read(services, async |name| batch::require(ObjectKind::Service, name, read(name).await)).await
 }
 
 async fn ps(client: &Client, args: PsArgs, services: Vec<String>) -> Result<()> {
@@ -211,8 +204,7 @@ async fn ps(client: &Client, args: PsArgs, services: Vec<String>) -> Result<()> 
 
 async fn inspect(client: &Client, args: Inspect) -> Result<()> {
     if !args.pretty {
-        let batch = read_each(&args.services, async |name| client.services().inspect(name).await).await;
-        return batch.print(args.format.as_deref());
+        return batch::inspect(client, ObjectKind::Service, &args.services, args.format.as_deref()).await;
     }
     let batch = read_each(&args.services, async |name| client.services().get_with_defaults(name).await).await;
     for service in &batch.found {

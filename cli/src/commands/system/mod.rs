@@ -5,7 +5,6 @@ mod events;
 mod info;
 
 use std::os::fd::{AsFd as _, BorrowedFd};
-use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
@@ -59,19 +58,18 @@ pub(crate) enum Command {
 }
 
 /// Runs a command.
-pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     match command {
-        Command::Df { filters, verbose, format } => disk::usage(client, &filters, verbose, format.as_deref()).await?,
-        Command::Prune { all, volumes, force, filters } => disk::prune(client, all, volumes, force, &filters).await?,
-        Command::Info(args) => info(client, args).await?,
-        Command::Events(args) => events(client, args).await?,
+        Command::Df { filters, verbose, format } => disk::usage(client, &filters, verbose, format.as_deref()).await,
+        Command::Prune { all, volumes, force, filters } => disk::prune(client, all, volumes, force, &filters).await,
+        Command::Info(args) => info(client, args).await,
+        Command::Events(args) => events(client, args).await,
         Command::DialStdio => {
             forward_stdio(client).await?;
             // Exit directly, because a thread may still be blocked reading standard input.
             std::process::exit(0);
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Forwards standard input and output to the node until it closes the connection.
@@ -97,7 +95,7 @@ pub(crate) struct InspectArgs {
     #[arg(short, long)]
     size: bool,
     /// Only objects of this type
-    #[arg(long = "type", value_parser = ObjectKind::ALL.map(ObjectKind::name))]
+    #[arg(long = "type", value_parser = ObjectKind::ALL.map(<&'static str>::from))]
     kind: Option<String>,
     /// Names or IDs
     #[arg(required = true)]
@@ -108,7 +106,9 @@ pub(crate) struct InspectArgs {
 pub(crate) async fn inspect(client: &Client, args: InspectArgs) -> Result<()> {
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     'names: for name in &args.names {
-        for kind in ObjectKind::ALL.into_iter().filter(|kind| args.kind.as_deref().is_none_or(|k| k == kind.name())) {
+        for kind in
+            ObjectKind::ALL.into_iter().filter(|kind| args.kind.as_deref().is_none_or(|k| k == kind.to_string()))
+        {
             match client.system().inspect(kind, name, args.size).await {
                 Ok(object) => {
                     found.push(object);

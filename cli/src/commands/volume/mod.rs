@@ -4,15 +4,15 @@ mod backup;
 
 use anyhow::Result;
 use clap::Subcommand;
+use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_model::docker::VolumeCreateRequest;
 use skep_model::volume::Volume;
 
 use crate::flags::parse;
-use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line};
 use crate::ui::table::Table;
-use crate::ui::{human, prompt};
+use crate::ui::{batch, human, prompt};
 
 /// Manage volumes
 #[derive(Debug, Subcommand)]
@@ -99,11 +99,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Restore(args) => backup::restore(client, args).await,
         Command::Ls { list, all } => ls(client, &list, all).await,
         Command::Inspect { format, volumes } => {
-            Outcomes::read(&volumes, async |volume| api.inspect(volume).await).await.print(format.as_deref())
+            batch::inspect(client, ObjectKind::Volume, &volumes, format.as_deref()).await
         }
-        Command::Rm { force, volumes } => {
-            batch::remove(&volumes, async |volume| Ok(api.remove(volume, force).await.map(|()| true)?)).await
-        }
+        Command::Rm { force, volumes } => batch::change(&volumes, |volume| api.remove(volume, force)).await,
         Command::Prune { all, filters, force } => {
             let which = if all { "all volumes" } else { "anonymous volumes" };
             if !force && !prompt::confirmed(&format!("WARNING! This will remove {which} that no container uses."))? {
