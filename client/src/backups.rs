@@ -8,16 +8,9 @@ use crate::{Client, Filters, Messages, Request, Result, volumes};
 /// The calls for the backups of one volume.
 #[derive(Debug, Clone, Copy)]
 pub struct Backups<'a> {
-    client: &'a Client,
-    volume: &'a str,
-    node: Option<&'a str>,
-}
-
-impl Client {
-    /// The calls for the backups of a volume. A manager passes them on to `node`, if one is given.
-    pub fn backups<'a>(&'a self, volume: &'a str, node: Option<&'a str>) -> Backups<'a> {
-        Backups { client: self, volume, node }
-    }
+    pub(crate) client: &'a Client,
+    pub(crate) volume: &'a str,
+    pub(crate) node: Option<&'a str>,
 }
 
 impl<'a> Backups<'a> {

@@ -14,7 +14,7 @@ use crate::{Client, Connection, Filters, Messages, Result};
 
 /// The calls for builds.
 #[derive(Debug, Clone, Copy)]
-pub struct Builds<'a>(&'a Client);
+pub struct Builds<'a>(pub(crate) &'a Client);
 
 /// The options of a build. An empty text means the default.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -56,13 +56,6 @@ pub struct BuildOptions<'a> {
     pub quiet: bool,
     /// Steps are reported as they happen, in [`BuildMessage::step`], instead of as text in the order of the Dockerfile.
     pub steps: bool,
-}
-
-impl Client {
-    /// The calls for builds.
-    pub fn builds(&self) -> Builds<'_> {
-        Builds(self)
-    }
 }
 
 impl Builds<'_> {

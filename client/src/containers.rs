@@ -18,7 +18,7 @@ use crate::{ByteStream, Client, Connection, Filters, Frames, LogOptions, Request
 
 /// The calls for containers. A `container` is a name, an id or a prefix of an id; on a manager also a task or `NODE/NAME`.
 #[derive(Debug, Clone, Copy)]
-pub struct Containers<'a>(&'a Client);
+pub struct Containers<'a>(pub(crate) &'a Client);
 
 /// Which containers a list has.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -93,13 +93,6 @@ pub struct TerminalSize {
     /// Its width.
     #[serde(rename = "w")]
     pub columns: u16,
-}
-
-impl Client {
-    /// The calls for containers.
-    pub fn containers(&self) -> Containers<'_> {
-        Containers(self)
-    }
 }
 
 impl<'a> Containers<'a> {

@@ -7,14 +7,7 @@ use crate::{Client, Connection, Result, escape};
 
 /// The calls for additional processes. An `id` is one that [`Execs::create`] has returned.
 #[derive(Debug, Clone, Copy)]
-pub struct Execs<'a>(&'a Client);
-
-impl Client {
-    /// The calls for additional processes in containers.
-    pub fn execs(&self) -> Execs<'_> {
-        Execs(self)
-    }
-}
+pub struct Execs<'a>(pub(crate) &'a Client);
 
 impl Execs<'_> {
     /// Prepares a process, and returns its id. On a manager, `container` may also be a service with one running task.

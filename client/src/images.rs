@@ -15,7 +15,7 @@ use crate::{ByteStream, Client, Error, Filters, Messages, Request, Result, escap
 
 /// The calls for images. An `image` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
-pub struct ImageCalls<'a>(&'a Client);
+pub struct ImageCalls<'a>(pub(crate) &'a Client);
 
 /// The progress of a pull or push. It ends with an error if the transfer fails; dropping it cancels the transfer.
 pub type Transfer = Messages<CreateImageInfo>;
@@ -42,13 +42,6 @@ pub struct ImportOptions<'a> {
     pub message: &'a str,
     /// Dockerfile instructions that set its configuration.
     pub changes: &'a [String],
-}
-
-impl Client {
-    /// The calls for images.
-    pub fn images(&self) -> ImageCalls<'_> {
-        ImageCalls(self)
-    }
 }
 
 impl ImageCalls<'_> {

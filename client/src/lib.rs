@@ -60,6 +60,81 @@ impl Client {
         Self { credentials: Some(Secret(credentials)), ..self.clone() }
     }
 
+    /// The calls for the backups of a volume. A manager passes them on to `node`, if one is given.
+    pub fn backups<'a>(&'a self, volume: &'a str, node: Option<&'a str>) -> backups::Backups<'a> {
+        backups::Backups { client: self, volume, node }
+    }
+
+    /// The calls for builds.
+    pub fn builds(&self) -> build::Builds<'_> {
+        build::Builds(self)
+    }
+
+    /// The calls for containers.
+    pub fn containers(&self) -> containers::Containers<'_> {
+        containers::Containers(self)
+    }
+
+    /// The calls for additional processes in containers.
+    pub fn execs(&self) -> exec::Execs<'_> {
+        exec::Execs(self)
+    }
+
+    /// The calls for images.
+    pub fn images(&self) -> images::ImageCalls<'_> {
+        images::ImageCalls(self)
+    }
+
+    /// The calls for networks.
+    pub fn networks(&self) -> networks::Networks<'_> {
+        networks::Networks(self)
+    }
+
+    /// The calls for nodes.
+    pub fn nodes(&self) -> nodes::Nodes<'_> {
+        nodes::Nodes(self)
+    }
+
+    /// The calls for the program. A manager passes them on to `node`, if one is given.
+    pub fn program<'a>(&'a self, node: Option<&'a str>) -> program::Program<'a> {
+        program::Program { client: self, node }
+    }
+
+    /// The calls for secrets.
+    pub fn secrets(&self) -> secrets::Secrets<'_> {
+        secrets::Secrets { client: self, kind: system::ObjectKind::Secret }
+    }
+
+    /// The calls for configs.
+    pub fn configs(&self) -> secrets::Secrets<'_> {
+        secrets::Secrets { client: self, kind: system::ObjectKind::Config }
+    }
+
+    /// The calls for services.
+    pub fn services(&self) -> services::Services<'_> {
+        services::Services(self)
+    }
+
+    /// The calls for the swarm.
+    pub fn swarm(&self) -> swarm::Swarm<'_> {
+        swarm::Swarm(self)
+    }
+
+    /// The calls for the node as a whole.
+    pub fn system(&self) -> system::System<'_> {
+        system::System(self)
+    }
+
+    /// The calls for tasks.
+    pub fn tasks(&self) -> tasks::Tasks<'_> {
+        tasks::Tasks(self)
+    }
+
+    /// The calls for volumes.
+    pub fn volumes(&self) -> volumes::Volumes<'_> {
+        volumes::Volumes(self)
+    }
+
     /// Opens a connection to the node without sending a request.
     pub async fn connect(&self) -> Result<Box<dyn Stream>> {
         self.address.connect().await

@@ -8,14 +8,7 @@ use crate::{Client, Filters, Result, escape};
 
 /// The calls for networks. A `network` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
-pub struct Networks<'a>(&'a Client);
-
-impl Client {
-    /// The calls for networks.
-    pub fn networks(&self) -> Networks<'_> {
-        Networks(self)
-    }
-}
+pub struct Networks<'a>(pub(crate) &'a Client);
 
 impl Networks<'_> {
     /// Lists the networks of the node and, on a manager, those of the swarm.

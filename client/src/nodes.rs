@@ -11,14 +11,7 @@ use crate::{Client, Filters, Result, escape};
 
 /// The calls for nodes. A `node` is a host name, an id, a prefix of an id, or `self`.
 #[derive(Debug, Clone, Copy)]
-pub struct Nodes<'a>(&'a Client);
-
-impl Client {
-    /// The calls for nodes.
-    pub fn nodes(&self) -> Nodes<'_> {
-        Nodes(self)
-    }
-}
+pub struct Nodes<'a>(pub(crate) &'a Client);
 
 impl Nodes<'_> {
     /// Lists nodes.

@@ -11,15 +11,8 @@ use crate::{Client, Filters, Result};
 /// The calls for the program of one node.
 #[derive(Debug, Clone, Copy)]
 pub struct Program<'a> {
-    client: &'a Client,
-    node: Option<&'a str>,
-}
-
-impl Client {
-    /// The calls for the program. A manager passes them on to `node`, if one is given.
-    pub fn program<'a>(&'a self, node: Option<&'a str>) -> Program<'a> {
-        Program { client: self, node }
-    }
+    pub(crate) client: &'a Client,
+    pub(crate) node: Option<&'a str>,
 }
 
 impl Program<'_> {

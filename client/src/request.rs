@@ -155,12 +155,7 @@ impl<'a> Request<'a> {
 
     /// Sends the request, waits for the end of the response and ignores its content.
     pub async fn done(self) -> Result<()> {
-        self.bytes().await.map(drop)
-    }
-
-    /// Sends the request and reads the whole response.
-    pub async fn bytes(self) -> Result<Bytes> {
-        self.send().await?.bytes().await
+        self.send().await?.bytes().await.map(drop)
     }
 
     /// Sends the request for a stream of bytes.

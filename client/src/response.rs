@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
-use http::{HeaderMap, StatusCode, header};
+use http::{StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
@@ -63,12 +63,12 @@ impl Response {
 
     /// Turns an error status into an error with the node's message.
     pub(crate) async fn check_status(self) -> Result<Self> {
-        let status = self.status();
+        let status = self.http.status();
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(self);
         }
         let bytes = self.bytes().await?;
-        let message = match serde_json::from_slice::<bollard_stubs::models::ErrorResponse>(&bytes) {
+        let message = match serde_json::from_slice::<skep_model::ErrorBody>(&bytes) {
             Ok(body) => body.message,
             Err(_) => format!("{status}: {}", String::from_utf8_lossy(&bytes).trim()),
         };
@@ -77,26 +77,20 @@ impl Response {
 
     /// The texts of the `Warning` headers, which have the form `299 skep "text"`.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = &str> {
-        self.headers().get_all(header::WARNING).into_iter().filter_map(|value| value.to_str().ok()?.split('"').nth(1))
+        self.http
+            .headers()
+            .get_all(header::WARNING)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok()?.split('"').nth(1))
     }
 
     pub(crate) fn into_http(self) -> http::Response<Incoming> {
         self.http
     }
 
-    /// The status.
-    pub fn status(&self) -> StatusCode {
-        self.http.status()
-    }
-
-    /// The headers.
-    pub fn headers(&self) -> &HeaderMap {
-        self.http.headers()
-    }
-
     /// The size of the body in bytes, if the node has announced it.
     pub fn size(&self) -> Option<u64> {
-        self.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+        self.http.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
     }
 
     /// Decodes the body. An empty body counts as `null`.

@@ -8,20 +8,8 @@ use crate::{Client, Filters, Result, escape};
 /// The calls for secrets or for configs. A `name` can also be an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
 pub struct Secrets<'a> {
-    client: &'a Client,
-    kind: ObjectKind,
-}
-
-impl Client {
-    /// The calls for secrets.
-    pub fn secrets(&self) -> Secrets<'_> {
-        Secrets { client: self, kind: ObjectKind::Secret }
-    }
-
-    /// The calls for configs.
-    pub fn configs(&self) -> Secrets<'_> {
-        Secrets { client: self, kind: ObjectKind::Config }
-    }
+    pub(crate) client: &'a Client,
+    pub(crate) kind: ObjectKind,
 }
 
 impl Secrets<'_> {

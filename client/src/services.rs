@@ -7,14 +7,7 @@ use crate::{Client, Filters, Frames, LogOptions, Request, Result, escape, frames
 
 /// The calls for services. A `service` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
-pub struct Services<'a>(&'a Client);
-
-impl Client {
-    /// The calls for services.
-    pub fn services(&self) -> Services<'_> {
-        Services(self)
-    }
-}
+pub struct Services<'a>(pub(crate) &'a Client);
 
 impl<'a> Services<'a> {
     /// Lists services, with the numbers of their tasks.

@@ -8,7 +8,7 @@ use crate::{Client, Request, Response, Result};
 
 /// The calls for the swarm.
 #[derive(Debug, Clone, Copy)]
-pub struct Swarm<'a>(&'a Client);
+pub struct Swarm<'a>(pub(crate) &'a Client);
 
 /// A credential of the swarm that can be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,13 +19,6 @@ pub enum Credential {
     ManagerToken,
     /// The key that unlocks managers.
     UnlockKey,
-}
-
-impl Client {
-    /// The calls for the swarm.
-    pub fn swarm(&self) -> Swarm<'_> {
-        Swarm(self)
-    }
 }
 
 impl<'a> Swarm<'a> {

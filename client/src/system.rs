@@ -13,7 +13,7 @@ use crate::{Client, Filters, Messages, Result, escape};
 
 /// The calls for the node as a whole.
 #[derive(Debug, Clone, Copy)]
-pub struct System<'a>(&'a Client);
+pub struct System<'a>(pub(crate) &'a Client);
 
 /// Which events are sent. Times are Unix seconds; an empty one sets no limit.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -114,13 +114,6 @@ impl ObjectKind {
         use ObjectKind::{Config, Container, Image, Network, Node, Secret, Service, Task, Volume};
         [Container, Image, Network, Volume, Service, Task, Node, Secret, Config]
     };
-}
-
-impl Client {
-    /// The calls for the node as a whole.
-    pub fn system(&self) -> System<'_> {
-        System(self)
-    }
 }
 
 impl System<'_> {

@@ -7,14 +7,7 @@ use crate::{Client, Filters, Frames, LogOptions, Result, escape, frames};
 
 /// The calls for tasks. A `task` is a name, an id or a prefix of an id.
 #[derive(Debug, Clone, Copy)]
-pub struct Tasks<'a>(&'a Client);
-
-impl Client {
-    /// The calls for tasks.
-    pub fn tasks(&self) -> Tasks<'_> {
-        Tasks(self)
-    }
-}
+pub struct Tasks<'a>(pub(crate) &'a Client);
 
 impl Tasks<'_> {
     /// Lists tasks.

@@ -7,14 +7,7 @@ use crate::{Client, Filters, Result, escape};
 
 /// The calls for volumes. On a manager, `NODE/NAME` is a `volume` of another node.
 #[derive(Debug, Clone, Copy)]
-pub struct Volumes<'a>(&'a Client);
-
-impl Client {
-    /// The calls for volumes.
-    pub fn volumes(&self) -> Volumes<'_> {
-        Volumes(self)
-    }
-}
+pub struct Volumes<'a>(pub(crate) &'a Client);
 
 impl Volumes<'_> {
     /// Lists volumes.
