@@ -1,6 +1,6 @@
 //! Archives on their way to the node: made while they are sent or read from a file, with a bar on a terminal.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
@@ -50,6 +50,27 @@ pub(crate) fn stream(
             None => writer.await.map_err(io::Error::other)?.map(|()| None),
         }
     })
+}
+
+/// Begins an archive that nodes can read. Symbolic links stay links.
+pub(crate) fn archive<W: Write>(out: W) -> tar::Builder<BufWriter<W>> {
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
+    archive.follow_symlinks(false);
+    // Nodes do not read the format for sparse files.
+    archive.sparse(false);
+    archive
+}
+
+/// The header of a regular file of root. It has all numbers, because nodes refuse a header that lacks one.
+pub(crate) fn file_header(size: u64) -> tar::Header {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::Regular);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    header.set_size(size);
+    header
 }
 
 /// The writing end of the stream. Writes block while the buffer is full.

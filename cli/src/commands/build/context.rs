@@ -1,13 +1,14 @@
 //! The build context: a tar archive with the Dockerfile and the files that `.dockerignore` does not exclude.
 
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use skep_build::Excluded;
+use walkdir::WalkDir;
 
 use crate::flags::input;
-use crate::ui::upload::CHUNK_BYTES;
+use crate::ui::upload;
 
 /// Maximum depth of directories in a build context.
 const MAX_DEPTH: usize = 256;
@@ -44,7 +45,7 @@ pub(super) fn dockerfile(path: &str, file: Option<&Path>) -> Result<Dockerfile> 
 }
 
 /// Writes the build context as a tar archive.
-pub(super) fn write(path: &str, dockerfile: &str, text: Option<&[u8]>, mut out: impl Write) -> io::Result<()> {
+pub(super) fn write(path: &str, dockerfile: &str, text: Option<&[u8]>, out: impl Write) -> io::Result<()> {
     if path == "-" {
         return pack_stdin(dockerfile, out);
     }
@@ -55,47 +56,34 @@ pub(super) fn write(path: &str, dockerfile: &str, text: Option<&[u8]>, mut out: 
     };
     let excluded = Excluded::parse(&String::from_utf8_lossy(&ignored))
         .map_err(|why| io::Error::other(format!(".dockerignore: {why}")))?;
-    let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, &mut out));
-    archive.follow_symlinks(false);
-    // Nodes do not read the format for sparse files.
-    archive.sparse(false);
-    let keep = [dockerfile, ".dockerignore"];
-    add_directory(&mut archive, root, "", &excluded, &keep, 0)?;
+    let mut archive = upload::archive(out);
+    add_files(&mut archive, root, &excluded, &[dockerfile, ".dockerignore"])?;
     if let Some(text) = text {
         add_text(&mut archive, dockerfile, text)?;
     }
     archive.into_inner()?.flush()
 }
 
-fn add_directory(
+/// Adds the files below `root` in the order of their names. `keep`: those that are sent even if they are excluded.
+fn add_files(
     archive: &mut tar::Builder<impl Write>,
     root: &Path,
-    directory: &str,
     excluded: &Excluded,
     keep: &[&str],
-    depth: usize,
 ) -> io::Result<()> {
-    if depth > MAX_DEPTH {
-        return Err(io::Error::other(format!("{directory} is more than {MAX_DEPTH} directories deep")));
-    }
-    let mut entries = std::fs::read_dir(root.join(directory))?.collect::<io::Result<Vec<_>>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
-    for entry in entries {
-        let name = entry.file_name();
-        let name = if directory.is_empty() {
-            name.to_string_lossy().into_owned()
-        } else {
-            format!("{directory}/{}", name.to_string_lossy())
-        };
-        let kind = entry.file_type()?;
-        let left_out = excluded.contains(&name) && !keep.contains(&name.as_str());
+    let mut entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter();
+    while let Some(entry) = entries.next().transpose()? {
+        let name = &*entry.path().strip_prefix(root).map_err(io::Error::other)?.to_string_lossy();
+        let kind = entry.file_type();
+        let left_out = excluded.contains(name) && !keep.contains(&name);
         if !left_out && (kind.is_file() || kind.is_symlink() || kind.is_dir()) {
-            archive.append_path_with_name(entry.path(), &name)?;
+            archive.append_path_with_name(entry.path(), name)?;
         }
-        if kind.is_dir()
-            && (!left_out || excluded.has_exceptions() || keep.iter().any(|kept| kept.starts_with(&format!("{name}/"))))
-        {
-            add_directory(archive, root, &name, excluded, keep, depth + 1)?;
+        let has_kept_file = || keep.iter().any(|kept| kept.starts_with(&format!("{name}/")));
+        if kind.is_dir() && left_out && !excluded.has_exceptions() && !has_kept_file() {
+            entries.skip_current_dir();
+        } else if kind.is_dir() && entry.depth() > MAX_DEPTH {
+            return Err(io::Error::other(format!("{name} is more than {MAX_DEPTH} directories deep")));
         }
     }
     Ok(())
@@ -104,18 +92,11 @@ fn add_directory(
 /// Copies standard input if it is an archive. Else it is a Dockerfile, which is packed into an archive.
 fn pack_stdin(dockerfile: &str, mut out: impl Write) -> io::Result<()> {
     let mut input = io::stdin().lock();
-    let mut head = [0_u8; 512];
-    let mut length = 0;
-    while length < head.len() {
-        match input.read(&mut head[length..])? {
-            0 => break,
-            read => length += read,
-        }
-    }
-    let head = &head[..length];
+    let mut head = Vec::new();
+    input.by_ref().take(512).read_to_end(&mut head)?;
     let packed =
         [&b"\x1f\x8b"[..], b"\x28\xb5\x2f\xfd", b"BZh", b"\xfd7zXZ"].iter().any(|magic| head.starts_with(magic));
-    let mut whole = head.chain(input);
+    let mut whole = head.as_slice().chain(input);
     if packed || head.get(257..262) == Some(b"ustar") {
         return io::copy(&mut whole, &mut out).map(drop);
     }
@@ -126,13 +107,7 @@ fn pack_stdin(dockerfile: &str, mut out: impl Write) -> io::Result<()> {
 }
 
 fn add_text(archive: &mut tar::Builder<impl Write>, name: &str, text: &[u8]) -> io::Result<()> {
-    let mut header = tar::Header::new_gnu();
-    header.set_size(text.len() as u64);
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    archive.append_data(&mut header, name, text)
+    archive.append_data(&mut upload::file_header(text.len() as u64), name, text)
 }
 
 #[cfg(test)]

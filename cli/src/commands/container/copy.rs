@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use skep_client::{ByteStream, Client};
 use tar::EntryType;
 use tokio::runtime::Handle;
 
-use crate::ui::upload::{CHUNK_BYTES, stream};
+use crate::ui::upload::{self, stream};
 use crate::ui::{download, output};
 
 /// Maximum size of the headers of one entry, with its long names. `tar` reads them into memory.
@@ -105,10 +105,7 @@ fn destination(source: &Path, target: &str, into: bool) -> Result<(String, PathB
 /// Writes an archive that contains a file or directory under a new name. Symbolic links and hard links stay links, and FIFOs
 /// stay FIFOs. Devices and sockets are left out with a warning.
 fn pack(source: &Path, name: &Path, out: impl Write) -> io::Result<()> {
-    let mut tar = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
-    tar.follow_symlinks(false);
-    // Nodes do not read the format for sparse files.
-    tar.sparse(false);
+    let mut tar = upload::archive(out);
     let (mut pending, mut first_names) = (vec![(source.to_owned(), name.to_owned())], HashMap::new());
     while let Some((path, name)) = pending.pop() {
         let mut append = || {

@@ -3,15 +3,15 @@
 //! Before anything is sent, this module checks the kind and number of files. The node checks the digests.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::Stream;
-use tar::{EntryType, Header};
+use walkdir::WalkDir;
 
-use crate::ui::upload::{CHUNK_BYTES, stream};
+use crate::ui::upload::{self, stream};
 
 /// Maximum number of files and directories. Nodes refuse archives with more members.
 const MAX_ENTRIES: usize = 10_000;
@@ -35,31 +35,17 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
             dir.display()
         );
     }
-    let (mut files, mut open, mut entries) = (Vec::new(), vec![PathBuf::new()], 0);
-    while let Some(inner) = open.pop() {
-        let path = dir.join(&inner);
-        let unreadable = || format!("{} can't be read", path.display());
-        for entry in path.read_dir().with_context(unreadable)? {
-            let entry = entry.with_context(unreadable)?;
-            entries += 1;
-            if entries > MAX_ENTRIES {
-                bail!(
-                    "{} has more than {MAX_ENTRIES} files and directories, the maximum that a node loads",
-                    dir.display()
-                );
-            }
-            let name = inner.join(entry.file_name());
-            let kind = entry.file_type().with_context(unreadable)?;
-            if kind.is_dir() {
-                open.push(name);
-            } else if kind.is_file() {
-                files.push(name);
-            } else {
-                bail!(
-                    "{} is neither a regular file nor a directory: remove it, or make a tar archive and load that",
-                    entry.path().display()
-                );
-            }
+    let mut files = Vec::new();
+    for (count, entry) in WalkDir::new(dir).min_depth(1).into_iter().enumerate() {
+        let entry = entry.with_context(|| format!("{} can't be read", dir.display()))?;
+        if count >= MAX_ENTRIES {
+            bail!("{} has more than {MAX_ENTRIES} files and directories, the maximum that a node loads", dir.display());
+        }
+        if entry.file_type().is_file() {
+            files.push(entry.path().strip_prefix(dir)?.to_owned());
+        } else if !entry.file_type().is_dir() {
+            let path = entry.path().display();
+            bail!("{path} is neither a regular file nor a directory: remove it, or make a tar archive and load that");
         }
     }
     files.sort();
@@ -67,7 +53,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn write(dir: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
-    let mut archive = tar::Builder::new(BufWriter::with_capacity(CHUNK_BYTES, out));
+    let mut archive = upload::archive(out);
     for name in files {
         let path = dir.join(name);
         append(&mut archive, &path, name)
@@ -79,14 +65,7 @@ fn write(dir: &Path, files: &[PathBuf], out: impl Write) -> io::Result<()> {
 fn append(archive: &mut tar::Builder<impl Write>, path: &Path, name: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
-    let mut header = Header::new_gnu();
-    header.set_entry_type(EntryType::Regular);
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    header.set_size(length);
-    archive.append_data(&mut header, name, FixedLengthReader { file, left: length })
+    archive.append_data(&mut upload::file_header(length), name, FixedLengthReader { file, left: length })
 }
 
 /// Reads exactly the file size that the tar header contains, even if the file grows.
@@ -114,9 +93,11 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use futures::TryStreamExt;
+    use tar::EntryType;
     use tempfile::TempDir;
 
     use super::*;
+    use crate::ui::upload::CHUNK_BYTES;
 
     fn layout(files: &[(&str, &[u8])]) -> TempDir {
         let dir = tempfile::tempdir().unwrap();
