@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
+use itertools::Itertools as _;
 use skep_lab::{
     Impairment, Lab, MachineState, NodeStatus, Plan, Stage, SwarmRole, demo, guest, layout, leftovers, machine,
 };
@@ -163,6 +164,20 @@ pub(crate) struct Name {
     name: String,
 }
 
+impl Name {
+    /// Changes machines of the lab. All names are checked first, so that a typing error changes nothing.
+    fn each(
+        &self,
+        nodes: &[String],
+        check: fn(&Lab, &str) -> Result<()>,
+        change: impl Fn(&Lab, &str) -> Result<()>,
+    ) -> Result<()> {
+        let lab = Lab::open(&self.name)?;
+        nodes.iter().try_for_each(|node| check(&lab, node))?;
+        nodes.iter().try_for_each(|node| change(&lab, node))
+    }
+}
+
 /// Runs the command.
 pub(crate) fn run(args: Args) -> Result<ExitCode> {
     match args {
@@ -179,24 +194,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         }
         Args::Status { lab, format } => status(&lab.name, &format)?,
         Args::Exec { lab, node, command } => return exec(&lab.name, &node, &command),
-        Args::Kill { lab, nodes, lose_cache: true, .. } => {
-            let lab = Lab::open(&lab.name)?;
-            nodes.iter().try_for_each(|node| lab.known_node(node))?;
-            nodes.iter().try_for_each(|node| lab.cut_power(node))?;
-        }
-        Args::Kill { lab, nodes, daemon, lose_cache: false } => {
-            let lab = Lab::open(&lab.name)?;
-            nodes.iter().try_for_each(|node| if daemon { lab.known_node(node) } else { lab.known(node) })?;
-            nodes.iter().try_for_each(|node| if daemon { lab.kill_daemon(node) } else { lab.kill(node) })?;
-        }
-        Args::Restart { lab, nodes } => {
-            let lab = Lab::open(&lab.name)?;
-            nodes.iter().try_for_each(|node| lab.known(node))?;
-            nodes.iter().try_for_each(|node| lab.restart(node))?;
-        }
-        Args::Partition { lab, groups, one_way: true } => {
-            partition_one_way(&lab.name, &groups)?;
-        }
+        Args::Kill { lab, nodes, lose_cache: true, .. } => lab.each(&nodes, Lab::known_node, Lab::cut_power)?,
+        Args::Kill { lab, nodes, daemon: true, .. } => lab.each(&nodes, Lab::known_node, Lab::kill_daemon)?,
+        Args::Kill { lab, nodes, .. } => lab.each(&nodes, Lab::known, Lab::kill)?,
+        Args::Restart { lab, nodes } => lab.each(&nodes, Lab::known, Lab::restart)?,
+        Args::Partition { lab, groups, one_way: true } => partition_one_way(&lab.name, &groups)?,
         Args::Partition { lab, groups, one_way: false } => {
             output::line(describe_partition(&lab.name, &Lab::open(&lab.name)?.partition(&groups)?))?;
         }
@@ -209,16 +211,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         }
         Args::Throttle { lab, nodes, cpu, undo } => {
             let percent: f64 = cpu.trim_end_matches('%').parse().context("--cpu is a percentage, such as 0.5")?;
-            let lab = Lab::open(&lab.name)?;
-            nodes.iter().try_for_each(|node| lab.known_node(node))?;
-            nodes.iter().try_for_each(|node| lab.throttle(node, (!undo).then_some(percent / 100.0)))?;
+            lab.each(&nodes, Lab::known_node, |lab, node| lab.throttle(node, (!undo).then_some(percent / 100.0)))?;
         }
         Args::Heal { lab } => output::line(describe_partition(&lab.name, &[Lab::open(&lab.name)?.heal()?]))?,
-        Args::Fill { lab, nodes, undo } => {
-            let lab = Lab::open(&lab.name)?;
-            nodes.iter().try_for_each(|node| lab.known_node(node))?;
-            nodes.iter().try_for_each(|node| if undo { lab.free_disk(node) } else { lab.fill_disk(node) })?;
-        }
+        Args::Fill { lab, nodes, undo: true } => lab.each(&nodes, Lab::known_node, Lab::free_disk)?,
+        Args::Fill { lab, nodes, undo: false } => lab.each(&nodes, Lab::known_node, Lab::fill_disk)?,
         Args::Down { lab } => {
             if leftovers(&lab.name).is_empty() {
                 output::note(format!("there is no lab {}, nor anything left of one", lab.name));
@@ -254,11 +251,10 @@ fn up(plan: &Plan, behind_nat: &BTreeSet<String>) -> Result<()> {
     let in_swarm = matches!(plan.stage, Stage::Swarm);
     // Nodes that have left the swarm on purpose are not joined again.
     let is_out = |node: &NodeStatus| in_swarm && node.state == MachineState::Up && node.role == SwarmRole::None;
-    let out: Vec<String> = lab.status()?.into_iter().filter(is_out).map(|node| node.name).collect();
+    let out = lab.status()?.into_iter().filter(is_out).map(|node| node.name).join(", ");
     if !out.is_empty() {
         output::note(format!(
-            "\nnot in the swarm yet: {}; if they have left it, `skep swarm join` lets them join again",
-            out.join(", ")
+            "\nnot in the swarm yet: {out}; if they have left it, `skep swarm join` lets them join again"
         ));
     }
     let first = if in_swarm { "node ls" } else { "swarm init" };
@@ -273,9 +269,9 @@ fn status(name: &str, format: &str) -> Result<()> {
         "json" => output::line(serde_json::to_string_pretty(&serde_json::to_value(lab.status()?)?)?),
         "table" => {
             show(&lab)?;
-            let lacks: Vec<String> = lab.lacks().iter().map(ToString::to_string).collect();
+            let lacks = lab.lacks().iter().join(", ");
             if !lacks.is_empty() {
-                output::note(format!("\nincomplete: {}; to repair it: skep lab up --name {name}", lacks.join(", ")));
+                output::note(format!("\nincomplete: {lacks}; to repair it: skep lab up --name {name}"));
             }
             Ok(())
         }
@@ -284,7 +280,7 @@ fn status(name: &str, format: &str) -> Result<()> {
 }
 
 fn names(machines: &BTreeSet<String>) -> String {
-    machines.iter().cloned().collect::<Vec<_>>().join(", ")
+    machines.iter().join(", ")
 }
 
 /// Describes which nodes can reach each other after a partition.

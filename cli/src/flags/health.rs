@@ -34,7 +34,7 @@ impl HealthFlags {
     /// Writes the given flags to a health check, and leaves its other fields as they are. Without flags, none is created.
     pub(crate) fn apply(&self, check: &mut Option<HealthConfig>) -> Result<(), parse::Error> {
         let old = check.clone().unwrap_or_default();
-        let time = |text: &Option<String>| text.as_deref().map(parse::nanoseconds).transpose();
+        let time = |text| parse::given(text, parse::nanoseconds);
         let command = self.health_cmd.clone().map(|command| vec!["CMD-SHELL".to_owned(), command]);
         let new = HealthConfig {
             test: if self.no_healthcheck { Some(vec!["NONE".to_owned()]) } else { command.or(old.test) },

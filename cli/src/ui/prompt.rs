@@ -17,6 +17,12 @@ pub(crate) fn confirmed(warning: &str) -> Result<bool> {
     Ok(matches!(answer.to_lowercase().as_str(), "y" | "yes"))
 }
 
+/// Like [`confirmed`], but a refusal is an error, so that a script does not continue as if the command had succeeded.
+pub(crate) fn require_consent(warning: &str) -> Result<()> {
+    ensure!(confirmed(warning)?, "nothing was changed; in a script, confirm with --yes");
+    Ok(())
+}
+
 /// Prints a question and reads one line, which is returned without surrounding white space.
 pub(crate) fn ask(question: &str) -> Result<String> {
     output::raw(question.as_bytes())?;

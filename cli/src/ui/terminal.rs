@@ -133,20 +133,13 @@ impl DetachDetector {
     /// Returns the input for the process, and whether the user detaches.
     fn pass(&mut self, typed: &[u8]) -> (Bytes, bool) {
         let mut passed = BytesMut::with_capacity(typed.len() + 1);
-        for key in typed {
-            match (self.partial, *key) {
-                (true, key) if key == DETACH[1] => return (passed.freeze(), true),
-                (true, _) => {
-                    passed.extend_from_slice(&DETACH[..1]);
-                    self.partial = false;
-                }
-                _ => {}
+        for &key in typed {
+            if self.partial && key == DETACH[1] {
+                return (passed.freeze(), true);
             }
-            if *key == DETACH[0] {
-                self.partial = true;
-            } else {
-                passed.extend_from_slice(&[*key]);
-            }
+            passed.extend(self.partial.then_some(DETACH[0]));
+            self.partial = key == DETACH[0];
+            passed.extend((!self.partial).then_some(key));
         }
         (passed.freeze(), false)
     }

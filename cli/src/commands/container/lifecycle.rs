@@ -271,13 +271,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<()> {
     let body = ContainerUpdateBody {
-        memory: args.memory.as_deref().map(parse::bytes).transpose()?,
-        memory_swap: args.memory_swap.as_deref().map(parse::bytes).transpose()?,
-        nano_cpus: args.cpus.as_deref().map(parse::cpus).transpose()?,
+        memory: parse::given(&args.memory, parse::bytes)?,
+        memory_swap: parse::given(&args.memory_swap, parse::bytes)?,
+        nano_cpus: parse::given(&args.cpus, parse::cpus)?,
         cpu_shares: args.cpu_shares,
         cpuset_cpus: args.cpuset_cpus,
         pids_limit: args.pids_limit,
-        restart_policy: args.restart.as_deref().map(parse::restart_policy).transpose()?,
+        restart_policy: parse::given(&args.restart, parse::restart_policy)?,
         ..ContainerUpdateBody::default()
     };
     for container in &args.containers {

@@ -3,7 +3,6 @@
 //! `skep-migrate` reads Docker's files and changes the machine. This module decides the order of the steps, asks the user, and creates
 //! the objects through the node's API.
 
-mod consent;
 mod engine;
 mod report;
 mod start;
@@ -126,7 +125,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         }
     }
     if !args.yes {
-        consent::require(&plan(&args, engine.as_ref(), swarm.as_ref()))?;
+        prompt::require_consent(&plan(&args, engine.as_ref(), swarm.as_ref()))?;
     }
     let mut journal = Journal::read(&data_dir)?.unwrap_or_default();
     if let Some(engine) = &engine {

@@ -10,8 +10,8 @@ use skep_client::{Client, Filters, OrNone as _};
 use skep_common::Hinted;
 use skep_migrate::takeover::{Journal, move_back};
 
-use super::consent;
 use crate::ui::output::line;
+use crate::ui::prompt;
 
 /// How long the tasks of the swarm may take to stop: longer than most stop grace periods.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -25,7 +25,7 @@ pub(super) async fn run(client: &Client, yes: bool) -> Result<()> {
         bail!("nothing of Docker was taken over on this machine")
     };
     if !yes {
-        consent::require(
+        prompt::require_consent(
             "This node will leave its swarm of Skep, its containers will be stopped, and the volumes return to Docker.",
         )?;
     }

@@ -166,7 +166,7 @@ impl NameLists {
             append(&mut dns.options, self.dns_options.clone());
             append(&mut dns.search, self.dns_search.clone());
         });
-        append(&mut container.hosts, self.hosts.iter().map(|text| host(text)).collect::<Result<Vec<_>>>()?);
+        append(&mut container.hosts, parse::each(&self.hosts, host)?);
         Ok(())
     }
 }
@@ -206,8 +206,8 @@ impl FileLists {
 impl ReachLists {
     async fn add(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         edit(&mut spec.labels, |labels| labels.extend(parse::pairs(&self.labels)));
-        let preferences = self.preferences.iter().map(|text| parse::preference(text)).collect::<Result<Vec<_>, _>>()?;
-        let ports = self.ports.iter().map(|text| parse::publish(text)).collect::<Result<Vec<_>, _>>()?.concat();
+        let preferences = parse::each(&self.preferences, parse::preference)?;
+        let ports = parse::each(&self.ports, parse::publish)?.concat();
         let key = |port: &EndpointPortConfig| (port.target_port, port.protocol, port.publish_mode);
         replace_ports(spec, |old| ports.iter().any(|new| key(old) == key(&new.config)), &ports)?;
         let task = spec.task_template.get_or_insert_default();

@@ -14,7 +14,7 @@ use skep_model::docker::{
 use super::spec::{edit, set, set_replicas, signed, words};
 use crate::credentials;
 use crate::flags::health::HealthFlags;
-use crate::flags::parse;
+use crate::flags::parse::{self, given};
 
 /// The parallelism of a service without settings for updates or rollbacks. It stays if other settings are added.
 const ONE_BY_ONE: Option<i64> = Some(1);
@@ -262,7 +262,7 @@ impl ContainerFlags {
         set(&mut container.oom_score_adj, self.oom_score_adj);
         set(&mut container.read_only, self.read_only);
         set(&mut container.stop_signal, self.stop_signal.clone());
-        set(&mut container.stop_grace_period, duration(&self.stop_grace_period)?);
+        set(&mut container.stop_grace_period, given(&self.stop_grace_period, parse::nanoseconds)?);
         set(&mut container.tty, self.tty);
         set(&mut container.user, self.user.clone());
         set(&mut container.dir, self.workdir.clone());
@@ -272,17 +272,15 @@ impl ContainerFlags {
 
 impl ResourceFlags {
     fn apply(&self, resources: &mut TaskSpecResources) -> Result<()> {
-        let cpus = |text: &Option<String>| text.as_deref().map(parse::cpus).transpose();
-        let bytes = |text: &Option<String>| text.as_deref().map(parse::bytes).transpose();
         edit(&mut resources.limits, |limits| {
-            set(&mut limits.nano_cpus, cpus(&self.limit_cpu)?);
-            set(&mut limits.memory_bytes, bytes(&self.limit_memory)?);
+            set(&mut limits.nano_cpus, given(&self.limit_cpu, parse::cpus)?);
+            set(&mut limits.memory_bytes, given(&self.limit_memory, parse::bytes)?);
             set(&mut limits.pids, self.limit_pids);
             anyhow::Ok(())
         })?;
         edit(&mut resources.reservations, |reservations| {
-            set(&mut reservations.nano_cpus, cpus(&self.reserve_cpu)?);
-            set(&mut reservations.memory_bytes, bytes(&self.reserve_memory)?);
+            set(&mut reservations.nano_cpus, given(&self.reserve_cpu, parse::cpus)?);
+            set(&mut reservations.memory_bytes, given(&self.reserve_memory, parse::bytes)?);
             Ok(())
         })
     }
@@ -293,9 +291,9 @@ impl RestartFlags {
         let condition =
             choice("TaskTemplate.RestartPolicy.Condition", &self.restart_condition, "none, on-failure or any")?;
         set(&mut policy.condition, condition);
-        set(&mut policy.delay, duration(&self.restart_delay)?);
+        set(&mut policy.delay, given(&self.restart_delay, parse::nanoseconds)?);
         set(&mut policy.max_attempts, self.restart_max_attempts.map(signed));
-        set(&mut policy.window, duration(&self.restart_window)?);
+        set(&mut policy.window, given(&self.restart_window, parse::nanoseconds)?);
         Ok(())
     }
 }
@@ -310,8 +308,8 @@ impl UpdateFlags {
         let action = choice("UpdateConfig.FailureAction", &self.update_failure_action, "continue, pause or rollback")?;
         set(&mut config.failure_action, action);
         set(&mut config.order, choice("UpdateConfig.Order", &self.update_order, "stop-first or start-first")?);
-        set(&mut config.delay, duration(&self.update_delay)?);
-        set(&mut config.monitor, duration(&self.update_monitor)?);
+        set(&mut config.delay, given(&self.update_delay, parse::nanoseconds)?);
+        set(&mut config.monitor, given(&self.update_monitor, parse::nanoseconds)?);
         set(&mut config.max_failure_ratio, self.update_max_failure_ratio);
         set(&mut config.parallelism, self.update_parallelism.map(signed));
         Ok(())
@@ -328,16 +326,12 @@ impl RollbackFlags {
         let action = choice("RollbackConfig.FailureAction", &self.rollback_failure_action, "continue or pause")?;
         set(&mut config.failure_action, action);
         set(&mut config.order, choice("RollbackConfig.Order", &self.rollback_order, "stop-first or start-first")?);
-        set(&mut config.delay, duration(&self.rollback_delay)?);
-        set(&mut config.monitor, duration(&self.rollback_monitor)?);
+        set(&mut config.delay, given(&self.rollback_delay, parse::nanoseconds)?);
+        set(&mut config.monitor, given(&self.rollback_monitor, parse::nanoseconds)?);
         set(&mut config.max_failure_ratio, self.rollback_max_failure_ratio);
         set(&mut config.parallelism, self.rollback_parallelism.map(signed));
         Ok(())
     }
-}
-
-fn duration(text: &Option<String>) -> Result<Option<i64>> {
-    Ok(text.as_deref().map(parse::nanoseconds).transpose()?)
 }
 
 /// Parses a variant of one of the API's enums. The error has the text that the node sends to other clients.
