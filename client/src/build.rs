@@ -21,17 +21,17 @@ pub struct Builds<'a>(pub(crate) &'a Client);
 pub struct BuildOptions<'a> {
     /// The path of the Dockerfile in the build context.
     pub dockerfile: &'a str,
-    /// The names of the image.
+    /// The names of the image, each `name` or `name:tag`.
     #[serde(rename = "t")]
     pub tags: &'a [String],
     /// Values for `ARG`; `None` keeps the Dockerfile's default.
     #[serde(rename = "buildargs")]
     pub args: BTreeMap<&'a str, Option<String>>,
-    /// The labels of the image.
+    /// Labels in addition to those of the Dockerfile.
     pub labels: BTreeMap<&'a str, Option<String>>,
     /// The stage that becomes the image.
     pub target: &'a str,
-    /// The platform of the image.
+    /// For example `linux/arm64`.
     pub platform: &'a str,
     /// Ignores the results of earlier builds.
     #[serde(rename = "nocache")]

@@ -84,7 +84,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 pub struct Certificates {
     /// CA certificate that has signed the node's certificate.
     pub authority: PathBuf,
-    /// Client certificate.
+    /// Client certificate in PEM, followed by its intermediate certificates.
     pub certificate: PathBuf,
     /// Private key of the client certificate.
     pub key: PathBuf,

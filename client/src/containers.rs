@@ -23,7 +23,7 @@ pub struct Containers<'a>(pub(crate) &'a Client);
 /// Which containers a list has.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ListOptions {
-    /// Conditions.
+    /// For example `status`, `label` or `volume`; on a manager also `node` and `scope`.
     pub filters: Filters,
     /// Also those that do not run.
     pub all: bool,
@@ -44,12 +44,12 @@ pub struct RemoveOptions {
 /// The image that a commit makes.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct CommitOptions<'a> {
-    /// Its name; empty: none.
+    /// The name without a tag; empty: the image has only an id.
     #[serde(rename = "repo")]
     pub repository: &'a str,
-    /// Its tag.
+    /// `None` means `latest`.
     pub tag: Option<&'a str>,
-    /// Its author.
+    /// Free text for `Author` in the configuration of the image.
     pub author: &'a str,
     /// The comment in its history.
     pub comment: &'a str,
@@ -87,10 +87,10 @@ pub enum WaitFor {
 /// The size of a terminal in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct TerminalSize {
-    /// Its height.
+    /// The number of lines.
     #[serde(rename = "h")]
     pub rows: u16,
-    /// Its width.
+    /// The number of characters in a line.
     #[serde(rename = "w")]
     pub columns: u16,
 }
@@ -255,7 +255,7 @@ fn unless_unchanged(result: Result<()>) -> Result<()> {
 
 /// Reads the optional members of a container.
 pub trait ContainerExt {
-    /// The id.
+    /// All 64 hex digits; empty if the node has sent none.
     fn id(&self) -> &str;
     /// Whether it runs, and is neither paused nor waiting for a restart.
     fn is_running(&self) -> bool;

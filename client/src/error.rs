@@ -16,7 +16,7 @@ pub enum Error {
     /// The node has answered with an error status.
     #[error("{}", rename_commands(message))]
     Response {
-        /// HTTP status.
+        /// Neither 2xx nor 101. It is 304 if there was nothing to change.
         status: StatusCode,
         /// The node's message.
         message: String,
@@ -30,17 +30,17 @@ pub enum Error {
     /// There is no connection to the node.
     #[error("{}", cannot_connect(host))]
     Connect {
-        /// The node's address.
+        /// The node's address as the user wrote it.
         host: String,
-        /// The cause.
+        /// The step that has failed: the socket, TLS or ssh.
         source: ConnectError,
     },
     /// The connection has ended before the response began.
     #[error("no response from {host}")]
     NoResponse {
-        /// The node's address.
+        /// The node's address as the user wrote it.
         host: String,
-        /// The cause.
+        /// How the connection has ended.
         source: hyper::Error,
     },
     /// The connection has ended before the response was complete.
@@ -49,7 +49,7 @@ pub enum Error {
     /// The node has answered a request for an upgrade with an ordinary response.
     #[error("{host} refused to upgrade the connection")]
     NotUpgraded {
-        /// The node's address.
+        /// The node's address as the user wrote it.
         host: String,
     },
     /// A response that is read into memory exceeds the limit.
@@ -58,11 +58,11 @@ pub enum Error {
     /// The response is not JSON, or does not have the expected type.
     #[error("the response of {host} to {path} is not {}", if source.is_data() { "valid" } else { "JSON" })]
     Decode {
-        /// The node's address.
+        /// The node's address as the user wrote it.
         host: String,
-        /// The path of the request.
+        /// The path of the request, without its query.
         path: String,
-        /// The cause.
+        /// Names the line and column in the body.
         source: serde_json::Error,
     },
     /// A segment of the path is empty, so the request would reach another route.
@@ -71,9 +71,9 @@ pub enum Error {
     /// The path or a header has characters that HTTP does not allow.
     #[error("invalid request path {path:?}")]
     Request {
-        /// The path of the request.
+        /// The path of the request, without its query.
         path: String,
-        /// The cause.
+        /// Says whether the path or a header is invalid.
         source: http::Error,
     },
     /// The body or the query has no JSON form.

@@ -53,7 +53,7 @@ fn path(node: &str) -> String {
 
 /// Reads the optional members of a node. A missing text is empty.
 pub trait NodeExt {
-    /// The id.
+    /// The id that the node got when it joined.
     fn id(&self) -> &str;
     /// The host name. Empty until the node has connected.
     fn hostname(&self) -> &str;

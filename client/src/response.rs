@@ -44,7 +44,7 @@ pub enum Output {
 pub struct Frame {
     /// The stream that the container wrote to.
     pub output: Output,
-    /// The content.
+    /// Any bytes: a frame may end within a line or a character.
     pub bytes: Bytes,
 }
 

@@ -87,7 +87,7 @@ fn path(service: &str) -> String {
 pub enum Mode {
     /// A number of tasks keeps running.
     Replicated {
-        /// The number of tasks.
+        /// 0 stops all tasks, and keeps the service.
         replicas: i64,
     },
     /// One task on each node keeps running.
@@ -116,7 +116,7 @@ pub trait ServiceSpecExt {
     fn name(&self) -> &str;
     /// The value of a label.
     fn label(&self, name: &str) -> Option<&str>;
-    /// The mode.
+    /// A spec without a mode has one replica.
     fn mode(&self) -> Mode;
 }
 

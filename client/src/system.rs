@@ -18,7 +18,7 @@ pub struct System<'a>(pub(crate) &'a Client);
 /// Which events are sent. Times are Unix seconds; an empty one sets no limit.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct EventOptions {
-    /// Conditions.
+    /// For example `type`, `event` or `service`.
     pub filters: Filters,
     /// Begins with the stored events since this time.
     pub since: String,
@@ -35,7 +35,7 @@ pub struct ObjectEvent {
     pub kind: String,
     /// What has happened, such as `start`.
     pub action: String,
-    /// The object.
+    /// The container, service or other object that the event is about.
     pub actor: Actor,
     /// Unix nanoseconds.
     #[serde(rename = "timeNano")]
@@ -46,7 +46,7 @@ pub struct ObjectEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Actor {
-    /// Its id.
+    /// The full id; for a volume or an image, it may be the name.
     #[serde(rename = "ID")]
     pub id: String,
     /// Its name, its labels, and details of the event.

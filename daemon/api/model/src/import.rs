@@ -24,17 +24,17 @@ pub struct ImportRequest {
     /// The id of this node in the other swarm.
     #[serde(rename = "NodeID")]
     pub node_id: String,
-    /// The properties of the swarm.
+    /// The identity, the settings and the keys of the swarm.
     pub swarm: ImportedSwarm,
-    /// The nodes.
+    /// The managers and workers, each with `Hostname` and `Address`.
     pub nodes: Vec<ImportedObject>,
     /// The networks. `Spec` is the body of `POST /networks/create`.
     pub networks: Vec<ImportedObject>,
     /// The secrets, with their data.
     pub secrets: Vec<ImportedObject>,
-    /// The configs.
+    /// The configs, with their data.
     pub configs: Vec<ImportedObject>,
-    /// The services.
+    /// The services, each with `Ports`, `RegistryAuth` and `VolumeNodes`.
     pub services: Vec<ImportedObject>,
 }
 
@@ -42,7 +42,7 @@ pub struct ImportRequest {
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ImportedSwarm {
-    /// The id of the swarm.
+    /// The id that the swarm had, as `ID` in `GET /swarm`.
     #[serde(rename = "ID")]
     pub id: String,
     /// The settings, as `Spec` in `GET /swarm`.
@@ -77,9 +77,9 @@ pub struct RootCa {
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JoinTokens {
-    /// The token for workers.
+    /// The token for workers, `SWMTKN-1-…`.
     pub worker: String,
-    /// The token for managers.
+    /// The token for managers, `SWMTKN-1-…`.
     pub manager: String,
 }
 
@@ -118,9 +118,9 @@ pub struct Imported {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct Refused {
-    /// The kind of the object.
+    /// Objects of different kinds may have the same name.
     pub kind: ObjectKind,
-    /// The name of the object.
+    /// The name that the object had in the other swarm.
     pub name: String,
     /// Why Skep refuses the object.
     pub reason: String,

@@ -11,7 +11,7 @@ use crate::docker;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Service {
-    /// The id of the service.
+    /// 25 lower-case letters and digits.
     #[serde(rename = "ID")]
     pub id: String,
     /// The version that an update has to name.
@@ -68,7 +68,7 @@ pub struct Port {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Created {
-    /// The id of the service.
+    /// 25 lower-case letters and digits.
     #[serde(rename = "ID")]
     pub id: String,
     /// `None` instead of an empty list.
@@ -237,7 +237,7 @@ pub struct TaskMove {
     /// The id of the task that is replaced.
     #[serde(rename = "TaskID")]
     pub task_id: String,
-    /// The slot of the task.
+    /// The slot, starting at 1, which the new task keeps.
     pub slot: u64,
     /// The id of the task's node.
     pub from: String,
@@ -249,7 +249,7 @@ pub struct TaskMove {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct UnreachableVolume {
-    /// The name of the volume.
+    /// The name as in the `Source` of a mount.
     pub volume: String,
     /// The node that has the volume.
     pub node: String,

@@ -12,10 +12,10 @@ use crate::{docker, is_default};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Task {
-    /// The id of the task.
+    /// 25 lower-case letters and digits.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The version of the object.
+    /// Rises with each change of the task.
     pub version: docker::ObjectVersion,
     /// When the task was created.
     pub created_at: String,
@@ -57,9 +57,9 @@ pub struct Task {
 pub struct TaskStatus {
     /// When the task reached the state.
     pub timestamp: String,
-    /// The state.
+    /// Only moves forward: a task that has ended never runs again.
     pub state: docker::TaskState,
-    /// Describes the state.
+    /// A few words for people, such as `started`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub message: String,
     /// Why the task has failed or does not start.
@@ -77,7 +77,7 @@ pub struct TaskStatus {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortStatus {
-    /// The ports.
+    /// Each with the number that it has on the task's node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
 }

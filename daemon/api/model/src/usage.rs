@@ -16,11 +16,11 @@ pub struct UsageQuery {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerUsage {
-    /// The id of the container.
+    /// The full id, as `GET /containers/json` has it.
     pub id: String,
-    /// The name of the container.
+    /// The name without a slash in front.
     pub name: String,
-    /// The image of the container.
+    /// The reference with which the container was created.
     pub image: String,
     /// The name of the service, if the container belongs to a task.
     pub service: Option<String>,

@@ -13,7 +13,7 @@ use crate::docker;
 pub struct Volume {
     /// The name. In a list of several nodes, `NODE/NAME` for a volume of another node.
     pub name: String,
-    /// The name of the driver.
+    /// Always `local`: Skep has no other driver.
     pub driver: String,
     /// The directory of the content on the node.
     pub mountpoint: String,
@@ -37,7 +37,7 @@ pub struct Volume {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeList {
-    /// The volumes.
+    /// Empty, and not `null`, if there are none.
     pub volumes: Vec<Volume>,
     /// Why the volumes of some nodes are missing. `None` in the list of a single node.
     pub warnings: Option<Vec<String>>,
@@ -140,7 +140,7 @@ pub struct BackupRun {
     pub time: String,
     /// When the run ended.
     pub ended: String,
-    /// The repository.
+    /// The repository: a directory or `s3://BUCKET/PATH`.
     pub target: String,
     /// The id of the new snapshot. Empty: the run has made none.
     pub snapshot: String,
@@ -156,7 +156,7 @@ pub struct BackupRun {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Snapshot {
-    /// The id of the snapshot.
+    /// The id in hex digits, as restic lists it.
     #[serde(rename = "Snapshot")]
     pub id: String,
     /// When the backup began.
