@@ -13,7 +13,7 @@ pub mod images;
 mod introductions;
 mod invalid_task;
 mod leftovers;
-pub mod logs;
+mod logs;
 pub mod network_config;
 mod network_loop;
 mod permissions;
@@ -23,8 +23,10 @@ mod readiness;
 mod removed_nodes;
 mod secret_templates;
 mod session;
+mod state;
 mod statuses;
 mod stored_assignments;
+mod task_agent;
 mod translate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,18 +34,17 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skep_engine::{Engine, Tasks, listeners};
+use skep_engine::{Engine, listeners};
 use skep_net_plan::{Ipv4Net, Underlay};
-use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    AssignmentChange, ContainerSpec, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription,
-    PortConfig, RemovedNode, Role, TaskAssignment, TaskStatus,
+    FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Role, TaskAssignment,
+    TaskStatus,
 };
-use skep_runtime::InjectedFile;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -55,8 +56,10 @@ use introductions::PeerSources;
 use network_loop::{RemoteNodes, acknowledge, configure_network};
 use removed_nodes::RemovedNodes;
 use skep_registry::Registries;
+use state::{ManagerSession, WorkerState};
 use statuses::Statuses;
 use stored_assignments::{load_assignments, save_assignments, save_changes};
+use task_agent::TaskAgent;
 use translate::Translator;
 
 pub use connector::Connector;
@@ -67,9 +70,6 @@ pub use skep_netdrv as netdrv;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long to wait for secrets and configs: after a restart of the daemon, they arrive with the first assignment.
-const FILES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The file in the run directory that stores the assignments.
 const ASSIGNMENTS: &str = "assignments";
@@ -115,65 +115,9 @@ pub struct Config {
     pub allowed: Vec<Permission>,
 }
 
-struct Inner {
-    description: NodeDescription,
-    allowed: Vec<Permission>,
-    /// The file with the stored assignments; `None` once the node leaves its swarm.
-    file: Arc<parking_lot::Mutex<Option<PathBuf>>>,
-    assigned: watch::Sender<Arc<Assignments>>,
-    link: ManagerSession,
-    removed_nodes: RemovedNodes,
-    peer_sources: PeerSources,
-    /// Whether the containers of an earlier daemon were adopted.
-    adopted: AtomicBool,
-    applied: watch::Receiver<u64>,
-    statuses: Arc<Statuses>,
-    images: Arc<Images>,
-    containers: Tasks,
-    engine: Engine,
-    background: BackgroundTasks,
-}
-
-/// The worker's background tasks.
-struct BackgroundTasks {
-    stop: CancellationToken,
-    tasks: TaskTracker,
-}
-
-/// The session with a manager.
-struct ManagerSession {
-    /// Addresses of the known managers.
-    managers: watch::Sender<Vec<String>>,
-    connected: watch::Sender<Option<String>>,
-    /// Whether the managers know this node.
-    known: watch::Sender<bool>,
-    /// Why managers refuse a session.
-    refusal: watch::Sender<Option<String>>,
-    instance_id: String,
-    leave_notice: session::LeaveNotice,
-    /// Ends the session. Cancelled before the other background tasks.
-    session: CancellationToken,
-}
-
-impl ManagerSession {
-    fn new(managers: Vec<String>, connected: watch::Sender<Option<String>>, session: CancellationToken) -> Self {
-        let (managers, known) = (watch::Sender::new(managers), watch::Sender::new(true));
-        let (refusal, instance_id) = (watch::Sender::new(None), skep_proto::id::new());
-        Self {
-            managers,
-            connected,
-            known,
-            refusal,
-            instance_id,
-            leave_notice: session::LeaveNotice::default(),
-            session,
-        }
-    }
-}
-
 /// The worker of a node. Clones refer to the same worker.
 #[derive(Clone)]
-pub struct Worker(Arc<Inner>);
+pub struct Worker(Arc<WorkerState>);
 
 impl std::fmt::Debug for Worker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -205,12 +149,19 @@ impl Worker {
         engine.network().set_managers(Some(Arc::new(managers)));
         let containers = engine.containers().tasks(Arc::new(agent), connected.subscribe());
         let (network, sandboxes) = (engine.network().clone(), containers.sandboxes());
-        let worker = Self(Arc::new(Inner {
-            allowed: config.allowed,
+        let worker = Self(Arc::new(WorkerState {
+            connector: Arc::clone(&connector),
             description: config.description,
             file: Arc::clone(&file),
             assigned: assigned.clone(),
-            link: ManagerSession::new(config.managers, connected, stop.child_token()),
+            link: ManagerSession {
+                managers: watch::Sender::new(config.managers),
+                connected,
+                known: watch::Sender::new(true),
+                instance_id: skep_proto::id::new(),
+                session: stop.child_token(),
+                ..ManagerSession::default()
+            },
             removed_nodes: RemovedNodes::load(config.run_dir.join(REMOVED_NODES)),
             peer_sources: PeerSources::load(config.run_dir.join(PEER_SOURCES)),
             adopted: AtomicBool::new(false),
@@ -219,7 +170,8 @@ impl Worker {
             containers,
             statuses,
             engine,
-            background: BackgroundTasks { stop: stop.clone(), tasks: tasks.clone() },
+            stop: stop.clone(),
+            background: tasks.clone(),
         }));
         let facts = network_config::Facts {
             node_id: config.node_id.clone(),
@@ -243,12 +195,6 @@ impl Worker {
             network,
             facts,
         );
-        let (run, supervise, node_id) = (worker.clone(), worker.clone(), config.node_id);
-        let session = async move {
-            let inner = &run.0;
-            let (managers, connected) = (inner.link.managers.subscribe(), &inner.link.connected);
-            session::run(inner.as_ref(), &node_id, connector.as_ref(), managers, connected, &inner.link.session).await;
-        };
         let save_changes = save_changes(file, assigned.subscribe());
         let background: [BoxFuture<'static, ()>; 5] = [
             Box::pin(configure_network),
@@ -260,16 +206,17 @@ impl Worker {
         for job in background {
             tasks.spawn(stop.clone().run_until_cancelled_owned(job));
         }
-        tasks.spawn(session);
-        tasks.spawn(async move { supervise.supervise().await });
+        let state = Arc::clone(&worker.0);
+        tasks.spawn(async move { session::run(&state, &config.node_id).await });
+        tasks.spawn(worker.clone().supervise(config.allowed));
         worker
     }
 
-    async fn supervise(self) {
+    async fn supervise(self, allowed: Vec<Permission>) {
         let mut assigned = self.0.assigned.subscribe();
         let adopted = &self.0.adopted;
         let mut reported = BTreeSet::new();
-        let mut translator = Translator::new(self.0.description.clone(), self.0.allowed.clone());
+        let mut translator = Translator::new(self.0.description.clone(), allowed);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
             self.0.containers.reconcile(&translator.containers(&current));
@@ -280,7 +227,7 @@ impl Worker {
             }
             tokio::select! {
                 changed = assigned.changed() => if changed.is_err() { return },
-                () = self.0.background.stop.cancelled() => return,
+                () = self.0.stop.cancelled() => return,
             }
         }
     }
@@ -437,10 +384,10 @@ impl Worker {
 
     /// Ends the session and the supervisors. Containers and networks are kept.
     pub async fn shutdown(&self) {
-        self.0.background.stop.cancel();
+        self.0.stop.cancel();
         self.0.containers.stop_supervisors(DRAIN_TIMEOUT).await;
-        self.0.background.tasks.close();
-        self.0.background.tasks.wait().await;
+        self.0.background.close();
+        self.0.background.wait().await;
         let assignments = self.assignments();
         // Taking the path prevents an earlier write, which may still wait for its thread, from overwriting this one.
         if let Some(path) = self.0.file.lock().take()
@@ -460,8 +407,8 @@ impl Worker {
     /// session, no manager is told.
     pub async fn announce_leave(&self, within: Duration) {
         if self.0.link.connected.borrow().is_some() {
-            self.0.link.leave_notice.requested.cancel();
-            if tokio::time::timeout(within, self.0.link.leave_notice.acknowledged.cancelled()).await.is_err() {
+            self.0.link.leave_requested.cancel();
+            if tokio::time::timeout(within, self.0.link.leave_acknowledged.cancelled()).await.is_err() {
                 tracing::info!("no manager acknowledged that this node leaves; the managers will report it as down");
             }
         }
@@ -489,135 +436,5 @@ impl Worker {
         while !(self.0.adopted.load(Ordering::Acquire) && self.0.containers.idle()) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    }
-}
-
-impl session::SessionHandler for Inner {
-    fn leave_notice(&self) -> &session::LeaveNotice {
-        &self.link.leave_notice
-    }
-
-    fn description(&self) -> NodeDescription {
-        let path_mtu = self.engine.network().driver().status().borrow().path_mtu;
-        NodeDescription { path_mtu: path_mtu.unwrap_or_default(), ..self.description.clone() }
-    }
-
-    async fn description_changed(&self, sent: &NodeDescription) {
-        let mut status = self.engine.network().driver().status();
-        let changed = status.wait_for(|status| status.path_mtu.unwrap_or_default() != sent.path_mtu);
-        if changed.await.is_err() {
-            // The driver has stopped, so the description can't change.
-            std::future::pending().await
-        }
-    }
-
-    fn generation(&self) -> u64 {
-        self.assigned.borrow().generation
-    }
-
-    fn assign(&self, change: AssignmentChange) -> Result<(), Status> {
-        // Modified in place, so that it can't overwrite the assignments of a node that leaves.
-        let mut refused = None;
-        self.assigned.send_if_modified(|held| match held.take(change) {
-            Ok(next) => {
-                *held = Arc::new(next);
-                true
-            }
-            Err(error) => {
-                refused = Some(error);
-                false
-            }
-        });
-        refused.map_or(Ok(()), |error| Err(Status::failed_precondition(error.to_string())))
-    }
-
-    fn managers(&self, addresses: Vec<String>) {
-        if !addresses.is_empty() {
-            self.link.managers.send_replace(addresses);
-        }
-    }
-
-    fn removed_nodes(&self, nodes: Vec<RemovedNode>) {
-        self.removed_nodes.add(nodes, SystemTime::now().into());
-    }
-
-    fn applied(&self) -> watch::Receiver<u64> {
-        self.applied.clone()
-    }
-
-    fn statuses(&self) -> &Statuses {
-        &self.statuses
-    }
-
-    fn logs(&self) -> Arc<dyn logs::LogSource> {
-        Arc::new(logs::RuntimeLogs(Arc::clone(self.engine.runtime())))
-    }
-
-    fn wanted_image(&self, digest: String, always: bool) {
-        let images = Arc::clone(&self.images);
-        // The task has deadlines, so it always ends.
-        self.background.tasks.spawn(async move { images.wanted(&digest, always).await });
-    }
-
-    fn known(&self, known: bool) {
-        self.link.known.send_if_modified(|held| std::mem::replace(held, known) != known);
-    }
-
-    fn instance_id(&self) -> &str {
-        &self.link.instance_id
-    }
-
-    fn refused(&self, reason: Option<&str>) {
-        let former = self.link.refusal.send_replace(reason.map(str::to_owned));
-        if reason.is_some() && former.as_deref() != reason {
-            tracing::error!(reason, "the managers refuse this node");
-        }
-    }
-}
-
-/// Provides the engine with images, secrets and configs, and receives the tasks' statuses.
-struct TaskAgent {
-    images: Arc<Images>,
-    statuses: Arc<Statuses>,
-    assigned: watch::Receiver<Arc<Assignments>>,
-    /// This node's description for managers.
-    node: NodeDescription,
-}
-
-impl skep_engine::Agent for TaskAgent {
-    fn report(&self, task_id: &TaskId, status: TaskStatus) {
-        self.statuses.set(task_id, status);
-    }
-
-    fn forget(&self, task_id: &TaskId) {
-        self.statuses.forget(task_id);
-    }
-
-    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> BoxFuture<'a, skep_engine::Result<()>> {
-        Box::pin(async move {
-            let mut spec = spec.clone();
-            if spec.registry_auth.is_empty() {
-                // The task may come from the stored assignments, which have no credentials. A manager sends them again.
-                let mut assigned = self.assigned.clone();
-                drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
-                spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
-            }
-            self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Failed(error.to_string()))
-        })
-    }
-
-    fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String> {
-        self.images.waits_for(spec)
-    }
-
-    fn files<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
-        Box::pin(async move {
-            let mut assigned = self.assigned.clone();
-            let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));
-            // After the timeout, the error names the missing secret or config.
-            drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
-            translate::files(&self.assigned.borrow(), task_id, &self.node)
-                .map_err(|error| skep_engine::Error::Invalid(error.to_string()))
-        })
     }
 }

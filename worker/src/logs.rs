@@ -1,10 +1,10 @@
 //! Answers a manager's log subscription with the logs of this node's tasks.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::stream::BoxStream;
 use skep_engine::ContainerLog;
 use skep_proto::id::TaskId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
@@ -23,30 +23,20 @@ const MAX_WAITING_BATCHES: usize = 1;
 const BATCH_LINES: usize = 32;
 const BATCH_BYTES: usize = 4 << 10;
 
-/// The log lines of a task.
-pub type Lines = Pin<Box<dyn futures::Stream<Item = io::Result<LogLine>> + Send>>;
-
-/// Logs of the container runtime.
-pub(crate) struct RuntimeLogs(pub(crate) Arc<Runtime>);
-
-impl LogSource for RuntimeLogs {
-    fn lines(&self, task_id: &TaskId, options: &LogOptions) -> Lines {
-        let log = ContainerLog::open(&self.0, &skep_engine::task_container_id(task_id), options);
-        let task_id = task_id.to_string();
-        let lines = futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) });
-        Box::pin(lines.map(move |line| line.map(|line| LogLine { task_id: task_id.clone(), ..line })))
-    }
-}
-
-/// A source of logs.
-pub trait LogSource: Send + Sync {
-    /// The log of a task's container. If there is none, the first item is an error.
-    fn lines(&self, task_id: &TaskId, options: &LogOptions) -> Lines;
+/// The log of a task's container, each line or error with the id of the task.
+fn lines(
+    runtime: &Runtime,
+    task_id: String,
+    options: &LogOptions,
+) -> BoxStream<'static, (String, io::Result<LogLine>)> {
+    let log = ContainerLog::open(runtime, &skep_engine::task_container_id(TaskId::new(&task_id)), options);
+    let lines = futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) });
+    Box::pin(lines.map(move |line| (task_id.clone(), line)))
 }
 
 /// Sends the logs of all tasks in the subscription. If a log can't be read, a failure is sent instead.
 pub(crate) async fn publish(
-    source: Arc<dyn LogSource>,
+    runtime: Arc<Runtime>,
     mut client: DispatcherClient<Channel>,
     subscription: LogSubscription,
 ) {
@@ -57,7 +47,7 @@ pub(crate) async fn publish(
     let feed = async {
         let gone = out.clone();
         // Without new log lines, `feed` would not notice that the manager has closed the stream.
-        tokio::select! { () = feed(source, subscription, out) => {}, () = gone.closed() => {} }
+        tokio::select! { () = feed(runtime, subscription, out) => {}, () = gone.closed() => {} }
     };
     let (answer, ()) = tokio::join!(call, feed);
     if let Err(status) = answer {
@@ -65,17 +55,14 @@ pub(crate) async fn publish(
     }
 }
 
-async fn feed(source: Arc<dyn LogSource>, subscription: LogSubscription, out: mpsc::Sender<PublishLogsRequest>) {
+async fn feed(runtime: Arc<Runtime>, subscription: LogSubscription, out: mpsc::Sender<PublishLogsRequest>) {
     let options = subscription.options.unwrap_or_default();
     let wrap = |batch| PublishLogsRequest { subscription_id: subscription.id.clone(), batch: Some(batch) };
     // The first batch is empty: it tells the manager that this node answers.
     if out.send(wrap(LogBatch::default())).await.is_err() {
         return;
     }
-    let streams = subscription
-        .task_ids
-        .into_iter()
-        .map(|task_id| source.lines(TaskId::new(&task_id), &options).map(move |line| (task_id.clone(), line)));
+    let streams = subscription.task_ids.into_iter().map(|task_id| lines(&runtime, task_id, &options));
     let mut merged = futures::stream::select_all(streams);
     while let Some(first) = merged.next().await {
         let (mut batch, mut bytes, mut next) = (LogBatch::default(), 0, Some(first));
@@ -83,7 +70,7 @@ async fn feed(source: Arc<dyn LogSource>, subscription: LogSubscription, out: mp
             match line {
                 Ok(line) => {
                     bytes += line.data.len();
-                    batch.lines.push(line);
+                    batch.lines.push(LogLine { task_id, ..line });
                 }
                 Err(error) => {
                     batch.failures.push(LogFailure { task_id, message: error.to_string(), ..LogFailure::default() })

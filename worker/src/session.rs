@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use sha2::{Digest, Sha256};
 use skep_common::debounce::Debounce;
@@ -11,16 +11,16 @@ use skep_common::timer;
 use skep_proto::id::NodeId;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::session_message::Kind;
-use skep_proto::v1::{NodeDescription, RemovedNode, ReportRequest, SessionMessage, SessionRequest};
+use skep_proto::v1::{AssignmentChange, NodeDescription, ReportRequest, SessionMessage, SessionRequest};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tracing::Instrument as _;
 
-use crate::assignments::PartialChange;
-use crate::{Connector, logs};
+use crate::assignments::{PartialChange, Refused};
+use crate::logs;
+use crate::state::WorkerState;
 
 /// How long a manager may take to open a session, when processors are busy.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,78 +42,31 @@ const STABLE_SESSION: Duration = Duration::from_secs(5);
 /// The largest message of a manager, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
-/// Whether the managers were told that this node leaves.
-#[derive(Debug, Default)]
-pub(crate) struct LeaveNotice {
-    /// Cancelled when the managers must be told.
-    pub(crate) requested: CancellationToken,
-    /// Cancelled when a manager has acknowledged it.
-    pub(crate) acknowledged: CancellationToken,
-}
-
-/// The parts of the worker that a session uses.
-pub(crate) trait SessionHandler: Send + Sync {
-    /// The node's description for managers.
-    fn description(&self) -> NodeDescription;
-    /// Returns when the description differs from the one that was sent.
-    fn description_changed(&self, sent: &NodeDescription) -> impl Future<Output = ()> + Send;
-    /// The generation of the newest assignments.
-    fn generation(&self) -> u64;
-    /// Applies a change of the assignments. An error ends the session.
-    fn assign(&self, change: skep_proto::v1::AssignmentChange) -> Result<(), Status>;
-    /// Stores the addresses of the managers.
-    fn managers(&self, addresses: Vec<String>);
-    /// Stores that these nodes were removed from the cluster.
-    fn removed_nodes(&self, nodes: Vec<RemovedNode>);
-    /// The generation that the network driver has applied.
-    fn applied(&self) -> watch::Receiver<u64>;
-    /// The statuses of this node's tasks.
-    fn statuses(&self) -> &crate::statuses::Statuses;
-    /// The source of tasks' logs.
-    fn logs(&self) -> Arc<dyn logs::LogSource>;
-    /// A manager asks whether this node has an image. `always`: also report that the image is missing.
-    fn wanted_image(&self, digest: String, always: bool);
-    /// Whether the node is leaving its swarm.
-    fn leave_notice(&self) -> &LeaveNotice;
-    /// Stores whether the last manager that was asked knows this node.
-    fn known(&self, known: bool);
-    /// Distinguishes this worker from one on a copy of its disk.
-    fn instance_id(&self) -> &str;
-    /// Stores why managers refuse a session although they know this node. `None`: a session is open.
-    fn refused(&self, reason: Option<&str>);
-}
-
-/// Keeps a session open until `stop` is cancelled. `node_id`: this node's id, which selects the first manager.
-pub(crate) async fn run<O: SessionHandler>(
-    owner: &O,
-    node_id: &NodeId,
-    connector: &dyn Connector,
-    managers: watch::Receiver<Vec<String>>,
-    connected: &watch::Sender<Option<String>>,
-    stop: &CancellationToken,
-) {
+/// Keeps a session open until the worker ends it. `node_id`: this node's id, which selects the first manager.
+pub(crate) async fn run(worker: &WorkerState, node_id: &NodeId) {
+    let (link, stop) = (&worker.link, &worker.link.session);
     let mut next_manager = first_manager(node_id);
     let mut pause = RETRY_MIN;
     loop {
-        let addresses = managers.borrow().clone();
+        let addresses = link.managers.borrow().clone();
         for _ in 0..addresses.len() {
             let address = &addresses[next_manager % addresses.len()];
             next_manager = next_manager.wrapping_add(1);
             let span = tracing::info_span!("session", manager.address = address, session.id = tracing::field::Empty);
             let outcome = tokio::select! {
-                outcome = run_session(owner, connector, address, connected).instrument(span) => outcome,
+                outcome = run_session(worker, address).instrument(span) => outcome,
                 () = stop.cancelled() => return,
             };
-            connected.send_replace(None);
-            if owner.leave_notice().acknowledged.is_cancelled() {
+            link.connected.send_replace(None);
+            if link.leave_acknowledged.is_cancelled() {
                 return;
             }
             match outcome {
                 Ok(open) => pause = pause_after(pause, open),
                 Err(status) => {
-                    update_known(owner, connector, &status);
+                    update_known(worker, &status);
                     if matches!(status.code(), Code::AlreadyExists | Code::InvalidArgument) {
-                        owner.refused(Some(status.message()));
+                        link.set_refusal(Some(status.message()));
                     }
                     tracing::debug!(manager.address = address, error = status.message(), code = ?status.code(), "no session");
                 }
@@ -140,17 +93,14 @@ fn pause_after(pause: Duration, open: Duration) -> Duration {
 }
 
 /// Runs one session until it ends. Returns how long it was open.
-async fn run_session<O: SessionHandler>(
-    owner: &O,
-    connector: &dyn Connector,
-    address: &str,
-    connected: &watch::Sender<Option<String>>,
-) -> Result<Duration, Status> {
+async fn run_session(worker: &WorkerState, address: &str) -> Result<Duration, Status> {
+    let (link, connector) = (&worker.link, &worker.connector);
     let channel = connector.channel(address).map_err(|e| Status::unavailable(e.to_string()))?;
     let mut client = DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
-    let mut description = owner.description();
+    let path_mtu = worker.engine.network().driver().status().borrow().path_mtu.unwrap_or_default();
+    let mut description = NodeDescription { path_mtu, ..worker.description.clone() };
     connector.describe(&mut description);
-    let (generation, instance_id) = (owner.generation(), owner.instance_id().to_owned());
+    let (generation, instance_id) = (worker.assigned.borrow().generation, link.instance_id.clone());
     let request = SessionRequest { description: Some(description.clone()), generation, instance_id };
     let opened = async {
         let mut messages = client.session(request).await?.into_inner();
@@ -164,18 +114,18 @@ async fn run_session<O: SessionHandler>(
     tracing::Span::current().record("session.id", &registered.session_id);
     tracing::info!("session open");
     let begun = Instant::now();
-    connected.send_replace(Some(address.to_owned()));
-    owner.known(true);
-    owner.refused(None);
-    owner.statuses().report_all();
+    link.connected.send_replace(Some(address.to_owned()));
+    link.set_known(true);
+    link.set_refusal(None);
+    worker.statuses.report_all();
     let heartbeat = skep_proto::time::duration(registered.heartbeat_ns).max(Duration::from_millis(100));
     let ended = tokio::select! {
-        ended = receive_messages(owner, messages, &client) => ended,
-        ended = send_reports(owner, client.clone(), &route, &registered.session_id, heartbeat) => ended,
-        () = owner.description_changed(&description) => Status::ok("the node's description has changed"),
+        ended = receive_messages(worker, messages, &client) => ended,
+        ended = send_reports(worker, client.clone(), &route, &registered.session_id, heartbeat) => ended,
+        () = path_mtu_changed(worker, path_mtu) => Status::ok("the node's description has changed"),
         () = connector.ca_changed(&description) => Status::ok("another CA has signed the node's certificate"),
     };
-    update_known(owner, connector, &ended);
+    update_known(worker, &ended);
     tracing::info!(why = ended.message(), "session ended");
     Ok(begun.elapsed())
 }
@@ -204,21 +154,47 @@ async fn wait_for_answer<T>(
     }
 }
 
-/// Managers only refuse a node if their state doesn't contain it, or if the root CA was rotated without it.
-fn update_known<O: SessionHandler>(owner: &O, connector: &dyn Connector, status: &Status) {
-    if status.code() == Code::PermissionDenied || connector.is_unknown_to_manager(status) {
-        owner.known(false);
+/// Returns when the path MTU differs from the one that the manager was told.
+async fn path_mtu_changed(worker: &WorkerState, sent: u32) {
+    let mut status = worker.engine.network().driver().status();
+    if status.wait_for(|status| status.path_mtu.unwrap_or_default() != sent).await.is_err() {
+        // The driver has stopped, so the MTU can't change.
+        std::future::pending().await
     }
 }
 
+/// Managers only refuse a node if their state doesn't contain it, or if the root CA was rotated without it.
+fn update_known(worker: &WorkerState, status: &Status) {
+    if status.code() == Code::PermissionDenied || worker.connector.is_unknown_to_manager(status) {
+        worker.link.set_known(false);
+    }
+}
+
+/// Applies a change in place, so that it can't overwrite the assignments of a node that leaves.
+fn assign(worker: &WorkerState, change: AssignmentChange) -> Result<(), Refused> {
+    let mut result = Ok(());
+    worker.assigned.send_if_modified(|held| {
+        result = held.take(change).map(|next| *held = Arc::new(next));
+        result.is_ok()
+    });
+    result
+}
+
+/// Answers a manager's question whether this node has an image. `always`: also reports that the image is missing.
+fn answer_about_image(worker: &WorkerState, digest: String, always: bool) {
+    let images = Arc::clone(&worker.images);
+    // The task has deadlines, so it always ends.
+    worker.background.spawn(async move { images.wanted(&digest, always).await });
+}
+
 /// Handles a manager's messages until the stream ends.
-async fn receive_messages<O: SessionHandler>(
-    owner: &O,
+async fn receive_messages(
+    worker: &WorkerState,
     mut messages: Streaming<SessionMessage>,
     client: &DispatcherClient<Channel>,
 ) -> Status {
     // The log streams of this session. They end with it.
-    let mut streams: HashMap<String, tokio_util::task::AbortOnDropHandle<()>> = HashMap::new();
+    let mut streams: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     let mut pieces = PartialChange::default();
     loop {
         let message = match messages.message().await {
@@ -228,17 +204,14 @@ async fn receive_messages<O: SessionHandler>(
         };
         match message.kind {
             Some(Kind::Assignment(piece)) => {
-                let taken = match pieces.add(piece) {
-                    Ok(Some(change)) => owner.assign(change),
-                    Ok(None) => Ok(()),
-                    Err(refused) => Err(Status::failed_precondition(refused.to_string())),
-                };
-                if let Err(status) = taken {
-                    return status;
+                let taken = pieces.add(piece).and_then(|whole| whole.map_or(Ok(()), |change| assign(worker, change)));
+                if let Err(refused) = taken {
+                    return Status::failed_precondition(refused.to_string());
                 }
             }
-            Some(Kind::Managers(list)) => owner.managers(list.addresses),
-            Some(Kind::RemovedNodes(list)) => owner.removed_nodes(list.nodes),
+            Some(Kind::Managers(list)) if list.addresses.is_empty() => {}
+            Some(Kind::Managers(list)) => drop(worker.link.managers.send_replace(list.addresses)),
+            Some(Kind::RemovedNodes(list)) => worker.removed_nodes.add(list.nodes, SystemTime::now().into()),
             Some(Kind::Logs(subscription)) => {
                 streams.retain(|_, task| !task.is_finished());
                 if streams.len() >= logs::MAX_STREAMS {
@@ -246,34 +219,35 @@ async fn receive_messages<O: SessionHandler>(
                     continue;
                 }
                 let id = subscription.id.clone();
-                let task = tokio::spawn(logs::publish(owner.logs(), client.clone(), subscription));
-                streams.insert(id, tokio_util::task::AbortOnDropHandle::new(task));
+                let task =
+                    tokio::spawn(logs::publish(Arc::clone(worker.engine.runtime()), client.clone(), subscription));
+                streams.insert(id, AbortOnDropHandle::new(task));
             }
             Some(Kind::CloseLogSubscriptionId(id)) => drop(streams.remove(&id)),
-            Some(Kind::WantedImageDigest(digest)) => owner.wanted_image(digest, false),
-            Some(Kind::AskedImageDigest(digest)) => owner.wanted_image(digest, true),
+            Some(Kind::WantedImageDigest(digest)) => answer_about_image(worker, digest, false),
+            Some(Kind::AskedImageDigest(digest)) => answer_about_image(worker, digest, true),
             Some(Kind::Registered(_)) | None => {}
         }
     }
 }
 
 /// Sends reports: after each change, and with every heartbeat.
-async fn send_reports<O: SessionHandler>(
-    owner: &O,
+async fn send_reports(
+    worker: &WorkerState,
     mut client: DispatcherClient<Channel>,
     address: &str,
     session_id: &str,
     heartbeat: Duration,
 ) -> Status {
-    let mut changes = owner.statuses().changes();
-    let mut applied = owner.applied();
+    let mut changes = worker.statuses.changes();
+    let mut applied = worker.applied.clone();
     let mut debounce = Debounce::default();
     loop {
         let begun = Instant::now();
         changes.borrow_and_update();
-        let statuses = owner.statuses().take(REPORT_SIZE);
+        let statuses = worker.statuses.take(REPORT_SIZE);
         let more = statuses.len() == REPORT_SIZE;
-        let leaving = !more && owner.leave_notice().requested.is_cancelled();
+        let leaving = !more && worker.link.leave_requested.is_cancelled();
         let report = ReportRequest {
             session_id: session_id.to_owned(),
             statuses,
@@ -285,7 +259,7 @@ async fn send_reports<O: SessionHandler>(
             return status;
         }
         if leaving {
-            owner.leave_notice().acknowledged.cancel();
+            worker.link.leave_acknowledged.cancel();
             return Status::ok("this node leaves the swarm");
         }
         if more {
@@ -296,13 +270,13 @@ async fn send_reports<O: SessionHandler>(
         tokio::select! {
             _ = changes.changed() => {}
             _ = applied.changed() => {}
-            () = owner.leave_notice().requested.cancelled() => continue,
+            () = worker.link.leave_requested.cancelled() => continue,
             // Heartbeats are not delayed.
             () = tokio::time::sleep_until(next_heartbeat.into()) => continue,
         }
         // Waits until the time is over or no task is starting.
         let linger = REPORT_DELAY.min(heartbeat / 4);
-        let _ = tokio::time::timeout(linger, owner.statuses().all_started()).await;
+        let _ = tokio::time::timeout(linger, worker.statuses.all_started()).await;
         tokio::time::sleep_until(debounce.next_run(Instant::now()).into()).await;
     }
 }

@@ -1,0 +1,64 @@
+//! What the engine's supervisors of tasks get from the worker: images, secrets and configs, and a place for statuses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use skep_proto::id::TaskId;
+use skep_proto::v1::{ContainerSpec, NodeDescription, TaskStatus};
+use skep_runtime::InjectedFile;
+use tokio::sync::watch;
+
+use crate::assignments::Assignments;
+use crate::images::Images;
+use crate::statuses::Statuses;
+use crate::{container, translate};
+
+/// How long to wait for secrets and configs: after a restart of the daemon, they arrive with the first assignment.
+const FILES_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) struct TaskAgent {
+    pub(crate) images: Arc<Images>,
+    pub(crate) statuses: Arc<Statuses>,
+    pub(crate) assigned: watch::Receiver<Arc<Assignments>>,
+    /// This node's description for managers.
+    pub(crate) node: NodeDescription,
+}
+
+impl skep_engine::Agent for TaskAgent {
+    fn report(&self, task_id: &TaskId, status: TaskStatus) {
+        self.statuses.set(task_id, status);
+    }
+
+    fn forget(&self, task_id: &TaskId) {
+        self.statuses.forget(task_id);
+    }
+
+    fn image<'a>(&'a self, spec: &'a ContainerSpec) -> BoxFuture<'a, skep_engine::Result<()>> {
+        Box::pin(async move {
+            let mut spec = spec.clone();
+            if spec.registry_auth.is_empty() {
+                // The task may come from the stored assignments, which have no credentials. A manager sends them again.
+                let mut assigned = self.assigned.clone();
+                drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
+                spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
+            }
+            self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Failed(error.to_string()))
+        })
+    }
+
+    fn image_waits_for(&self, spec: &ContainerSpec) -> Option<String> {
+        self.images.waits_for(spec)
+    }
+
+    fn files<'a>(&'a self, task_id: &'a TaskId) -> BoxFuture<'a, skep_engine::Result<Vec<InjectedFile>>> {
+        Box::pin(async move {
+            let mut assigned = self.assigned.clone();
+            let delivered = assigned.wait_for(|held| translate::has_files(held, task_id));
+            // After the timeout, the error names the missing secret or config.
+            drop(tokio::time::timeout(FILES_TIMEOUT, delivered).await);
+            translate::files(&self.assigned.borrow(), task_id, &self.node)
+                .map_err(|error| skep_engine::Error::Invalid(error.to_string()))
+        })
+    }
+}
