@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use sha2::{Digest, Sha256};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
@@ -34,7 +35,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 /// The most statuses in one report. With the longest errors, they fit into the 2 MiB that managers accept.
 const REPORT_SIZE: usize = 400;
-/// The pause after no known manager opened a session. Doubles up to [`RETRY_MAX`].
+/// The pauses after no known manager opened a session.
+const RETRY: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(RETRY_MIN).with_max_delay(RETRY_MAX).without_max_times();
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// A session shorter than this counts as a failed connection.
@@ -46,7 +49,7 @@ const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 pub(crate) async fn run(worker: &WorkerState, node_id: &NodeId) {
     let (link, stop) = (&worker.link, &worker.link.session);
     let mut next_manager = first_manager(node_id);
-    let mut pause = RETRY_MIN;
+    let mut pauses = RETRY.build();
     loop {
         let addresses = link.managers.borrow().clone();
         for _ in 0..addresses.len() {
@@ -62,7 +65,7 @@ pub(crate) async fn run(worker: &WorkerState, node_id: &NodeId) {
                 return;
             }
             match outcome {
-                Ok(open) => pause = pause_after(pause, open),
+                Ok(open) => pauses = pauses_after(pauses, open),
                 Err(status) => {
                     update_known(worker, &status);
                     if matches!(status.code(), Code::AlreadyExists | Code::InvalidArgument) {
@@ -72,11 +75,9 @@ pub(crate) async fn run(worker: &WorkerState, node_id: &NodeId) {
                 }
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = stop.cancelled() => return,
+        if stop.run_until_cancelled(tokio::time::sleep(pauses.next().unwrap_or(RETRY_MAX))).await.is_none() {
+            return;
         }
-        pause = (pause * 2).min(RETRY_MAX);
     }
 }
 
@@ -87,9 +88,9 @@ fn first_manager(node_id: &NodeId) -> usize {
     usize::from(u16::from_be_bytes([digest[0], digest[1]]))
 }
 
-/// The pause after a session that was open for the time `open`.
-fn pause_after(pause: Duration, open: Duration) -> Duration {
-    if open >= STABLE_SESSION { RETRY_MIN } else { pause }
+/// The pauses after a session that was open for the time `open`.
+fn pauses_after(pauses: ExponentialBackoff, open: Duration) -> ExponentialBackoff {
+    if open >= STABLE_SESSION { RETRY.build() } else { pauses }
 }
 
 /// Runs one session until it ends. Returns how long it was open.
@@ -307,7 +308,8 @@ mod tests {
     fn only_stable_sessions_reset_the_pause() {
         let (ms, longer) = (Duration::from_millis, Duration::from_millis(800));
         for (open, expected) in [(ms(0), longer), (ms(4999), longer), (ms(5000), RETRY_MIN), (ms(60_000), RETRY_MIN)] {
-            assert_eq!(pause_after(longer, open), expected, "open for {open:?}");
+            let pauses = RETRY.with_min_delay(longer).build();
+            assert_eq!(pauses_after(pauses, open).next(), Some(expected), "open for {open:?}");
         }
     }
 }
