@@ -20,17 +20,15 @@ pub async fn remove_leftovers(engine: &Engine) {
         Vec::new()
     });
     let remove = async |id: String| {
-        let record = runtime.inspect(&id).await;
-        if !record.is_ok_and(|record| record.labels.iter().any(|(name, _)| name == TASK_LABEL)) {
-            return;
-        }
-        tracing::info!(container.id = id, "removing a container of the previous swarm");
+        let Ok(record) = runtime.inspect(&id).await else { return };
+        let Some((_, task)) = record.labels.iter().find(|(name, _)| name == TASK_LABEL) else { return };
+        tracing::info!(task.id = task, container.id = id, "removing a container of the previous swarm");
         if let Err(error) = runtime.stop(&id, GRACE).await {
-            tracing::debug!(container.id = id, error = %error, "the container can't be stopped; killing it");
+            tracing::debug!(task.id = task, %error, "the container can't be stopped; killing it");
         }
         match runtime.remove(&id).await {
             Ok(()) => engine.containers().forget_volumes(&id, true).await,
-            Err(error) => tracing::warn!(container.id = id, error = %error, "the container can't be removed"),
+            Err(error) => tracing::warn!(task.id = task, %error, "the container can't be removed"),
         }
     };
     futures::future::join_all(containers.into_iter().map(remove)).await;

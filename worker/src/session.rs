@@ -247,6 +247,10 @@ async fn send_reports(
         let begun = Instant::now();
         changes.borrow_and_update();
         let statuses = worker.statuses.take(REPORT_SIZE);
+        for report in &statuses {
+            let state = report.status.as_ref().map(|status| status.state().word());
+            tracing::debug!(task.id = report.task_id, state, "reporting the task's status");
+        }
         let more = statuses.len() == REPORT_SIZE;
         let leaving = !more && worker.link.leave_requested.is_cancelled();
         let report = ReportRequest {

@@ -270,6 +270,7 @@ impl Images {
     }
 
     async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), FetchError> {
+        tracing::info!(image = %name, "pulling the image from its registry");
         let pulled = async {
             let found = self.registries.find(name, None, credentials).await?;
             self.registries.pull(found, &Progress::default()).await
@@ -281,6 +282,7 @@ impl Images {
     }
 
     async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), FetchError> {
+        tracing::info!(node.id = holder.node_id, %digest, "copying the image from another node");
         let (address, channel) = (address_of(holder)?, self.channel(holder)?);
         let answer = answers::documents(channel.clone(), digest, name.pinned(digest.clone()));
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.map_err(|_| FetchError::Silent)?;

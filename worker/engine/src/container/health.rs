@@ -11,6 +11,7 @@ use skep_runtime::{ExecSpec, Runtime};
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 /// Label under which a container's record keeps its check.
 pub const HEALTH_LABEL: &str = "io.skep.health";
@@ -45,7 +46,7 @@ impl Checks {
     ) {
         let (sender, health) = watch::channel(Health::default());
         let (runtime, id) = (Arc::clone(runtime), container.to_owned());
-        let work = tokio::spawn(async move { run(&runtime, &id, &check, &sender, changed).await });
+        let work = tokio::spawn(async move { run(&runtime, &id, &check, &sender, changed).await }.in_current_span());
         let running = RunningCheck { health, _work: AbortOnDropHandle::new(work) };
         self.running.lock().insert(container.to_owned(), running);
         self.ended.lock().remove(container);
@@ -93,6 +94,7 @@ async fn run(
         health.send_modify(|health| health.after(probe, check, started.elapsed()));
         let now = health.borrow().status;
         if now != status {
+            tracing::info!(container.id = id, health = now.word(), "the container's health has changed");
             changed(now);
         }
     }

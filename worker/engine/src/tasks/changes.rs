@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use skep_lifecycle::Owner;
 use skep_proto::id::{OwnedTaskId, ServiceId};
 use skep_proto::v1::LocalContainer;
+use tracing::Instrument as _;
 
 use crate::container::Containers;
 use crate::container::state::ContainerEntry;
@@ -81,13 +82,14 @@ impl Containers {
     /// container's lock for a long time.
     pub(crate) fn discard_task_changes(&self, entry: &Arc<ContainerEntry>) {
         let (containers, entry) = (self.clone(), Arc::clone(entry));
-        self.0.jobs.tasks.spawn(async move {
+        let discard = async move {
             let _lock = entry.lock().await;
             containers.release_local_addresses(&entry.record().id);
             containers.leave_swarm_networks(&entry);
             entry.set_record(LocalContainer { swarm_networks: Vec::new(), ..LocalContainer::clone(&entry.record()) });
             containers.0.task_changes.remove(&entry.record().id);
-        });
+        };
+        self.0.jobs.tasks.spawn(discard.in_current_span());
     }
 
     /// Restores the networks that users have connected to tasks. Deletes the records of tasks without a network namespace.
@@ -101,8 +103,8 @@ impl Containers {
                 self.0.task_changes.remove(&id);
                 continue;
             };
-            if let Err(error) = attach::restore(local, &Owner::Task(task_id), &stored, &self.0.networks.local) {
-                tracing::error!(container.id = id, %error, "the networks that a user connected can't be restored");
+            if let Err(error) = attach::restore(local, &Owner::Task(task_id.clone()), &stored, &self.0.networks.local) {
+                tracing::error!(task.id = %task_id, %error, "the networks that a user connected can't be restored");
             }
         }
     }

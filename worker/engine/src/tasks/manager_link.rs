@@ -120,9 +120,8 @@ impl ManagerLink {
                 Ok(facts) => return Some(facts),
                 Err(error) => error,
             };
-            let id = &task.container.task_id;
             if self.wanted.borrow().desired == Desired::Gone || begun.elapsed() >= RECOVERY_TIMEOUT {
-                tracing::warn!(task.id = %id, %error, "the task's state is unreadable; removing its container");
+                tracing::warn!(%error, "the task's state is unreadable; removing its container");
                 let failure = Some(Failure { message: error.to_string(), ..Failure::default() });
                 return Some(Facts {
                     container: Container::Created,
@@ -131,7 +130,7 @@ impl ManagerLink {
                     ..Facts::default()
                 });
             }
-            tracing::warn!(task.id = %id, %error, "the task's state is unreadable; trying again");
+            tracing::warn!(%error, "the task's state is unreadable; trying again");
             tokio::select! {
                 () = sleep(pauses.next().unwrap_or(RETRY_MAX)) => {}
                 changed = self.wanted.changed() => changed.ok()?,
@@ -143,6 +142,9 @@ impl ManagerLink {
     /// Updates `goal`, and returns the newest version of the task.
     pub(crate) fn read_goal(&mut self, goal: &mut Goal) -> AssignedTask {
         let container = Arc::clone(&self.wanted.borrow_and_update());
+        if container.desired != goal.desired {
+            tracing::info!(desired = ?container.desired, "the task has a new desired state");
+        }
         (goal.desired, goal.policy) = (container.desired, container.restart);
         goal.without_manager = self.connected.borrow_and_update().is_none();
         AssignedTask { container, context: Arc::clone(&self.context) }
@@ -266,6 +268,7 @@ impl ManagerLink {
             }
             let now = reason();
             if let Some(reason) = now.as_ref().filter(|_| now != reported) {
+                tracing::info!(reason, "the task waits");
                 self.send_status(&format!("waiting: {reason}"));
             }
             reported = now;

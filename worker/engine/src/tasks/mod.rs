@@ -149,7 +149,11 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
                 Some(sender) => {
                     sender.send_if_modified(|entry| update(entry, task));
                 }
-                None => self.supervise(&mut wanted, Arc::clone(task)),
+                None => {
+                    let TaskContainer { task_id, desired, container, .. } = task.as_ref();
+                    tracing::info!(task.id = %task_id, container.id = container.id, ?desired, "the task is assigned to this node");
+                    self.supervise(&mut wanted, Arc::clone(task));
+                }
             }
         }
     }
@@ -205,6 +209,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             let Some(facts) = link.find(steps.as_ref(), &entry).await else { return };
             let supervisor = Supervisor::new(executor, Lifecycle { goal, facts }, Some(link), context.stop.clone());
             if supervisor.run().await == Ended::Gone {
+                tracing::info!("the task is removed from this node");
                 context.agent.forget(&id);
                 all.lock().remove(&id);
             }

@@ -4,6 +4,7 @@
 use skep_common::labels::Callers;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{LocalAttachment, LocalContainer, SwarmAttachment};
+use tracing::Instrument as _;
 
 use crate::container::Containers;
 use crate::container::state::ContainerEntry;
@@ -159,7 +160,7 @@ impl Containers {
     /// Releases an attachment that no container uses. `service_id`: the hidden service that represents it.
     pub fn release_attachment(&self, service_id: &ServiceId) {
         if let Some(managers) = self.0.networks.node.managers() {
-            self.0.jobs.tasks.spawn(managers.leave(service_id));
+            self.0.jobs.tasks.spawn(managers.leave(service_id).in_current_span());
         }
     }
 }

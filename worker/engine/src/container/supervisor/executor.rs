@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use skep_lifecycle::{AfterRun, Command, Exit, HealthStatus, Lifecycle, Readiness, Request};
+use skep_lifecycle::{AfterRun, Command, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request};
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -75,6 +75,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
         request: Option<Request>,
         options: RequestOptions,
     ) -> Result<()> {
+        let readiness = lifecycle.facts.readiness;
         if command.is_idle() {
             self.wait(command, lifecycle, task.map(|task| task.container.as_ref())).await?;
         } else {
@@ -90,6 +91,10 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
         }
         lifecycle.completed(command);
+        self.log_completed(command, &lifecycle.facts);
+        if task.is_some() && lifecycle.facts.readiness != readiness {
+            tracing::info!(readiness = ?lifecycle.facts.readiness, "the task's readiness has changed");
+        }
         // The results of the check are discarded when the process exits.
         if lifecycle.facts.is_unhealthy()
             && lifecycle.facts.failed_probe.is_none()
@@ -98,6 +103,23 @@ impl<S: Steps + TaskSteps> Executor<S> {
             lifecycle.facts.failed_probe = health.borrow().log.iter().rfind(|probe| probe.exit_code != 0).cloned();
         }
         Ok(())
+    }
+
+    /// Logs the main steps of a container's life. The supervisor's span names the task or the container.
+    fn log_completed(&self, command: Command, facts: &Facts) {
+        match (command, facts.exit()) {
+            (Command::EnsureImage, _) => tracing::info!(image.id = self.entry.record().image_id, "the image is here"),
+            (Command::AwaitNetworks, _) => tracing::info!("the container's networks are connected"),
+            (Command::StartContainer, _) => tracing::info!(pid = facts.process.pid, "the container has started"),
+            (Command::ReportEnd(_), Some(Exit { code, oom_killed, error, .. })) => {
+                tracing::info!(code, oom_killed, error, "the container has exited");
+            }
+            (Command::CloseSandbox | Command::CloseSandboxAndRemoveFiles, _) => {
+                tracing::info!("the container's networks are disconnected");
+            }
+            (Command::RemoveContainer, _) => tracing::info!("the container is removed"),
+            _ => {}
+        }
     }
 
     async fn change(
@@ -179,7 +201,9 @@ impl<S: Steps + TaskSteps> Executor<S> {
         lifecycle.stopping();
         let own_grace =
             task.map_or_else(|| spec::grace(&self.entry.record()), |task| spec::grace(&task.container.container));
-        let exit = self.steps.stop(&self.entry, options.signal, options.grace.unwrap_or(own_grace)).await?;
+        let grace = options.grace.unwrap_or(own_grace);
+        tracing::info!(?grace, unhealthy = lifecycle.facts.is_unhealthy(), "stopping the container");
+        let exit = self.steps.stop(&self.entry, options.signal, grace).await?;
         if exit.signal == Some(SIGKILL) && !exit.oom_killed {
             // The process did not end within the grace period.
             self.emit(Action::Kill { signal: SIGKILL });
@@ -259,10 +283,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 return readiness;
             }
             if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
-                tracing::warn!(
-                    task.id = %task.task_id,
-                    "receives traffic, but not every published port accepts connections"
-                );
+                tracing::warn!("receives traffic, but not every published port accepts connections");
                 return Readiness::TimedOut;
             }
             sleep(pauses.next().unwrap_or(PROBE_INTERVAL_MAX)).await;
