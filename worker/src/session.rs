@@ -223,6 +223,7 @@ async fn receive_messages(
                 let task =
                     tokio::spawn(logs::publish(Arc::clone(worker.engine.runtime()), client.clone(), subscription));
                 streams.insert(id, AbortOnDropHandle::new(task));
+                debug_assert!(streams.len() <= logs::MAX_STREAMS, "the log streams of a session have a limit");
             }
             Some(Kind::CloseLogSubscriptionId(id)) => drop(streams.remove(&id)),
             Some(Kind::WantedImageDigest(digest)) => answer_about_image(worker, digest, false),

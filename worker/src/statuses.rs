@@ -70,18 +70,19 @@ impl Statuses {
     /// [`Statuses::report_all`].
     pub(crate) fn take(&self, limit: usize) -> Vec<TaskStatusReport> {
         let mut state = self.state.lock();
-        let ids: Vec<_> = state.unsent.iter().take(limit).cloned().collect();
-        ids.into_iter()
-            .filter_map(|task_id| {
-                state.unsent.remove(&task_id);
-                let status = state.latest.get(&task_id).cloned();
-                status.map(|s| TaskStatusReport {
-                    node_id: String::new(),
-                    task_id: task_id.to_string(),
-                    status: Some(s),
-                })
+        let StatusQueue { latest, unsent } = &mut *state;
+        debug_assert!(
+            unsent.len() <= latest.len(),
+            "at most one status of each task waits, however slow the manager is"
+        );
+        let report = |id: OwnedTaskId| {
+            Some(TaskStatusReport {
+                status: Some(latest.get(&id)?.clone()),
+                task_id: id.to_string(),
+                node_id: String::new(),
             })
-            .collect()
+        };
+        std::iter::from_fn(|| unsent.pop_first()).take(limit).filter_map(report).collect()
     }
 
     /// Waits until no task is starting.

@@ -115,6 +115,7 @@ impl Execs {
         }
         let id = entry.info.lock().id.clone();
         all.insert(id, Arc::new(entry));
+        debug_assert!(all.len() <= MAX_EXECS, "the exec instances of a node have a limit");
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use skep_common::Hinted;
 use skep_lifecycle::{Check, Exit, Owner, Phase, Process, Request};
 use skep_proto::v1::LocalContainer;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::container::health::HEALTH_LABEL;
@@ -100,7 +101,12 @@ impl ContainerEntry {
     pub(crate) async fn request(&self, lock: ContainerLock, request: Request, options: RequestOptions) -> Result<()> {
         let (reply, result) = oneshot::channel();
         // If the supervisor has ended, the request is dropped together with `reply`.
-        drop(self.requests.try_send(Box::new(UserRequest { request, options, lock, reply })));
+        let sent = self.requests.try_send(Box::new(UserRequest { request, options, lock, reply }));
+        debug_assert!(
+            !matches!(sent, Err(TrySendError::Full(_))),
+            "at most one request waits, because it has the lock"
+        );
+        drop(sent);
         result.await.unwrap_or_else(|_| {
             let name = &self.record().name;
             Err(match self.phase() {

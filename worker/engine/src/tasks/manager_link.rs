@@ -142,6 +142,7 @@ impl ManagerLink {
     /// Updates `goal`, and returns the newest version of the task.
     pub(crate) fn read_goal(&mut self, goal: &mut Goal) -> AssignedTask {
         let container = Arc::clone(&self.wanted.borrow_and_update());
+        debug_assert!(container.desired >= goal.desired, "the desired state of a task only moves forward");
         if container.desired != goal.desired {
             tracing::info!(desired = ?container.desired, "the task has a new desired state");
         }
@@ -154,6 +155,10 @@ impl ManagerLink {
     pub(crate) fn report(&mut self, lifecycle: &Lifecycle) {
         let (task, command, state) = (self.task().container, lifecycle.next(), lifecycle.task_state());
         if command == Command::Forget || (command == Command::Rest && state.is_terminal()) {
+            debug_assert!(
+                lifecycle.facts.container != Container::Running && !lifecycle.facts.sandbox.is_open(),
+                "the next task gets the volumes, ports and addresses of one that still uses them: {lifecycle:?}"
+            );
             self.context.reservations.release(&task.task_id);
         }
         // Managers do not need the status of a task that is being removed.
@@ -161,6 +166,11 @@ impl ManagerLink {
         debug_assert!(
             !(is_needed && state.is_terminal() && lifecycle.facts.sandbox.is_open()),
             "managers give the addresses of an ended task to others, so its namespace must be gone: {lifecycle:?}"
+        );
+        debug_assert!(
+            !is_needed || self.status.as_ref().is_none_or(|last| last.state() <= state),
+            "the states of a task only move forward, but {state:?} follows {:?}",
+            self.status
         );
         let next = is_needed.then(|| status(&task.container.id, state, &lifecycle.facts));
         if let Some(next) =

@@ -85,6 +85,10 @@ impl Containers {
         let record = entry.record();
         let policy = record.restart.unwrap_or_default().into();
         let lifecycle = Lifecycle::of_recovered_user_container(facts, policy, !record.wanted);
+        debug_assert!(
+            lifecycle.facts.container != Container::Running || lifecycle.next() == Command::AwaitExit,
+            "a daemon that starts leaves running containers as they are: {lifecycle:?}"
+        );
         let starts = matches!(lifecycle.next(), Command::AwaitRestart(_));
         entry.run_state.send_modify(|run_state| run_state.start_pending = starts);
         lifecycle
@@ -112,7 +116,7 @@ impl Containers {
         was_started: bool,
     ) -> Facts {
         let (record, runtime) = (entry.record(), &self.0.runtime);
-        let mut facts = Facts::default();
+        let (mut facts, runs) = (Facts::default(), matches!(seen(&state), ShimState::Running | ShimState::Silent));
         facts.restarts.count = record.restarts;
         facts.container = match (found(&entry.owner, seen(&state), was_started), state) {
             (RecoveredState::NeverRan, _) => Container::Absent,
@@ -144,6 +148,10 @@ impl Containers {
                 Container::Exited(Exit { at_ns: if record.lost_ns == 0 { exit.at_ns } else { record.lost_ns }, ..exit })
             }
         };
+        debug_assert!(
+            !runs || facts.container == Container::Running,
+            "a container that has outlived a daemon is given up"
+        );
         if matches!(facts.container, Container::Created | Container::Running)
             && let Ok(stored) = runtime.inspect(&record.id).await
         {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use skep_lifecycle::{AfterRun, Command, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request};
+use skep_lifecycle::{AfterRun, Command, Desired, Exit, Facts, HealthStatus, Lifecycle, Readiness, Request, Sandbox};
 use skep_proto::time::unix_ns;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -144,12 +144,17 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
             (Command::AwaitNetworks, _) => steps.await_networks(entry).await?,
             (Command::CreateContainer, _) => {
+                debug_assert!(
+                    task.is_none() || lifecycle.facts.reserved,
+                    "a task mounts volumes that it has not reserved"
+                );
                 steps.create(entry, task).await?;
                 // A user's container has had this event since its registration.
                 task.inspect(|_| self.emit(Action::Create));
             }
             (Command::RenewContainer, _) => {
                 debug_assert!(lifecycle.goal.without_manager, "a node with a session lets the managers replace a task");
+                debug_assert_eq!(lifecycle.facts.sandbox, Sandbox::Attached, "a task restarts in the same sandbox");
                 tracing::info!("no manager is reachable; restarting the container");
                 steps.renew(entry, task).await?;
             }
@@ -193,6 +198,12 @@ impl<S: Steps + TaskSteps> Executor<S> {
         task: Option<&AssignedTask>,
         options: RequestOptions,
     ) -> Result<()> {
+        debug_assert!(
+            lifecycle.goal.desired >= Desired::Stopped
+                || lifecycle.goal.stop_requested
+                || lifecycle.facts.is_unhealthy(),
+            "containers outlive the daemon: only their owner or their health check stops them: {lifecycle:?}"
+        );
         // A stop that is repeated, also by the next daemon, sends no second signal.
         if !lifecycle.facts.stop_ordered || lifecycle.goal.stop_requested {
             let own = self.steps.stop_signal(&self.entry).await;
