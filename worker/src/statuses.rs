@@ -8,7 +8,7 @@ use skep_proto::v1::{TaskState, TaskStatus, TaskStatusReport};
 use tokio::sync::watch;
 
 /// The latest status of each task, and the tasks with unreported changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Statuses {
     state: Mutex<StatusQueue>,
     changes: watch::Sender<u64>,
@@ -18,12 +18,6 @@ pub(crate) struct Statuses {
 struct StatusQueue {
     latest: BTreeMap<OwnedTaskId, TaskStatus>,
     unsent: BTreeSet<OwnedTaskId>,
-}
-
-impl Default for Statuses {
-    fn default() -> Self {
-        Self { state: Mutex::default(), changes: watch::Sender::new(0) }
-    }
 }
 
 impl Statuses {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_image::reference::by_content;
 use skep_image::{Digest, Reference};
 use skep_proto::id::NodeId;
@@ -68,12 +68,7 @@ impl Images {
 
     /// Why an image is still missing that the registry doesn't provide.
     pub(crate) fn waits_for(&self, spec: &ContainerSpec) -> Option<String> {
-        self.waits().get(&skep_proto::image::pinned(spec)).cloned()
-    }
-
-    fn waits(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        // A panic can't leave the map in an invalid state.
-        self.waits.lock()
+        self.waits.lock().get(&skep_proto::image::pinned(spec)).cloned()
     }
 
     /// Copies or pulls the image of a container, unless this node has it. The error describes the last attempt.
@@ -106,16 +101,9 @@ impl Images {
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
             }
             for holder in answer.holders {
-                match self.fetch_from_node(&holder, &name, &digest).await {
-                    Ok(()) => {
-                        self.report(&digest, true).await;
-                        return Ok(());
-                    }
-                    Err(error) => {
-                        tracing::info!(node.id = holder.node_id, %digest, %error, "the node didn't provide the image");
-                        failed.push(holder.node_id);
-                    }
-                }
+                let Err(error) = self.fetch_from_node(&holder, &name, &digest).await else { return Ok(()) };
+                tracing::info!(node.id = holder.node_id, %digest, %error, "the node didn't provide the image");
+                failed.push(holder.node_id);
             }
         }
         match self.fetch_from_registry(&name, &credentials).await {
@@ -137,19 +125,12 @@ impl Images {
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
         while Instant::now() < until {
-            self.waits().insert(shown.pinned.clone(), format!("{waits} ({why})"));
+            self.waits.lock().insert(shown.pinned.clone(), format!("{waits} ({why})"));
             let answer = self.locate(digest, &failed, true).await;
             for holder in answer.iter().flat_map(|answer| &answer.holders) {
-                match self.fetch_from_node(holder, name, digest).await {
-                    Ok(()) => {
-                        self.report(digest, true).await;
-                        return Ok(());
-                    }
-                    Err(error) => {
-                        waits = format!("node {} to provide the image: {error}", holder.node_id);
-                        failed.push(holder.node_id.clone());
-                    }
-                }
+                let Err(error) = self.fetch_from_node(holder, name, digest).await else { return Ok(()) };
+                waits = format!("node {} to provide the image: {error}", holder.node_id);
+                failed.push(holder.node_id.clone());
             }
             match answer {
                 Some(answer) if !answer.awaited.is_empty() => {
@@ -182,7 +163,7 @@ impl Images {
     /// Looks up an image name on other nodes. The newest image counts.
     pub(crate) async fn find(&self, name: &str, nodes: Vec<ImageHolder>) -> Option<FindImageResponse> {
         let answers = nodes.into_iter().map(async |node| {
-            let mut client = self.node(&node).ok()?;
+            let mut client = ImagesClient::new(self.channel(&node).ok()?);
             let answer = client.find_image(FindImageRequest { name: name.to_owned() });
             let answer = tokio::time::timeout(FIND_TIMEOUT, answer).await.ok()?.ok()?.into_inner();
             (!answer.digest.is_empty()).then_some(answer)
@@ -190,10 +171,6 @@ impl Images {
         let found = futures::future::join_all(answers).await;
         // If two images have the same time, the digest decides, so that all nodes choose the same one.
         found.into_iter().flatten().max_by(|a, b| (a.created_ns, &a.digest).cmp(&(b.created_ns, &b.digest)))
-    }
-
-    fn node(&self, node: &ImageHolder) -> Result<ImagesClient<Channel>, FetchError> {
-        self.channel(node).map(ImagesClient::new)
     }
 
     /// A channel to the services that another node provides to its swarm.
@@ -281,6 +258,7 @@ impl Images {
         })
     }
 
+    /// Copies an image from a node, and tells the managers that this node has it, too.
     async fn fetch_from_node(&self, holder: &ImageHolder, name: &Reference, digest: &Digest) -> Result<(), FetchError> {
         tracing::info!(node.id = holder.node_id, %digest, "copying the image from another node");
         let (address, channel) = (address_of(holder)?, self.channel(holder)?);
@@ -293,6 +271,7 @@ impl Images {
         let origin = Holder { address, client: ImagesClient::new(channel), image: digest.to_string() };
         let found = RemoteImage::elsewhere(Arc::new(origin), image, digest.clone());
         self.registries.pull(found, &Progress::default()).await?;
+        self.report(digest, true).await;
         Ok(())
     }
 }
@@ -305,7 +284,7 @@ struct WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.images.waits().remove(&self.pinned);
+        self.images.waits.lock().remove(&self.pinned);
     }
 }
 

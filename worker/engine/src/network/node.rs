@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_common::Subnet as _;
 use skep_net_plan::{
     Attachment, Bridge, Desired, Direct, Network, Overlay, Protocol, PublishedPort, Sandbox, Service, Underlay,
@@ -335,7 +335,7 @@ impl NodeNetwork {
 
     /// The node's address on the gateway bridge, in a swarm.
     pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
-        match &self.parts().swarm {
+        match &self.0.parts.lock().swarm {
             SwarmPart::Known(desired) => Some(desired.gateway.host()),
             _ => None,
         }
@@ -343,7 +343,7 @@ impl NodeNetwork {
 
     /// The address of a user's container on a network of the swarm.
     pub fn address_of(&self, attachment: &SwarmAttachment) -> Option<Ipv4Addr> {
-        self.parts().swarm_addresses.get(attachment.service_id())?.get(attachment.network_id()).copied()
+        self.0.parts.lock().swarm_addresses.get(attachment.service_id())?.get(attachment.network_id()).copied()
     }
 
     /// Waits until a container has addresses on all of its swarm networks.
@@ -394,7 +394,7 @@ impl NodeNetwork {
 
     /// Whether the local part has a sandbox for this container.
     pub(crate) fn has_local_sandbox(&self, id: &str) -> bool {
-        self.parts().local.as_ref().is_some_and(|local| local.sandboxes.contains_key(id))
+        self.0.parts.lock().local.as_ref().is_some_and(|local| local.sandboxes.contains_key(id))
     }
 
     /// Removes networks without containers from the kernel after some time.
@@ -421,14 +421,14 @@ impl NodeNetwork {
 
     /// The user's container that publishes a port of this node, on all of its addresses or on one.
     pub fn local_publisher(&self, protocol: Protocol, port: u16) -> Option<String> {
-        let parts = self.parts();
+        let parts = self.0.parts.lock();
         let mut ports = parts.local.iter().flat_map(Local::ports);
         let found = ports.find(|(_, _, taken)| (taken.protocol, taken.published) == (protocol, port));
         found.map(|(sandbox, _, _)| owner(sandbox))
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Parts) -> T) -> T {
-        let mut parts = self.parts();
+        let mut parts = self.0.parts.lock();
         let done = change(&mut parts);
         // Sent under the lock, so that an earlier change can't overwrite a later change.
         if let Some(desired) = merge(&parts) {
@@ -441,10 +441,6 @@ impl NodeNetwork {
             });
         }
         done
-    }
-
-    fn parts(&self) -> MutexGuard<'_, Parts> {
-        self.0.parts.lock()
     }
 
     /// Waits until a sandbox is on all of its networks.
@@ -463,7 +459,7 @@ impl NodeNetwork {
         let last = Arc::clone(&status.borrow());
         let why = match last.sandboxes.get(sandbox) {
             Some(SandboxState::Failed { why }) => why,
-            _ if self.parts().swarm == SwarmPart::Unknown => {
+            _ if self.0.parts.lock().swarm == SwarmPart::Unknown => {
                 "this node has not reached its swarm since the daemon started; start a manager, or leave the swarm"
             }
             _ => last.last_error.as_deref().unwrap_or("the network driver gave no reason"),

@@ -23,7 +23,7 @@ impl Networks {
             return Ok(());
         }
         let tasks = &self.tasks;
-        let mut by_task = tasks.by_task();
+        let mut by_task = tasks.by_task.lock();
         if by_task.contains_key(task_id) {
             return Ok(());
         }
@@ -43,7 +43,7 @@ impl Networks {
         task_id: &TaskId,
         wanted: &LocalAttachment,
     ) -> Option<(LocalAttachment, LocalNetwork)> {
-        let networks = self.tasks.by_task().get(task_id)?.networks.clone();
+        let networks = self.tasks.by_task.lock().get(task_id)?.networks.clone();
         let at = networks.into_iter().find(|at| at.network_id == wanted.network_id)?;
         let (_, network) = of_node(&self.local, &at).ok()?;
         Some((at, network))
@@ -52,7 +52,7 @@ impl Networks {
     /// The task's network namespace is gone.
     pub(crate) fn leave_node_networks(&self, task_id: &TaskId) {
         let tasks = &self.tasks;
-        if tasks.by_task().remove(task_id).is_none() {
+        if tasks.by_task.lock().remove(task_id).is_none() {
             return;
         }
         self.node.set_local(|local, _| {
@@ -69,7 +69,7 @@ impl Networks {
     pub(crate) fn recover_node_networks(&self, local: &mut Local) {
         let open: BTreeSet<_> = self.node.task_sandboxes().into_iter().collect();
         let tasks = &self.tasks;
-        tasks.by_task().retain(|task_id, record| {
+        tasks.by_task.lock().retain(|task_id, record| {
             let shown = open.contains(task_id).then(|| add_to_desired(local, record, &self.local));
             if let Some(Err(error)) = &shown {
                 tracing::error!(task.id = %task_id, %error, "the task's network can't be restored");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_proto::id::OwnedTaskId;
 use skep_proto::v1::LocalContainer;
 
@@ -15,7 +15,7 @@ use crate::records::Records;
 #[derive(Debug)]
 pub(crate) struct TaskAttachments {
     pub(super) records: Records<LocalContainer>,
-    by_task: Mutex<BTreeMap<OwnedTaskId, LocalContainer>>,
+    pub(super) by_task: Mutex<BTreeMap<OwnedTaskId, LocalContainer>>,
 }
 
 impl TaskAttachments {
@@ -30,9 +30,5 @@ impl TaskAttachments {
         }
         let by_task = Mutex::new(stored.found.into_iter().map(|record| (record.id.as_str().into(), record)).collect());
         Ok(Self { records, by_task })
-    }
-
-    pub(super) fn by_task(&self) -> MutexGuard<'_, BTreeMap<OwnedTaskId, LocalContainer>> {
-        self.by_task.lock()
     }
 }

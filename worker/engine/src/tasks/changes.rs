@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_lifecycle::Owner;
 use skep_proto::id::{OwnedTaskId, ServiceId};
 use skep_proto::v1::LocalContainer;
@@ -35,23 +35,19 @@ impl TaskChanges {
         Ok(Self { records, by_container })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, LocalContainer>> {
-        self.by_container.lock()
-    }
-
     /// Stores a change of a task's container, if it affects the changeable part.
     pub(crate) fn save(&self, before: &LocalContainer, after: &LocalContainer) -> Result<()> {
         let changed = changeable_part(after);
         if changed != changeable_part(before) {
             self.records.save(&changed.id, &changed)?;
-            self.lock().insert(changed.id.clone(), changed);
+            self.by_container.lock().insert(changed.id.clone(), changed);
         }
         Ok(())
     }
 
     /// Applies the stored changes to a container that is as its service describes it.
     pub(super) fn apply(&self, container: &mut LocalContainer) {
-        if let Some(stored) = self.lock().get(&container.id) {
+        if let Some(stored) = self.by_container.lock().get(&container.id) {
             container.networks.extend_from_slice(&stored.networks);
             container.swarm_networks.clone_from(&stored.swarm_networks);
             // Only `docker update` gives the container of a task a `HostConfig`.
@@ -66,11 +62,15 @@ impl TaskChanges {
 
     /// Whether a task uses the attachment that this hidden service represents. Also works before the task is registered.
     pub(crate) fn uses_attachment(&self, service_id: &ServiceId) -> bool {
-        self.lock().values().flat_map(|stored| &stored.swarm_networks).any(|at| at.service_id() == service_id)
+        self.by_container
+            .lock()
+            .values()
+            .flat_map(|stored| &stored.swarm_networks)
+            .any(|at| at.service_id() == service_id)
     }
 
     fn remove(&self, id: &str) {
-        let stored = self.lock().remove(id);
+        let stored = self.by_container.lock().remove(id);
         if let Some(Err(error)) = stored.map(|_| self.records.remove(id)) {
             tracing::warn!(container.id = id, %error, "the record of the task's changes stays until the daemon restarts");
         }
@@ -97,7 +97,7 @@ impl Containers {
         let tasks =
             self.0.networks.node.task_sandboxes().into_iter().map(|task_id| (task_container_id(&task_id), task_id));
         let mut tasks: BTreeMap<String, OwnedTaskId> = tasks.collect();
-        let all = self.0.task_changes.lock().clone();
+        let all = self.0.task_changes.by_container.lock().clone();
         for (id, stored) in all {
             let Some(task_id) = tasks.remove(&id) else {
                 self.0.task_changes.remove(&id);

@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skep_lifecycle::{Desired, Exclusive, Goal, Lifecycle, Owner, Policy};
 pub use skep_proto::id::task_container_id;
 use skep_proto::id::{OwnedTaskId, TaskId};
@@ -126,14 +126,10 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
         Self { steps, observer, connected, wanted: Arc::default(), tasks: TaskTracker::new(), context }
     }
 
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        self.wanted.lock()
-    }
-
     /// Starts supervisors for new tasks, and marks tasks that are no longer assigned for removal.
     fn reconcile(&self, tasks: &[Arc<TaskContainer>]) {
         let ids: BTreeSet<_> = tasks.iter().map(|task| &task.task_id).collect();
-        let mut wanted = self.wanted();
+        let mut wanted = self.wanted.lock();
         for (_, sender) in wanted.iter().filter(|(id, _)| !ids.contains(id)) {
             let gone = |task: &mut Arc<TaskContainer>| {
                 let changed = task.desired != Desired::Gone;
@@ -172,7 +168,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
             }
         };
         for id in left {
-            let mut wanted = self.wanted();
+            let mut wanted = self.wanted.lock();
             if !wanted.contains_key(&id) {
                 tracing::info!(task.id = %id, "container of a task that is assigned no more: removing it");
                 self.supervise(&mut wanted, Arc::new(TaskContainer::unknown(&id)));
@@ -183,7 +179,7 @@ impl<S: Steps + TaskSteps> Supervisors<S> {
 
     /// Whether no task is left.
     fn idle(&self) -> bool {
-        self.wanted().is_empty()
+        self.wanted.lock().is_empty()
     }
 
     /// Ends the supervisors; containers go on.
@@ -237,12 +233,6 @@ fn update(current: &mut Arc<TaskContainer>, new: &Arc<TaskContainer>) -> bool {
 /// The tasks of the swarm that this node is in.
 pub struct Tasks {
     supervisors: Supervisors<NodeSteps>,
-}
-
-impl std::fmt::Debug for Tasks {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tasks").finish_non_exhaustive()
-    }
 }
 
 impl Containers {

@@ -476,7 +476,7 @@ async fn concurrent_starts_are_limited() {
     assert_eq!((done("open"), done("start")), (limit, 0), "those that wait hold nothing");
     // A task that is no longer assigned stops waiting.
     supervisors.reconcile(&assigned(0..all - 1, TaskState::Running));
-    until("it is gone", &|| done("remove") == 0 && supervisors.wanted().len() == all - 1).await;
+    until("it is gone", &|| done("remove") == 0 && supervisors.wanted.lock().len() == all - 1).await;
     steps.gate.as_ref().unwrap().add_permits(all);
     until("all run", &|| done("start") == all - 1).await;
     assert_eq!(steps.most.load(Ordering::SeqCst), limit);
