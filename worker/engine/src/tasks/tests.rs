@@ -146,24 +146,15 @@ impl Observer for Memory {
 }
 
 /// The newest status of each task.
+#[derive(Default)]
 struct Statuses {
     latest: Mutex<HashMap<OwnedTaskId, TaskStatus>>,
     news: watch::Sender<()>,
 }
 
-impl Default for Statuses {
-    fn default() -> Self {
-        Self { latest: Mutex::default(), news: watch::Sender::new(()) }
-    }
-}
-
 impl Statuses {
     fn get(&self, task_id: &str) -> Option<TaskStatus> {
         self.latest.lock().get(TaskId::new(task_id)).cloned()
-    }
-
-    fn news(&self) -> watch::Receiver<()> {
-        self.news.subscribe()
     }
 }
 
@@ -204,6 +195,14 @@ impl World {
         Self::with(fake, Arc::clone(&memory), memory)
     }
 
+    /// The task `t` is assigned, and has been reported as running.
+    async fn running(fake: Fake) -> Self {
+        let world = Self::new(fake);
+        world.want(Some(TaskState::Running));
+        world.reach(TaskState::Running).await;
+        world
+    }
+
     /// Remembers no events: for several tasks.
     fn quiet(fake: Fake) -> Self {
         Self::with(fake, Arc::default(), Arc::new(NoObserver))
@@ -223,14 +222,15 @@ impl World {
         self.supervisors.reconcile(&wanted);
     }
 
+    /// Waits until a condition holds after a report.
+    async fn until(&self, what: &str, holds: impl Fn() -> bool) {
+        let mut news = self.statuses.news.subscribe();
+        let waited = tokio::time::timeout(Duration::from_secs(30), news.wait_for(|()| holds())).await;
+        assert!(waited.is_ok(), "never {what}");
+    }
+
     async fn reach(&self, state: TaskState) {
-        let mut news = self.statuses.news();
-        let there = async {
-            while self.statuses.get("t").is_none_or(|s| s.state() != state) {
-                news.changed().await.unwrap();
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(30), there).await.unwrap_or_else(|_| panic!("never {state:?}"));
+        self.until(state.word(), || self.statuses.get("t").is_some_and(|status| status.state() == state)).await;
     }
 
     async fn gone(&self) {
@@ -252,9 +252,7 @@ use Action::{Create, Destroy, Die, Kill, Oom, Start, Stop};
 
 #[tokio::test]
 async fn stopping_a_container_emits_events_in_order() {
-    let world = World::new(Fake::default());
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake::default()).await;
     assert_eq!(world.told(), [Create, Start]);
     world.want(Some(TaskState::Shutdown));
     world.reach(TaskState::Shutdown).await;
@@ -267,9 +265,7 @@ async fn stopping_a_container_emits_events_in_order() {
 
 #[tokio::test]
 async fn an_oom_kill_is_reported() {
-    let world = World::new(Fake::default());
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake::default()).await;
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
     assert_eq!(world.told(), [Create, Start, Oom, Die { exit_code: 137 }]);
@@ -277,19 +273,15 @@ async fn an_oom_kill_is_reported() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_manager_a_container_is_started_again_as_the_same_task() {
-    let world = World::new(Fake::default());
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake::default()).await;
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
-    let mut news = world.statuses.news();
-    let again = async {
-        while !world.statuses.get("t").is_some_and(|s| s.message.contains("restarted once")) {
-            assert_eq!(world.statuses.get("t").map(|s| s.state()), Some(TaskState::Running), "no state goes back");
-            news.changed().await.unwrap();
-        }
+    let again = || {
+        let status = world.statuses.get("t").unwrap();
+        assert_eq!(status.state(), TaskState::Running, "no state goes back");
+        status.message.contains("restarted once")
     };
-    tokio::time::timeout(Duration::from_secs(30), again).await.expect("it was not started again");
+    world.until("started again", again).await;
     let done = world.steps.done.lock().clone();
     assert_eq!(done[4..], ["start", "wait", "recreate", "start"], "the sandbox stays");
     assert_eq!(world.told()[2..], [Oom, Die { exit_code: 137 }, Start], "it is the same container");
@@ -311,9 +303,7 @@ async fn leftover_tasks_are_stopped_and_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_container_that_can_not_be_created_again_has_failed_for_that_reason() {
-    let world = World::new(Fake { recreates_badly: true, ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { recreates_badly: true, ..Fake::default() }).await;
     let known = world.statuses.get("t").and_then(|s| s.container).map(|c| c.container_id);
     assert_eq!(known, Some(task_container_id(TaskId::new("t"))), "what inspecting a container takes");
     world.connected.send_replace(None);
@@ -326,9 +316,7 @@ async fn a_container_that_can_not_be_created_again_has_failed_for_that_reason() 
 
 #[tokio::test(start_paused = true)]
 async fn a_manager_that_comes_back_during_the_pause_decides() {
-    let world = World::new(Fake::default());
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake::default()).await;
     world.connected.send_replace(None);
     world.steps.exits.notify_one();
     tokio::time::sleep(RECONNECT_GRACE - Duration::from_millis(1)).await;
@@ -351,9 +339,7 @@ async fn an_exit_without_a_daemon_is_reported_by_the_next_daemon() {
 #[tokio::test]
 async fn reported_times_survive_a_restart_of_the_daemon() {
     let running = Facts { image: true, sandbox: Sandbox::Attached, container: Container::Running, ..Facts::default() };
-    let world = World::new(Fake { found: running, ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { found: running, ..Fake::default() }).await;
     assert_eq!(world.statuses.get("t").map(|s| s.at_ns), Some(1_000));
     let why = Some("its supervisor was killed".to_owned());
     let exit = Exit { code: 255, error: why, at_ns: 3_000, ..Exit::default() };
@@ -427,14 +413,8 @@ fn permits() -> usize {
 async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
     let world = World::quiet(Fake::default());
     let reached = async |state: TaskState, count: usize| {
-        let mut news = world.statuses.news();
         let there = |id: usize| world.statuses.get(&format!("t{id}")).is_some_and(|status| status.state() == state);
-        let all = async {
-            while !(0..count).all(there) {
-                news.changed().await.unwrap();
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(10), all).await.unwrap_or_else(|_| panic!("not all {state:?}"));
+        world.until(state.word(), || (0..count).all(there)).await;
     };
     world.supervisors.reconcile(&assigned(0..permits(), TaskState::Running));
     reached(TaskState::Running, permits()).await;
@@ -442,22 +422,13 @@ async fn stopped_tasks_that_stay_in_the_history_do_not_block_new_ones() {
     reached(TaskState::Shutdown, permits()).await;
     // The stopped ones stay assigned.
     world.supervisors.reconcile(&assigned(0..permits() + 1, TaskState::Running));
-    let mut news = world.statuses.news();
-    let started = async {
-        while world.steps.done.lock().iter().filter(|step| **step == "start").count() <= permits() {
-            news.changed().await.unwrap();
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), started).await.expect("nothing new starts");
+    world.until("another start", || begun(&world.steps, "start") > permits()).await;
 }
 
 #[tokio::test]
 async fn concurrent_starts_are_limited() {
     let limit = permits();
-    let steps = Arc::new(Fake { gate: Some(Semaphore::new(0)), ..Fake::default() });
-    let (_connected, session) = watch::channel(Some("manager".to_owned()));
-    let agent = Arc::new(Statuses::default());
-    let supervisors = Supervisors::new(Arc::clone(&steps), agent, Arc::new(NoObserver), session);
+    let World { steps, supervisors, .. } = &World::quiet(Fake { gate: Some(Semaphore::new(0)), ..Fake::default() });
     let until = async |what: &str, holds: &dyn Fn() -> bool| {
         let waited = async {
             while !holds() {
@@ -466,7 +437,7 @@ async fn concurrent_starts_are_limited() {
         };
         tokio::time::timeout(Duration::from_secs(10), waited).await.unwrap_or_else(|_| panic!("not {what}"));
     };
-    let done = |step: &str| steps.done.lock().iter().filter(|done| **done == step).count();
+    let done = |step| begun(steps, step);
     let all = limit * 3;
     // Permits are granted in order, but tasks that are assigned together start in any order.
     supervisors.reconcile(&assigned(0..limit, TaskState::Running));
@@ -525,18 +496,14 @@ async fn processes_that_do_not_stop_hold_up_neither_other_removals_nor_starts() 
 #[tokio::test(start_paused = true)]
 async fn a_task_is_ready_when_it_accepts_connections_or_its_time_is_over() {
     let unready = |world: &World| world.statuses.get("t").is_some_and(|status| status.unready);
-    let world = World::new(Fake { deaf: AtomicBool::new(true), ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { deaf: AtomicBool::new(true), ..Fake::default() }).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(unready(&world));
     world.steps.deaf.store(false, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!unready(&world));
 
-    let world = World::new(Fake { deaf: AtomicBool::new(true), ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { deaf: AtomicBool::new(true), ..Fake::default() }).await;
     tokio::time::sleep(Duration::from_secs(9)).await;
     assert!(unready(&world));
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -544,9 +511,7 @@ async fn a_task_is_ready_when_it_accepts_connections_or_its_time_is_over() {
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
 
-    let world = World::new(Fake { deaf: AtomicBool::new(true), ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { deaf: AtomicBool::new(true), ..Fake::default() }).await;
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
 }

@@ -122,9 +122,7 @@ async fn a_stop_goes_on_while_the_daemon_stops() {
 
 #[tokio::test(start_paused = true)]
 async fn a_users_failed_stop_of_a_task_is_not_repeated_or_reported() {
-    let world = World::new(Fake { failing: Some("stop"), ..Fake::default() });
-    world.want(Some(TaskState::Running));
-    world.reach(TaskState::Running).await;
+    let world = World::running(Fake { failing: Some("stop"), ..Fake::default() }).await;
     let entry = world.steps.created.lock().clone().unwrap();
     assert!(entry.request(entry.lock().await, Request::Stop, RequestOptions::default()).await.is_err());
     tokio::time::sleep(Duration::from_secs(60)).await;
