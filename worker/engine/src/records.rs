@@ -21,7 +21,6 @@ pub(crate) struct Records<T> {
 /// The content of a directory of records.
 #[derive(Debug)]
 pub(crate) struct Stored<T> {
-    /// The records.
     pub(crate) found: Vec<T>,
     /// Ids for which both the record and its copy are damaged.
     pub(crate) lost: Vec<String>,

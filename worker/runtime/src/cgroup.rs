@@ -43,7 +43,6 @@ const FREEZING: Duration = Duration::from_secs(10);
 /// A mounted cgroup hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hierarchy {
-    /// Its mount point.
     pub(crate) mount: PathBuf,
     /// Whether it is version 2.
     pub(crate) unified: bool,

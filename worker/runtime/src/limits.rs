@@ -12,7 +12,6 @@ const SMALL_SHARE: u64 = 10_000_000;
 /// A value to write to a file of the container's cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Setting {
-    /// The controller.
     pub(crate) controller: &'static str,
     pub(crate) file: &'static str,
     pub(crate) value: String,

@@ -27,11 +27,11 @@ impl Default for LogOptions {
 /// A log server, such as the systemd journal or syslog, that receives a container's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forward {
-    /// Its address.
+    /// A socket of this node, or an address whose name is resolved already.
     pub address: Address,
     /// The format that it expects.
     pub format: LogFormat,
-    /// Syslog facility.
+    /// Number of the syslog facility, as in RFC 5424.
     pub facility: u8,
     /// Identifies the container in the log.
     pub tag: String,

@@ -46,7 +46,7 @@ impl Exit {
 /// The stored record of a container. It exists until the container is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its id.
+    /// As in [`ContainerSpec::id`].
     pub id: String,
     /// When it was created.
     #[serde(with = "time")]
@@ -120,7 +120,6 @@ pub(crate) struct Dirs {
 }
 
 impl Dirs {
-    /// The shim's socket.
     pub(crate) fn socket(&self) -> PathBuf {
         self.run.join(SOCKET)
     }
@@ -132,7 +131,6 @@ impl Dirs {
     pub(crate) fn init_pid(&self) -> PathBuf {
         self.run.join("init.json")
     }
-    /// The [`Record`].
     pub(crate) fn record(&self) -> PathBuf {
         self.state.join(RECORD)
     }
@@ -152,7 +150,6 @@ impl Dirs {
         write_atomic(&self.record(), record)?;
         write_atomic(&self.run.join(RECORD), record)
     }
-    /// The [`Exit`].
     pub(crate) fn exit(&self) -> PathBuf {
         self.state.join(EXIT)
     }
@@ -160,7 +157,6 @@ impl Dirs {
     pub(crate) fn stopped(&self) -> PathBuf {
         self.state.join("stopped")
     }
-    /// The log files.
     pub(crate) fn logs(&self) -> PathBuf {
         self.state.join("log")
     }

@@ -30,11 +30,11 @@ pub struct BuildStep {
     pub args: Vec<String>,
     /// `NAME=value`.
     pub env: Vec<String>,
-    /// Working directory.
+    /// Absolute working directory; empty: `/`.
     pub dir: String,
     /// User; empty: root.
     pub user: String,
-    /// Network.
+    /// `Container` counts as `None`.
     pub network: LocalNetworkMode,
     /// Name of the bridge network; empty: the default one.
     pub bridge: String,
@@ -44,9 +44,9 @@ pub struct BuildStep {
     pub mounts: Vec<skep_runtime::Mount>,
     /// Parts of other file systems that are mounted.
     pub trees: Vec<Tree>,
-    /// Secrets.
+    /// Secrets, which exist in memory only.
     pub files: Vec<skep_runtime::InjectedFile>,
-    /// Limits.
+    /// Apply to this step alone.
     pub limits: StepLimits,
 }
 

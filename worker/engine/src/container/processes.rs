@@ -18,20 +18,20 @@ const EXEC_HELPER: &str = "skep shim exec";
 /// Clock ticks in a second, the same on every architecture that Linux runs containers on.
 const TICKS: u64 = 100;
 
-/// A process.
+/// A process of a container, from proc_pid_stat(5) and proc_pid_status(5).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Process {
     /// Process id on the node.
     pub pid: i32,
     /// Process id of the parent.
     pub parent: i32,
-    /// User.
+    /// Real user id on the node.
     pub uid: u32,
-    /// Group.
+    /// Real group id on the node.
     pub gid: u32,
-    /// Process group.
+    /// Id of its process group on the node.
     pub process_group: i32,
-    /// Session.
+    /// Id of its session on the node.
     pub session: i32,
     /// The foreground process group of its terminal; -1: none.
     pub foreground: i32,
@@ -45,11 +45,11 @@ pub struct Process {
     pub state: char,
     /// Device number of its terminal; 0: none.
     pub terminal: i32,
-    /// Niceness.
+    /// From -20 (most processor time) to 19.
     pub nice: i32,
-    /// Threads.
+    /// Number of its threads.
     pub threads: u32,
-    /// Processor time.
+    /// Processor time in user mode and in the kernel.
     pub cpu: Duration,
     /// Start time, relative to the boot of the machine.
     pub started: Duration,

@@ -13,9 +13,9 @@ use crate::events::Action;
 pub struct Update {
     /// Memory, processors, processes.
     pub resources: ResourceRequirements,
-    /// Further limits.
+    /// Shares of processors and disks, sets of processors, and the reservation of memory.
     pub fine_limits: FineLimits,
-    /// Restart policy.
+    /// `None`: the restart policy stays.
     pub restart: Option<LocalRestartPolicy>,
     /// The whole `HostConfig` as clients read it afterwards.
     pub host_config: String,

@@ -14,7 +14,7 @@ pub const DEFAULT_NETWORK: &str = "bridge";
 /// A network of this node to be created.
 #[derive(Debug, Clone, Default)]
 pub struct NewNetwork {
-    /// Name.
+    /// Unique on this node: 1 to 255 printable characters without `/`.
     pub name: String,
     /// `macvlan` or `ipvlan`; empty: `bridge`.
     pub driver: String,
@@ -30,7 +30,7 @@ pub struct NewNetwork {
     pub attachable: bool,
     /// IPAM options. Only for `inspect`.
     pub ipam_options: BTreeMap<String, String>,
-    /// Labels.
+    /// The user's labels, for `inspect` and filters.
     pub labels: BTreeMap<String, String>,
     /// Options of the driver, as they were given.
     pub options: BTreeMap<String, String>,

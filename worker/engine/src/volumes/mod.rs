@@ -39,13 +39,13 @@ const MAX_VOLUMES: usize = 10_000;
 /// A volume to be created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewVolume {
-    /// Name.
+    /// Empty: the volume is anonymous, and gets a random name.
     pub name: String,
     /// Driver; empty: the default.
     pub driver: String,
     /// `type`, `o` and `device`.
     pub options: BTreeMap<String, String>,
-    /// Labels.
+    /// The user's labels, which include the plan of its backups.
     pub labels: BTreeMap<String, String>,
 }
 

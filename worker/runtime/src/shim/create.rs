@@ -51,7 +51,6 @@ pub(super) struct CreatedContainer {
     pub(super) exec_error: OwnedFd,
     /// Writing one byte starts the program.
     pub(super) start: OwnedFd,
-    /// Options for its log.
     pub(super) log: LogOptions,
 }
 

@@ -26,9 +26,7 @@ pub(super) struct Entrypoint {
     pub(super) init: bool,
     /// The container's user namespace; `None`: the host's.
     pub(super) users: Option<UserNamespace>,
-    /// The security settings of the program.
     pub(super) security: SecurityContext,
-    /// User and groups of the program.
     pub(super) identity: Identity,
 }
 

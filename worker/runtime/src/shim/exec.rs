@@ -41,7 +41,6 @@ pub(crate) struct ExecRequest {
     pub(crate) cgroup: PathBuf,
     /// The container's specification, with the arguments, environment, user and directory of this program.
     pub(crate) spec: ContainerSpec,
-    /// The security settings of the container.
     pub(crate) security: SecurityContext,
     /// The program's output is discarded. Standard error is closed when the program is executed, and says why if it can't be.
     pub(crate) detached: bool,

@@ -24,7 +24,7 @@ pub(crate) struct SecurityContext {
     /// Whether the no-new-privileges bit is set.
     #[serde(default)]
     pub(crate) no_new_privileges: bool,
-    /// AppArmor profile.
+    /// Name of the AppArmor profile; `None`: unconfined.
     #[serde(default)]
     pub(crate) apparmor: Option<String>,
     /// SELinux labels of the processes and of new files.

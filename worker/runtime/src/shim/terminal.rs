@@ -16,7 +16,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 /// Magic number of devpts in statfs(2).
 const DEVPTS: i64 = 0x1cd1;
 
-/// A terminal.
+/// Both sides of a pseudoterminal.
 pub(crate) struct Terminal {
     /// The side for the client: reads the program's output, writes its input.
     pub(crate) master: OwnedFd,

@@ -283,7 +283,7 @@ impl Device {
 /// A `createContainer` hook of the OCI runtime specification: a host program that prepares a container's files.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Hook {
-    /// The program.
+    /// Path of the program on the host.
     pub path: PathBuf,
     /// Arguments, including the program's name.
     pub args: Vec<String>,
@@ -348,9 +348,9 @@ pub struct InjectedFile {
     /// Content. Not part of the serialised form.
     #[serde(skip)]
     pub bytes: Vec<u8>,
-    /// Owner.
+    /// Id of its owner in the container.
     pub uid: u32,
-    /// Group.
+    /// Id of its group in the container.
     pub gid: u32,
     /// Permissions, for example 0o444.
     pub mode: u32,
@@ -424,7 +424,7 @@ pub struct Ulimit {
     pub name: String,
     /// Soft limit; `u64::MAX`: no limit.
     pub soft: u64,
-    /// Hard limit.
+    /// Hard limit; `u64::MAX`: no limit.
     pub hard: u64,
 }
 

@@ -47,13 +47,13 @@ pub enum FileChange {
 /// A file of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PathStat {
-    /// Its name.
+    /// The last component of the requested path.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Type and permissions, as stat(2) has them.
     pub mode: u32,
-    /// Unix seconds.
+    /// Time of the last change of its content, in Unix seconds.
     pub modified: i64,
     /// The target of a symbolic link.
     pub link: String,

@@ -323,11 +323,9 @@ pub fn seccomp(spec: &v1::ContainerSpec) -> Seccomp {
 
 /// The inputs of [`of_container`], besides the container's record.
 pub(crate) struct SpecInputs<'a> {
-    /// Its image.
     pub(crate) image: &'a skep_image::Image,
     /// Directories of the image's layers, the base first.
     pub(crate) layers: Vec<PathBuf>,
-    /// How the node resolves names.
     pub(crate) dns: &'a NodeDns,
     /// The container that provides the host names: this container, or the container whose network it shares.
     pub(crate) named: &'a v1::LocalContainer,
@@ -335,7 +333,6 @@ pub(crate) struct SpecInputs<'a> {
     pub(crate) gateway: String,
     /// With the node's own network: its `/etc/resolv.conf`.
     pub(crate) host_resolver: Option<String>,
-    /// The container's mounts.
     pub(crate) mounts: Vec<Mount>,
     /// The images that are mounted in it.
     pub(crate) trees: Vec<Tree>,
