@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream;
+use futures::{StreamExt, stream};
 use skep_engine::{Engine, listeners};
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::ports_client::PortsClient;

@@ -10,8 +10,7 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{FineLimits, LocalContainer, LocalNetworkMode, MountType};
 use tokio::task::spawn_blocking;
 
-use crate::container::Containers;
-use crate::container::{files, processors, spec};
+use crate::container::{Containers, files, processors, spec};
 use crate::error::{Error, Result};
 use crate::network::dns::NodeDns;
 

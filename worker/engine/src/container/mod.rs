@@ -27,23 +27,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
-use skep_image::Image;
-use skep_image::Store;
+use parking_lot::{Mutex, MutexGuard};
+use skep_image::{Image, Store};
 use skep_lifecycle::{Health, Lifecycle, Owner, Phase, Refusal, Request, RequestAction, answer};
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{LocalContainer, MountType};
-use skep_runtime::Runtime;
-use skep_runtime::{Attach, LogReader};
+use skep_runtime::{Attach, LogReader, Runtime};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::error::{Error, Result};
-use crate::events::Observer;
-use crate::events::{Action, Event};
+use crate::events::{Action, Event, Observer};
 use crate::network::dns::NodeDns;
 use crate::network::networks::Networks;
 use crate::records::Records;

@@ -42,25 +42,18 @@ impl Containers {
         netns: Option<PathBuf>,
     ) -> Result<skep_runtime::ContainerSpec> {
         let layers = self.layers(image).await?;
-        let on_host = match container.network_mode() {
-            LocalNetworkMode::Host => true,
-            LocalNetworkMode::Container => {
-                let other = self.find(&container.network_container);
-                other.is_ok_and(|other| other.record().network_mode() == LocalNetworkMode::Host)
-            }
-            _ => false,
-        };
-        let without_resolver = on_host || container.network_mode() == LocalNetworkMode::None;
-        let host_resolver = without_resolver.then(|| {
-            let host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-            spec::plain_resolv_conf(container, host)
-        });
         // A container that shares the network of another container also uses its names.
         let other = match container.network_mode() {
             LocalNetworkMode::Container => self.find(&container.network_container).ok().map(|other| other.record()),
             _ => None,
         };
         let named = other.as_deref().unwrap_or(container);
+        let on_host = named.network_mode() == LocalNetworkMode::Host;
+        let without_resolver = on_host || container.network_mode() == LocalNetworkMode::None;
+        let host_resolver = without_resolver.then(|| {
+            let host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+            spec::plain_resolv_conf(container, host)
+        });
         let dns = Arc::clone(&self.0.dns.borrow());
         let (trees, ids) = self.mounted_images(container).await?;
         let given = spec::SpecInputs {

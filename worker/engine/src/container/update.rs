@@ -3,8 +3,7 @@
 use skep_lifecycle::Request;
 use skep_proto::v1::{FineLimits, LocalRestartPolicy, ResourceRequirements};
 
-use crate::container::Containers;
-use crate::container::{processors, spec};
+use crate::container::{Containers, processors, spec};
 use crate::error::{Error, Result};
 use crate::events::Action;
 

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use skep_lifecycle::Phase;
-
-use crate::container::Containers;
 use crate::container::state::ContainerInfo;
+use crate::container::{Containers, spec};
 use crate::error::{Error, Result};
 use crate::volumes::{ANONYMOUS_LABEL, VOLUMES_LABEL, task_container_of};
 
@@ -15,7 +13,7 @@ impl Containers {
         let users = self.0.volumes.users(volume).into_iter();
         users
             .filter_map(|id| self.inspect(&id).ok())
-            .filter(|container| matches!(container.run_state.phase, Phase::Running { .. }))
+            .filter(|container| container.run_state.phase.is_running())
             .collect()
     }
 
@@ -39,7 +37,7 @@ impl Containers {
         let runtime = &self.0.runtime;
         for id in runtime.list().await.unwrap_or_default().into_iter().filter(|id| self.find(id).is_err()) {
             let Ok(record) = runtime.inspect(&id).await else { continue };
-            let Some((_, names)) = record.labels.iter().find(|(name, _)| name == VOLUMES_LABEL) else { continue };
+            let Some(names) = spec::label(&record.labels, VOLUMES_LABEL) else { continue };
             let names: BTreeSet<String> = names.split(',').map(str::to_owned).collect();
             if matches!(runtime.state(&id).await, Ok(skep_runtime::State::Running { .. })) {
                 self.0.volumes.register_running(&id, names.clone());

@@ -3,8 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::security::seccomp;
-use crate::security::{apparmor, selinux};
+use crate::security::{apparmor, seccomp, selinux};
 use crate::{cdi, cgroup, spec};
 
 /// Why an operation on a container failed.

@@ -13,8 +13,7 @@ use skep_tree::Root;
 use tokio::task::spawn_blocking;
 
 use crate::DEFAULT_NETWORK;
-use crate::container::Containers;
-use crate::container::spec;
+use crate::container::{Containers, spec};
 use crate::error::{Error, Result};
 use crate::network::dns::NodeDns;
 

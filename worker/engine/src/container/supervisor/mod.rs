@@ -20,8 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use crate::container::Containers;
-use crate::container::state::ContainerEntry;
-use crate::container::state::ContainerLock;
+use crate::container::state::{ContainerEntry, ContainerLock};
 use crate::container::supervisor::executor::Executor;
 use crate::container::supervisor::requests::{RequestOptions, UserRequest};
 use crate::container::supervisor::steps::{NodeSteps, Steps};
