@@ -133,22 +133,28 @@ pub(crate) fn hosts(spec: &ContainerSpec) -> String {
     out
 }
 
-/// The environment: defaults for variables that programs expect, in Docker's order, and those of the specification, of which the last
-/// value counts.
-pub(crate) fn environment(spec: &ContainerSpec, home: &str) -> Vec<String> {
-    let mut out = vec![format!("PATH={DEFAULT_PATH}"), format!("HOSTNAME={}", hostname(spec))];
-    out.extend(spec.streams.tty.then(|| "TERM=xterm".to_owned()));
-    let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
-    for pair in &spec.process.env {
-        let own = name(pair);
-        match out.iter_mut().find(|known| name(known) == own) {
-            Some(known) => known.clone_from(pair),
-            None => out.push(pair.clone()),
+/// The default `PATH`, and then these variables (`NAME=value` or `NAME`). Each name keeps its first position and gets its last value.
+pub fn merge_variables<'a>(variables: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let (mut merged, mut positions) = (vec![format!("PATH={DEFAULT_PATH}")], BTreeMap::from([("PATH", 0)]));
+    for variable in variables {
+        let name = variable.split_once('=').map_or(variable.as_str(), |(name, _)| name);
+        let position = *positions.entry(name).or_insert(merged.len());
+        match merged.get_mut(position) {
+            Some(known) => known.clone_from(variable),
+            None => merged.push(variable.clone()),
         }
     }
+    merged
+}
+
+/// The environment: defaults for variables that programs expect, in Docker's order, and those of the specification.
+pub(crate) fn environment(spec: &ContainerSpec, home: &str) -> Vec<String> {
+    let mut defaults = vec![format!("HOSTNAME={}", hostname(spec))];
+    defaults.extend(spec.streams.tty.then(|| "TERM=xterm".to_owned()));
+    let mut out = merge_variables(defaults.iter().chain(&spec.process.env));
     out.retain(|pair| pair.contains('='));
     let home = format!("HOME={home}");
-    match out.iter_mut().find(|known| name(known) == "HOME") {
+    match out.iter_mut().find(|known| known.starts_with("HOME=")) {
         Some(empty) if *empty == "HOME=" => *empty = home,
         Some(_) => {}
         None => out.push(home),

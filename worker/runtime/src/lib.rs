@@ -31,7 +31,7 @@ pub use cdi::{DIRECTORIES as DEVICE_DESCRIPTIONS, Error as DeviceError};
 pub use cgroup::Error as CgroupError;
 pub use client::{ANSWER_TIMEOUT, Config, Error, Runtime, Started, State};
 pub use exec::{Exec, ExecProcess, ExecSpec, resize_terminal};
-pub use isolation::network_files;
+pub use isolation::{merge_variables, network_files};
 pub use log_reader::{LogLine, LogReader, Stream};
 pub use output::{Forward as LogForward, LogFormat, LogOptions};
 pub use rootfs::{merge, renew_file_mount};

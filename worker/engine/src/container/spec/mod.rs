@@ -74,26 +74,7 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
 
 /// The image's variables, replaced by those of the specification; the runtime removes a `NAME` without a value.
 fn environment(image: &[String], spec: &[String]) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
-    let mut values: BTreeMap<String, Option<String>> = BTreeMap::new();
-    let defaults = ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned()];
-    for entry in defaults.iter().chain(image).chain(spec) {
-        let (name, value) = match entry.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (entry.as_str(), None),
-        };
-        if !values.contains_key(name) {
-            names.push(name.to_owned());
-        }
-        values.insert(name.to_owned(), value);
-    }
-    names
-        .into_iter()
-        .map(|name| match values.remove(&name).flatten() {
-            Some(value) => format!("{name}={value}"),
-            None => name,
-        })
-        .collect()
+    skep_runtime::merge_variables(image.iter().chain(spec))
 }
 
 /// `/etc/resolv.conf`: the node's resolver inside the container's namespace, which knows the container's networks and
