@@ -38,53 +38,26 @@ fn facts(image: bool, sandbox: Sandbox, container: Container) -> Facts {
 
 #[test]
 fn the_straight_path() {
-    let exit = Exit { code: 0, ..Exit::default() };
-    let table = [
-        (
-            Desired::Running,
-            facts(false, Sandbox::Absent, Container::Absent),
-            TaskState::Preparing,
-            Command::EnsureImage,
-        ),
-        (
-            Desired::Running,
-            Facts { reserved: false, ..facts(true, Sandbox::Absent, Container::Absent) },
-            TaskState::Preparing,
-            Command::Reserve,
-        ),
-        (Desired::Running, facts(true, Sandbox::Absent, Container::Absent), TaskState::Preparing, Command::OpenSandbox),
-        (Desired::Running, facts(true, Sandbox::Open, Container::Absent), TaskState::Preparing, Command::AwaitNetworks),
-        (
-            Desired::Running,
-            facts(true, Sandbox::Attached, Container::Absent),
-            TaskState::Preparing,
-            Command::CreateContainer,
-        ),
-        (Desired::Ready, facts(true, Sandbox::Attached, Container::Created), TaskState::Ready, Command::Rest),
-        (
-            Desired::Running,
-            facts(true, Sandbox::Attached, Container::Created),
-            TaskState::Starting,
-            Command::StartContainer,
-        ),
-        (Desired::Running, facts(true, Sandbox::Attached, Container::Running), TaskState::Running, Command::AwaitReady),
-        (
-            Desired::Running,
-            Facts { readiness: Readiness::Ready, ..facts(true, Sandbox::Attached, Container::Running) },
-            TaskState::Running,
-            Command::AwaitExit,
-        ),
-        (
-            Desired::Running,
-            facts(true, Sandbox::Attached, Container::Exited(exit.clone())),
-            TaskState::Running,
-            Command::CloseSandbox,
-        ),
-        (Desired::Running, facts(true, Sandbox::Closed, Container::Exited(exit)), TaskState::Complete, Command::Rest),
-    ];
-    for (desired, facts, state, command) in table {
-        assert_eq!(next(desired, &facts), Next { state, command }, "{desired:?} {facts:?}");
+    let at = |sandbox, container| facts(true, sandbox, container);
+    let (new, attached) = (at(Sandbox::Absent, Container::Absent), |container| at(Sandbox::Attached, container));
+    let exited = Container::Exited(Exit { code: 0, ..Exit::default() });
+    let ready = Facts { readiness: Readiness::Ready, ..attached(Container::Running) };
+    for (facts, state, command) in [
+        (facts(false, Sandbox::Absent, Container::Absent), TaskState::Preparing, Command::EnsureImage),
+        (Facts { reserved: false, ..new.clone() }, TaskState::Preparing, Command::Reserve),
+        (new, TaskState::Preparing, Command::OpenSandbox),
+        (at(Sandbox::Open, Container::Absent), TaskState::Preparing, Command::AwaitNetworks),
+        (attached(Container::Absent), TaskState::Preparing, Command::CreateContainer),
+        (attached(Container::Created), TaskState::Starting, Command::StartContainer),
+        (attached(Container::Running), TaskState::Running, Command::AwaitReady),
+        (ready, TaskState::Running, Command::AwaitExit),
+        (attached(exited.clone()), TaskState::Running, Command::CloseSandbox),
+        (at(Sandbox::Closed, exited), TaskState::Complete, Command::Rest),
+    ] {
+        assert_eq!(next(Desired::Running, &facts), Next { state, command }, "{facts:?}");
     }
+    let prepared = next(Desired::Ready, &attached(Container::Created));
+    assert_eq!(prepared, Next { state: TaskState::Ready, command: Command::Rest });
 }
 
 #[test]
