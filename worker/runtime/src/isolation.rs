@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_common::container::{NodeNamespaces, TmpfsOption, normalize, tmpfs_option};
+use skep_common::container::{NodeNamespaces, SharedSysctl, TmpfsOption, normalize, tmpfs_option};
 
 use crate::spec::{ContainerSpec, Mount, Namespace, Namespaces, Propagation};
 
@@ -185,9 +185,9 @@ fn with_defaults(defaults: &[&str], more: &[PathBuf]) -> impl Iterator<Item = Pa
 }
 
 /// The kernel parameters to set in the container's own namespaces. Fails if a parameter would change the host.
-pub(crate) fn sysctls(spec: &ContainerSpec, shared: NodeNamespaces) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn sysctls(spec: &ContainerSpec, shared: NodeNamespaces) -> Result<BTreeMap<String, String>, SharedSysctl> {
     let wanted = &spec.security.sysctls;
-    wanted.iter().try_for_each(|(name, _)| shared.check_sysctl(name)).map_err(|error| error.to_string())?;
+    wanted.iter().try_for_each(|(name, _)| shared.check_sysctl(name))?;
     let mut out = BTreeMap::new();
     if !shared.network {
         // With its own network namespace, a container needs no privileges for ports below 1024 and for ping.

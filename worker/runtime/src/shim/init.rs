@@ -347,7 +347,7 @@ impl InitProcess<'_> {
 
     /// Writes kernel parameters through a descriptor of the real /proc.
     fn set_parameters(&self, spec: &ContainerSpec, root: &Root, shared: NodeNamespaces) -> Result<(), Error> {
-        let parameters = isolation::sysctls(spec, shared).map_err(Error::Container)?;
+        let parameters = isolation::sysctls(spec, shared)?;
         if parameters.is_empty() {
             return Ok(());
         }

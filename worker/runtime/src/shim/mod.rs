@@ -51,6 +51,8 @@ enum Error {
     Rootfs(#[from] crate::rootfs::Error),
     #[error(transparent)]
     User(#[from] skep_tree::user::Error),
+    #[error(transparent)]
+    Sysctl(#[from] skep_common::container::SharedSysctl),
     #[error("{0}")]
     Container(String),
 }
