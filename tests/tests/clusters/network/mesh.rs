@@ -43,7 +43,21 @@ fn the_mesh_keeps_the_clients_address() -> Result<()> {
         if log.lines().any(|l| l.contains(" 200 ")) { Ok(()) } else { bail!("{log}") }
     })?;
     udp(&cluster)?;
+    firewall_of_the_guide(&cluster)?;
     cluster.down()
+}
+
+/// The guide's example admits the clients of its subnet, and no others.
+fn firewall_of_the_guide(cluster: &Cluster) -> Result<()> {
+    let guide = include_str!("../../../../docs/guides/networks.md");
+    let (rules, _) = guide.split_once("```nft\n").and_then(|(_, rest)| rest.split_once("```")).context("no example")?;
+    for (node, subnet, admitted) in [("n1", "192.168.0.0/16", true), ("n2", "198.51.100.0/24", false)] {
+        let output = cluster.lab.exec(node, "nft")?.arg(rules.replace("192.168.0.0/16", subnet)).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        let answer = cluster.lab.ask(OUTSIDE, cluster.published_address(node)?, REQUEST_TIMEOUT);
+        assert_eq!(answer.is_ok(), admitted, "{subnet}: {:?}", answer.err());
+    }
+    Ok(())
 }
 
 /// UDP through every node: the answer comes from the requested address, and contains the client's address.
