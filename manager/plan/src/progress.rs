@@ -80,13 +80,19 @@ fn current(state: &State, service: &Service) -> ServiceProgress {
     summary(service, &tasks, is_up, state.nodes().next().is_some())
 }
 
+/// Says that an update or a rollback is paused, and why. The `message` of its status may begin with the same words.
+fn paused(what: &str, message: &str) -> String {
+    let words = format!("{what} paused");
+    if message.starts_with(&words) { format!("service {message}") } else { format!("service {words}: {message}") }
+}
+
 fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, has_nodes: bool) -> ServiceProgress {
     let (state, message) = (service.update_status().state(), &service.update_status().message);
     let (finished, live) = (finished(service, tasks), live(tasks, is_up));
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
     let stopped = match (state, failed) {
-        (UpdateState::Paused, _) => format!("service update paused: {message}"),
-        (UpdateState::RollbackPaused, _) => format!("service rollback paused: {message}"),
+        (UpdateState::Paused, _) => paused("update", message),
+        (UpdateState::RollbackPaused, _) => paused("rollback", message),
         (_, Some(task)) => {
             format!("a task failed and the restart policy does not start it again: {}", error_of(task))
         }
@@ -245,6 +251,7 @@ mod tests {
         }
         assert_eq!(judged(&replicated(2, Paused), &two()).stopped, "service update paused: why");
         assert_eq!(judged(&replicated(2, RollbackPaused), &two()).stopped, "service rollback paused: why");
+        assert_eq!(paused("update", "update paused due to x"), "service update paused due to x");
     }
 
     #[test]
