@@ -92,13 +92,15 @@ fn line(name: String, containers: &[&ContainerUsage], metric: Metric, now: i64, 
     let minimum = known.iter().copied().reduce(f64::min).unwrap_or(0.0);
     #[expect(clippy::cast_precision_loss, reason = "at most 60 values")]
     let average = known.iter().fold(0.0, |sum, value| sum + value) / known.len().max(1) as f64;
-    let graph = sums.iter().map(|sum| sum.map_or(' ', |sum| bar(sum, most))).collect::<String>();
+    let graph = sums.iter().map(|sum| sum.map_or(' ', |sum| bar(sum, most, metric))).collect::<String>();
     HistoryRow { name, minimum, average, maximum: most, graph }
 }
 
-fn bar(value: f64, most: f64) -> char {
+/// A full bar stands for `most`, but for at least 1% or 1kB/s: an idle service must not look busy.
+fn bar(value: f64, most: f64, metric: Metric) -> char {
+    let full = most.max(if metric == Metric::Cpu { 1.0 } else { 1000.0 });
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a number from 0 to 7")]
-    let level = if most > 0.0 { (value / most * 7.0).round().clamp(0.0, 7.0) as usize } else { 0 };
+    let level = (value / full * 7.0).round().clamp(0.0, 7.0) as usize;
     BARS[level]
 }
 
@@ -139,6 +141,11 @@ mod tests {
             history: Some(readings.collect()),
             ..ContainerUsage::default()
         }
+    }
+
+    #[test]
+    fn an_idle_service_has_a_low_bar() {
+        assert_eq!([0.0, 0.04, 5.0].map(|percent| bar(percent, percent, Metric::Cpu)), ['▁', '▁', '█']);
     }
 
     #[test]
