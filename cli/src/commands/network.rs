@@ -12,8 +12,8 @@ use skep_model::docker::{ConfigReference, Ipam, IpamConfig, NetworkCreateRequest
 use crate::flags::parse;
 use crate::ui::batch::{self, Outcomes};
 use crate::ui::output::{ListArgs, line, warning};
-use crate::ui::prompt;
 use crate::ui::table::Table;
+use crate::ui::{human, prompt};
 
 /// Manage networks
 #[derive(Debug, Subcommand)]
@@ -232,13 +232,13 @@ async fn ls(api: Networks<'_>, args: &ListArgs) -> Result<()> {
     networks.sort_by(|a, b| a.name.cmp(&b.name));
     let mut table = Table::new(&networks);
     table.column("ID", "NETWORK ID", |network| network.id.as_deref().map(|id| args.id(id))).low_priority();
-    table.column("Name", "NAME", |network| &network.name).essential();
+    table.column("Name", "NAME", |network| &network.name).essential().shortens_to(24).keeps_end();
     table.column("Driver", "DRIVER", |network| &network.driver);
     table.column("Scope", "SCOPE", |network| &network.scope);
     // The flags are texts, as in Docker's JSON.
     table.column("Internal", "INTERNAL", |network| network.internal.unwrap_or(false).to_string()).hidden();
     table.column("IPv6", "IPV6", |network| network.enable_ipv6.unwrap_or(false).to_string()).hidden();
-    table.column("CreatedAt", "CREATED AT", |network| &network.created).hidden();
+    table.column("CreatedAt", "CREATED AT", |network| network.created.as_deref().map(human::date)).hidden();
     table.labels(|network| network.labels.as_ref());
     table.print(args)
 }

@@ -99,7 +99,7 @@ async fn ls(api: Secrets<'_>, args: &ListArgs) -> Result<()> {
     secrets.sort_by_cached_key(name);
     let mut table = Table::new(&secrets);
     table.column("ID", "ID", |secret| &secret.id).low_priority();
-    table.column("Name", "NAME", name).essential();
+    table.column("Name", "NAME", name).essential().shortens_to(24).keeps_end();
     // Skep has no drivers for secrets, but scripts expect Docker's columns.
     table.column("Driver", "DRIVER", |_| "").low_priority().shown_if(api.kind() == ObjectKind::Secret);
     table.column("CreatedAt", "CREATED", |secret| secret.created_at.as_deref().map(human::ago));

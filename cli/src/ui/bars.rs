@@ -39,9 +39,9 @@ impl Layout {
         let template = match self {
             Self::Bytes => {
                 "{prefix} {bar:12.cyan/dim} {decimal_bytes:>9}/{decimal_total_bytes:9} {decimal_bytes_per_sec:>11} \
-                 {eta:>3} left {wide_msg}"
+                 {eta:>3} left  {wide_msg}"
             }
-            Self::Stream => "{prefix} {spinner:.cyan} {decimal_bytes:>9} {decimal_bytes_per_sec:>11} {wide_msg}",
+            Self::Stream => "{prefix} {spinner:.cyan} {decimal_bytes:>9} {decimal_bytes_per_sec:>11}  {wide_msg}",
             Self::Count => "{prefix} {bar:12.cyan/dim} {pos}/{len} {wide_msg}",
             Self::Spinner => "{prefix} {spinner:.cyan} {elapsed:>3.dim} {wide_msg}",
             Self::Step => "{spinner:.cyan} {elapsed:>6.dim} {prefix}{msg}",

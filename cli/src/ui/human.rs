@@ -38,6 +38,16 @@ pub(crate) fn ago_unix(seconds: i64) -> String {
     format!("{} ago", skep_api::human_duration(Timestamp::now().as_second() - seconds))
 }
 
+/// Formats a timestamp as Docker's lists do, `2026-12-24 03:00:00 +0000 UTC`; empty if it is not a valid time.
+pub(crate) fn date(time: &str) -> String {
+    time.parse::<Timestamp>().map(|time| date_unix(time.as_second())).unwrap_or_default()
+}
+
+/// Like [`date`], for a time in Unix seconds.
+pub(crate) fn date_unix(seconds: i64) -> String {
+    Timestamp::from_second(seconds).map(|time| time.strftime("%F %T +0000 UTC").to_string()).unwrap_or_default()
+}
+
 /// Formats a timestamp in a time zone, as `2026-12-24 03:00:00`.
 pub(crate) fn time_in_zone(time: &str, zone: &str) -> String {
     let Ok(parsed) = time.parse::<Timestamp>() else { return String::new() };
@@ -92,6 +102,11 @@ pub(crate) fn pruned_image(item: &skep_model::docker::ImageDeleteResponseItem) -
     }
 }
 
+/// `1 file`, `2 files`.
+pub(crate) fn count(number: u64, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Capitalizes the first letter.
 pub(crate) fn title(word: impl ToString) -> String {
     let word = word.to_string();
@@ -132,5 +147,7 @@ mod tests {
         }
         assert_eq!(short_id("sha256:0123456789abcdef"), "0123456789ab");
         assert_eq!(ellipsis("abcdef", 4), "abc…");
+        assert_eq!(date("2026-12-24T03:00:00.5+01:00"), "2026-12-24 02:00:00 +0000 UTC");
+        assert_eq!([count(1, "file"), count(2, "file")], ["1 file", "2 files"]);
     }
 }

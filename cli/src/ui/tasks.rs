@@ -7,6 +7,7 @@ use itertools::Itertools as _;
 use skep_client::services::ContainerSpecExt;
 use skep_client::tasks::TaskExt;
 use skep_client::{Client, Filters};
+use skep_model::docker::TaskState;
 use skep_model::task::Task;
 
 use crate::ui::human;
@@ -28,7 +29,7 @@ pub(crate) struct PsArgs {
     pub(crate) no_resolve: bool,
 }
 
-/// Lists the matching tasks, sorted by service and slot; the newest task of each slot comes first.
+/// Lists the matching tasks, sorted by service, slot and [`rank`].
 pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> Result<()> {
     let tasks = client.tasks().list(filters).await?;
     let mut names = NameCache::new(client, !args.no_resolve);
@@ -36,7 +37,7 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
     for task in &tasks {
         named.push((names.service(&task.service_id).await, task));
     }
-    named.sort_by_cached_key(|&(ref service, task)| (service.clone(), task.slot(), Reverse(&task.created_at)));
+    named.sort_by_cached_key(|&(ref service, task)| (service.clone(), task.slot(), rank(task)));
     let (mut rows, mut previous) = (Vec::new(), String::new());
     for (service, task) in named {
         let slot = task.slot_name(&service);
@@ -48,15 +49,20 @@ pub(crate) async fn print(client: &Client, args: &PsArgs, filters: &Filters) -> 
     let (args, length) = (&args.list, args.list.max_chars(MAX_ERROR));
     let mut table = Table::new(&rows);
     table.column("ID", "ID", |(task, ..)| if args.quiet { &task.id } else { args.id(&task.id) }).low_priority();
-    table.column("Name", "NAME", |(_, name, _)| name).essential();
+    table.column("Name", "NAME", |(_, name, _)| name).essential().shortens_to(20).keeps_end();
     table.column("Image", "IMAGE", |(task, ..)| image(task, args)).low_priority();
     table.column("Node", "NODE", |(.., node)| node).essential().shortens_to(12);
     table.column("DesiredState", "DESIRED STATE", |(task, ..)| human::title(task.desired_state)).low_priority();
     table.column("CurrentState", "CURRENT STATE", |(task, ..)| state(task)).essential().tone(Tone::of_state);
     let errors = table.column("Error", "ERROR", |(task, ..)| error(task, length));
-    errors.shortens_to(12).grows_from(MAX_ERROR).tone(|_| Tone::Bad);
+    errors.essential().shortens_to(20).grows_from(MAX_ERROR).tone(|_| Tone::Bad);
     table.column("Ports", "PORTS", |(task, ..)| ports(task)).low_priority();
     table.print(args)
+}
+
+/// The order within a slot: the task that should run, then the newest. After a rollback, they are not the same.
+fn rank(task: &Task) -> (bool, Reverse<&str>) {
+    (task.desired_state != TaskState::RUNNING, Reverse(task.created_at.as_str()))
 }
 
 fn image<'a>(task: &'a Task, args: &ListArgs) -> &'a str {
@@ -76,4 +82,24 @@ fn error(task: &Task, length: usize) -> String {
 
 fn ports(task: &Task) -> String {
     task.status.port_status.ports.iter().flat_map(human::published_port).join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn task(at: &str, desired: &str) -> Task {
+        let task = serde_json::json!({
+            "ID": at, "Version": {}, "Slot": 1, "CreatedAt": at, "UpdatedAt": at, "DesiredState": desired,
+            "Status": { "State": desired, "Timestamp": at },
+        });
+        serde_json::from_value(task).unwrap()
+    }
+
+    #[test]
+    fn the_task_that_should_run_leads_its_slot() {
+        let tasks = [task("2", "running"), task("3", "shutdown"), task("1", "shutdown")];
+        assert!(tasks.iter().map(rank).is_sorted());
+    }
 }

@@ -1,7 +1,7 @@
 //! `skep image ls` and `skep history`.
 
 use anyhow::Result;
-use itertools::Itertools as _;
+use jiff::Timestamp;
 use skep_client::{Client, Filters};
 use skep_image::reference::Parts;
 use skep_model::docker::ImageSummary;
@@ -41,13 +41,15 @@ pub(crate) async fn ls(client: &Client, args: LsArgs) -> Result<()> {
     let images = client.images().list(&filters).await?;
     let rows: Vec<_> = images.iter().flat_map(rows).collect();
     let mut table = Table::new(&rows);
-    table.column("Repository", "REPOSITORY", |(_, name, _)| name).essential().shortens_to(24).tone(faint_if_missing);
+    let repositories = table.column("Repository", "REPOSITORY", |(_, name, _)| name);
+    repositories.essential().shortens_to(24).keeps_end().tone(faint_if_missing);
     table.column("Tag", "TAG", |(.., tag)| tag).essential().shortens_to(12).tone(faint_if_missing);
     let digests = table.column("Digest", "DIGEST", |(image, ..)| digest(image));
     digests.shown_if(args.digests).shortens_to(20).tone(faint_if_missing);
     table.column("ID", "IMAGE ID", |(image, ..)| args.list.id(&image.id)).key();
     table.column("CreatedSince", "CREATED", |(image, ..)| age(image.created));
-    table.column("CreatedAt", "CREATED AT", |(image, ..)| image.created).hidden();
+    table.column("CreatedAt", "CREATED AT", |(image, ..)| human::date_unix(image.created)).hidden();
+    table.column("Containers", "CONTAINERS", |(image, ..)| image.containers).hidden();
     table.column("Size", "SIZE", |(image, ..)| human::decimal_size(image.size as f64)).essential();
     table.print(&args.list)
 }
@@ -72,7 +74,11 @@ pub(super) async fn history(client: &Client, image: &str, args: &ListArgs) -> Re
     let mut table = Table::new(&steps);
     table.column("ID", "IMAGE", |step| args.id(&step.id)).tone(faint_if_missing);
     table.column("CreatedSince", "CREATED", |step| age(step.created));
-    let instructions = table.column("CreatedBy", "CREATED BY", |step| step.created_by.chars().take(length).join(""));
+    // Unlike its other lists, Docker's history has the format of RFC 3339.
+    table
+        .column("CreatedAt", "CREATED AT", |step| Timestamp::from_second(step.created).ok().map(|at| at.to_string()))
+        .hidden();
+    let instructions = table.column("CreatedBy", "CREATED BY", |step| human::ellipsis(&step.created_by, length));
     instructions.essential().shortens_to(30).grows_from(MAX_INSTRUCTION);
     table.column("Size", "SIZE", |step| human::decimal_size(step.size as f64)).essential();
     table.column("Comment", "COMMENT", |step| &step.comment).low_priority();

@@ -18,10 +18,10 @@ pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
     let with_host_mode = args.is_for_terminal();
     let mut table = Table::new(&services);
     table.column("ID", "ID", |service| if args.quiet { &service.id } else { args.id(&service.id) }).low_priority();
-    table.column("Name", "NAME", |service| service.spec.name()).essential();
+    table.column("Name", "NAME", |service| service.spec.name()).essential().shortens_to(24).keeps_end();
     table.column("Mode", "MODE", mode).low_priority();
     table.column("Replicas", "REPLICAS", replicas).essential().tone(Tone::of_state);
-    table.column("Image", "IMAGE", |service| service.spec.image_name()).shortens_to(20);
+    table.column("Image", "IMAGE", |service| service.spec.image_name()).shortens_to(20).keeps_end();
     table.column("Ports", "PORTS", |service| ports(&service.endpoint.ports, with_host_mode)).shortens_to(16);
     table.print(&args)
 }

@@ -246,7 +246,7 @@ async fn follow<T>(action: &str, volume: &str, mut messages: Messages<BackupMess
             bar.set_style(Layout::Bytes.style());
         }
         bar.set_position(progress.size);
-        bar.set_message(format!("{} files", progress.files));
+        bar.set_message(human::count(progress.files, "file"));
     }
     bail!("the node has ended the connection; `skep volume inspect {volume}` shows the result")
 }

@@ -44,13 +44,17 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
     };
     let whole = widths(&lines, measure);
     let usual = |column: &Column| limit.and(column.usual_width).unwrap_or(usize::MAX);
-    let natural: Vec<usize> = columns.iter().zip(&whole).map(|(column, width)| usual(column).min(*width)).collect();
-    let roomy: Vec<usize> = natural.iter().map(|width| MIN_WIDTH.max(*width)).collect();
-    let (gap, mut widths) = match limit {
-        Some(limit) if total(&roomy, GAP) > limit => {
-            let is_empty = |index: usize| lines.len() > 1 && lines[1..].iter().all(|row| row[index].is_empty());
-            (NARROW_GAP, fit(columns, &natural, is_empty, limit))
+    let mut natural: Vec<usize> = columns.iter().zip(&whole).map(|(column, width)| usual(column).min(*width)).collect();
+    let mut roomy: Vec<usize> = natural.iter().map(|width| MIN_WIDTH.max(*width)).collect();
+    let uncut: Vec<usize> = whole.iter().map(|width| MIN_WIDTH.max(*width)).collect();
+    // Empty columns go before anything else is cut or left out.
+    if lines.len() > 1 && limit.is_some_and(|limit| total(&uncut, GAP) > limit) {
+        for index in (0..columns.len()).filter(|index| lines[1..].iter().all(|row| row[*index].is_empty())) {
+            (natural[index], roomy[index]) = (0, 0);
         }
+    }
+    let (gap, mut widths) = match limit {
+        Some(limit) if total(&roomy, GAP) > limit => (NARROW_GAP, fit(columns, &natural, limit)),
         _ => (GAP, roomy),
     };
     let shown: Vec<usize> = (0..columns.len()).filter(|index| widths[*index] > 0).collect();
@@ -64,7 +68,12 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
         let cell = |&index: &usize| {
             let own = || columns[index].tone.map_or(Tone::Plain, |tone| tone(&line[index]));
             let tone = if number == 0 { Tone::Heading } else { own() };
-            tone.paint(truncate_str(&line[index], limit.map_or(usize::MAX, |_| widths[index]), "…"))
+            let width = limit.map_or(usize::MAX, |_| widths[index]);
+            if number > 0 && columns[index].keeps_end {
+                tone.paint(without_middle(&line[index], width))
+            } else {
+                tone.paint(truncate_str(&line[index], width, "…"))
+            }
         };
         out += &join(&shown.iter().map(cell).collect::<Vec<_>>(), &padded, measure);
         out.push('\n');
@@ -72,17 +81,28 @@ pub(super) fn styled(columns: &[&Column], rows: Vec<Vec<String>>, limit: Option<
     out
 }
 
+/// Cuts a text to `width`: a third is its start with `…`, the rest is its end.
+fn without_middle(text: &str, width: usize) -> String {
+    if measure_text_width(text) <= width {
+        return text.to_owned();
+    }
+    let start = truncate_str(text, width.div_ceil(3), "…");
+    let room = width.saturating_sub(measure_text_width(&start));
+    let ends = text.char_indices().rev().map(|(at, _)| &text[at..]);
+    let end = ends.take_while(|end| measure_text_width(end) <= room).last().unwrap_or_default();
+    format!("{start}{end}")
+}
+
 /// The width of each column on a narrow terminal; 0 for those that are left out.
-fn fit(columns: &[&Column], natural: &[usize], is_empty: impl Fn(usize) -> bool, limit: usize) -> Vec<usize> {
+fn fit(columns: &[&Column], natural: &[usize], limit: usize) -> Vec<usize> {
     let shortest = |index: usize| columns[index].min_width.map_or(natural[index], |width| width.min(natural[index]));
-    let priority = |index: usize| if is_empty(index) { Priority::Low } else { columns[index].priority };
     let mut order: Vec<usize> = (0..columns.len()).collect();
-    order.sort_by_key(|index| (priority(*index), is_empty(*index)));
+    order.sort_by_key(|index| columns[*index].priority);
 
     let (mut widths, mut shortened) = (vec![0; columns.len()], vec![0; columns.len()]);
     for index in order {
         (widths[index], shortened[index]) = (natural[index], shortest(index));
-        let is_kept = match priority(index) {
+        let is_kept = match columns[index].priority {
             Priority::Essential => true,
             Priority::Normal => total(&shortened, NARROW_GAP) <= limit,
             Priority::Low => total(&widths, NARROW_GAP) <= limit,

@@ -41,6 +41,7 @@ pub(crate) struct Column {
     priority: Priority,
     min_width: Option<usize>,
     usual_width: Option<usize>,
+    keeps_end: bool,
     tone: Option<fn(&str) -> Tone>,
 }
 
@@ -62,7 +63,7 @@ impl Column {
         self
     }
 
-    /// Shows the column on every terminal.
+    /// Shows the column on every terminal, unless it is empty.
     pub(crate) fn essential(&mut self) -> &mut Self {
         self.priority = Priority::Essential;
         self
@@ -77,6 +78,12 @@ impl Column {
     /// Allows a narrow terminal to cut the cells to this width.
     pub(crate) fn shortens_to(&mut self, width: usize) -> &mut Self {
         self.min_width = Some(width);
+        self
+    }
+
+    /// Cuts the middle of a cell instead of its end, for names that differ there: those of images and tasks.
+    pub(crate) fn keeps_end(&mut self) -> &mut Self {
+        self.keeps_end = true;
         self
     }
 

@@ -72,6 +72,26 @@ fn an_empty_column_is_dropped_first() {
 }
 
 #[test]
+fn an_empty_column_goes_before_a_long_text_is_cut() {
+    let mut table = Table::new(&["no suitable node"]);
+    table.column("Node", "NODE", |_| "").essential();
+    table.column("Error", "ERROR", |error| error).essential().grows_from(8);
+    for (width, expected) in [(26, "NODE      ERROR\n          no suitable node\n"), (25, "ERROR\nno suitable node\n")]
+    {
+        assert_eq!(table.render(Some(width)), expected, "{width}");
+    }
+}
+
+#[test]
+fn a_name_can_keep_its_end() {
+    let mut table = Table::new(&["example.com/shop/web"]);
+    table.column("Image", "IMAGE", |image| image).keeps_end();
+    for (width, expected) in [(20, "example.com/shop/web"), (12, "exa…shop/web"), (1, "…")] {
+        assert_eq!(table.render(Some(width)).lines().nth(1), Some(expected), "{width}");
+    }
+}
+
+#[test]
 fn no_line_is_wider_than_the_terminal() {
     let rows = rows("日本語のサービス", "one\ttwo\nthree\x1b[2J");
     for width in 1..100 {

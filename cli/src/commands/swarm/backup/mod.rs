@@ -146,8 +146,8 @@ pub(super) async fn backup(client: &Client, args: Backup) -> Result<()> {
     drop(spinner);
     note(format!(
         "Saved the swarm with {} and {} ({}), and checked the backup.\nKeep it and its password outside of the swarm's nodes.",
-        count(contents.nodes.len(), "node"),
-        count(contents.services.len(), "service"),
+        human::count(contents.nodes.len() as u64, "node"),
+        human::count(contents.services.len() as u64, "service"),
         human::decimal_size(encrypted.len() as f64),
     ));
     Ok(())
@@ -257,8 +257,4 @@ fn show(contents: &Contents) -> Result<()> {
         ))?;
     }
     Ok(())
-}
-
-fn count(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
