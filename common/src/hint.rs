@@ -53,6 +53,20 @@ pub fn error_chain(error: &dyn Error) -> String {
     messages + &hints
 }
 
+/// Leaves out the middle of a text with more than `max` characters. Errors repeat what a client has sent, and end with the reason.
+///
+/// ```
+/// assert_eq!(skep_common::shortened("abcd", 4), "abcd");
+/// assert_eq!(skep_common::shortened("äbcdé", 4), "äb…dé");
+/// ```
+pub fn shortened(text: &str, max: usize) -> String {
+    let length = text.chars().count();
+    if length <= max {
+        return text.to_owned();
+    }
+    text.chars().take(max / 2).chain(['…']).chain(text.chars().skip(length - max / 2)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,8 +1,9 @@
 //! Checks the labels of a request against the table.
 
+use super::label::MAX_SHOWN;
 use super::value::alternatives;
 use super::{ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, Definition, InvalidLabel, Labels, Object};
-use crate::Hinted;
+use crate::{Hinted, shortened};
 
 /// The beginning of the names that are reserved for Skep.
 const PREFIX: &str = "skep.";
@@ -15,12 +16,12 @@ const MAX_COMPARED: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The table has no such label.
-    #[error("{}", unknown(.name, .nearest))]
+    #[error("{}", unknown(.name, *.nearest))]
     Unknown {
         /// The name of the label.
         name: String,
-        /// The most similar name in the table.
-        nearest: &'static str,
+        /// A similar name of a label for the same object.
+        nearest: Option<&'static str>,
     },
     /// The label is for other objects.
     #[error("{}", misplaced(.name, *.object, .objects))]
@@ -45,9 +46,10 @@ pub enum Error {
     Invalid(#[from] InvalidLabel),
 }
 
-fn unknown(name: &str, nearest: &str) -> Hinted {
-    let hint = format!("the nearest name is {nearest}; names that begin with \"{PREFIX}\" are reserved");
-    Hinted::new(format!("unknown label {name}"), hint)
+fn unknown(name: &str, nearest: Option<&str>) -> Hinted {
+    let nearest = nearest.map(|nearest| format!("the nearest name is {nearest}; ")).unwrap_or_default();
+    let hint = format!("{nearest}names that begin with \"{PREFIX}\" are reserved");
+    Hinted::new(format!("unknown label {}", shortened(name, MAX_SHOWN)), hint)
 }
 
 fn misplaced(name: &str, object: Object, objects: &[Object]) -> Hinted {
@@ -113,11 +115,15 @@ fn applies_to(definition: &Definition, object: Object) -> bool {
         || object == Object::Container && definition.objects.contains(&Object::ServiceContainer)
 }
 
-/// The most similar name in the table. Among equally similar ones, a label for this object is preferred.
-fn nearest(object: Object, name: &str) -> &'static str {
+/// The most similar name of a label for the object, if at most half of what follows its prefix differs.
+fn nearest(object: Object, name: &str) -> Option<&'static str> {
     let name: String = name.chars().take(MAX_COMPARED).collect();
-    let distance = |known: &&Definition| (strsim::damerau_levenshtein(&name, known.name), !applies_to(known, object));
-    ALL.iter().min_by_key(distance).map_or(PREFIX, |known| known.name)
+    ALL.iter()
+        .filter(|known| known.objects.contains(&object))
+        .map(|known| (strsim::damerau_levenshtein(&name, known.name), known.name))
+        .filter(|(distance, known)| 2 * distance + PREFIX.len() <= known.len())
+        .min()
+        .map(|(_, known)| known)
 }
 
 /// Whether a label is meant to limit the access to a service or container. It may be misspelt.
@@ -162,6 +168,8 @@ mod tests {
             (Container, &[("spek.allow-from.80", "::1")], "the nearest name is skep.allow-from;"),
             (Service, &[NIGHTLY, ("skep.schedule.zone", "UTC")], "unknown label skep.schedule.zone"),
             (Network, &[("skep.mtu", "1400")], "unknown label skep.mtu"),
+            (Service, &[("skep.zzzzzz", "1")], "skep.zzzzzz\nHint: names that begin"),
+            (Network, &[("skep.pids", "1")], "skep.pids\nHint: names that begin"),
             (Service, &[("skep.schedule", "0 3 * *")], "skep.schedule=0 3 * *: "),
             (Service, &[("skep.schedule", "0 25 * * *")], "An example for each night"),
             (Service, &[("skep.schedule", "0 0 30 2 *")], "there is no such day"),
@@ -180,6 +188,14 @@ mod tests {
         ] {
             let error = check(object, &labels(given), &[]).unwrap_err().to_string();
             assert!(error.contains(part), "{given:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn errors_do_not_repeat_long_texts() {
+        let long = format!("skep.{}", "a".repeat(20_000));
+        for given in [(long.as_str(), "1"), ("skep.node.disconnected", long.as_str())] {
+            assert!(check(Swarm, &labels(&[given]), &[]).unwrap_err().to_string().len() < 600);
         }
     }
 

@@ -6,6 +6,10 @@ use std::fmt;
 use derive_more::Display;
 
 use super::{Invalid, Value};
+use crate::shortened;
+
+/// The most characters of a name or value that an error repeats.
+pub(super) const MAX_SHOWN: usize = 100;
 
 /// The labels of an object by name.
 pub type Labels = BTreeMap<String, String>;
@@ -44,7 +48,7 @@ pub enum Object {
 
 /// A label whose value is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{name}={value}: {reason}")]
+#[error("{}", describe(.name, .value, .reason))]
 pub struct InvalidLabel {
     /// The name of the label.
     pub name: String,
@@ -52,6 +56,12 @@ pub struct InvalidLabel {
     pub value: String,
     /// What is wrong with the value.
     pub reason: Invalid,
+}
+
+fn describe(name: &str, value: &str, reason: &Invalid) -> String {
+    // Some reasons repeat the value.
+    let reason = shortened(&reason.to_string(), 4 * MAX_SHOWN);
+    format!("{}={}: {reason}", shortened(name, MAX_SHOWN), shortened(value, MAX_SHOWN))
 }
 
 impl InvalidLabel {

@@ -64,9 +64,12 @@ pub(crate) fn store(error: store::Error) -> Status {
     }
 }
 
+/// The most characters of a refusal. It is sent in a header, where a character takes up to 12 bytes of the 16 kB that fit.
+const MAX_REFUSAL: usize = 1000;
+
 /// Converts an error of validation.
 pub(crate) fn invalid(error: validate::Error) -> Status {
-    let mut status = Status::new(code(error.reason()), error.to_string());
+    let mut status = Status::new(code(error.reason()), skep_common::shortened(&error.to_string(), MAX_REFUSAL));
     if matches!(error, validate::Error::Draining(_)) {
         status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
     }
