@@ -2,11 +2,13 @@
 
 use super::label::MAX_SHOWN;
 use super::value::alternatives;
-use super::{ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, Definition, InvalidLabel, Labels, Object};
+use super::{ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, InvalidLabel, Labels, Object, VERSION_OF, VOLUME_SHARED};
 use crate::{Hinted, shortened};
 
 /// The beginning of the names that are reserved for Skep.
 const PREFIX: &str = "skep.";
+/// The containers of tasks have this label.
+const TASK_ID: &str = "com.docker.swarm.task.id";
 /// A label that differs from one that limits access by at most this many edits counts as misspelt.
 const MAX_TYPOS: usize = 2;
 /// Characters of an unknown name that are compared with the known ones. All of those are shorter.
@@ -41,6 +43,9 @@ pub enum Error {
         /// The name of the other label.
         missing: &'static str,
     },
+    /// Only managers set the label.
+    #[error("label {0} is set by Skep only: remove it")]
+    Internal(&'static str),
     /// The value is not valid.
     #[error(transparent)]
     Invalid(#[from] InvalidLabel),
@@ -59,6 +64,11 @@ fn misplaced(name: &str, object: Object, objects: &[Object]) -> Hinted {
         }
         Object::Service if objects.contains(&Object::ServiceContainer) => {
             "give it to the containers: with --container-label, or below labels in a stack file".to_owned()
+        }
+        Object::Container if objects.contains(&Object::ServiceContainer) && name != VOLUME_SHARED.name => {
+            // These labels are named after the flags of `run`.
+            let flag = name.trim_start_matches(PREFIX).replace("devices", "device");
+            format!("use the flag --{flag}; the label is for the containers of a service")
         }
         _ => format!("give it to {}", alternatives(objects)),
     };
@@ -90,7 +100,14 @@ fn check_one(object: Object, name: &str, value: &str, labels: &Labels) -> Result
         }
         return Ok(());
     };
-    if !applies_to(definition, object) {
+    if name == VERSION_OF.name {
+        return Err(Error::Internal(VERSION_OF.name));
+    }
+    // Clients copy containers with their labels, also those of services.
+    let is_copy = object == Object::Container
+        && labels.contains_key(TASK_ID)
+        && definition.objects.contains(&Object::ServiceContainer);
+    if !is_copy && !definition.objects.contains(&object) {
         return Err(Error::Misplaced { name: name.to_owned(), object, objects: definition.objects });
     }
     // In stack files, variables that are not set leave empty values.
@@ -106,13 +123,7 @@ fn check_one(object: Object, name: &str, value: &str, labels: &Labels) -> Result
 
 /// Whether the table has a label with this name for the object.
 pub fn is_for(object: Object, name: &str) -> bool {
-    ALL.iter().any(|definition| definition.matches(name) && applies_to(definition, object))
-}
-
-fn applies_to(definition: &Definition, object: Object) -> bool {
-    // Clients copy containers with their labels, also those of services.
-    definition.objects.contains(&object)
-        || object == Object::Container && definition.objects.contains(&Object::ServiceContainer)
+    ALL.iter().any(|definition| definition.matches(name) && definition.objects.contains(&object))
 }
 
 /// The most similar name of a label for the object, if at most half of what follows its prefix differs.
@@ -150,7 +161,7 @@ pub fn limits_access(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::Object::{Container, Network, Node, Service, ServiceContainer, Swarm, Volume};
+    use super::Object::{Config, Container, Network, Node, Service, ServiceContainer, Swarm, Volume};
     use super::*;
     use crate::labels::labels;
 
@@ -182,6 +193,10 @@ mod tests {
             (ServiceContainer, &[("skep.shm-size", "big")], "skep.shm-size=big: use a size"),
             (ServiceContainer, &[("skep.cpuset-cpus", "0-x")], "use numbers and ranges"),
             (Node, &[("skep.groups", "a")], "no effect on a node\nHint: give it to a service or a container"),
+            (Container, &[("skep.shm-size", "1m")], "no effect on a container\nHint: use the flag --shm-size;"),
+            (Container, &[("skep.devices", "/dev/fuse")], "use the flag --device;"),
+            (Container, &[("skep.volume.shared", "true")], "give it to a volume or the containers of a service"),
+            (Config, &[("skep.version-of", "other")], "label skep.version-of is set by Skep only"),
             (Node, &[("skep.drain", "first")], "use start-first"),
             (Swarm, &[("skep.node.disconnected", "soon")], "\"soon\" is not a duration"),
             (Volume, &[("skep.volume.shared", "yes")], "use true or false"),
@@ -204,7 +219,8 @@ mod tests {
         for (object, given) in [
             (Service, &[("tier", "front"), ("skeptic", ""), ("io.skep.x", ""), ("skep.allow-on.53/udp", "::1")][..]),
             (Service, &[("skep.migrate.replicas", "3"), ("skep.migrate.completed", "true")]),
-            (Container, &[("skep.node", "n1"), ("skep.privileged", "true"), ("skep.volume.shared", "true")]),
+            (Container, &[("skep.node", "n1")]),
+            (Container, &[(TASK_ID, "t"), ("skep.privileged", "true"), ("skep.volume.shared", "true")]),
             (Volume, &[("skep.node", "n1"), ("skep.backup.keep", "")]),
             (Node, &[("spek.allow-on", "x"), ("skep.start", "yes")]),
         ] {
