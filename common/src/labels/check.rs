@@ -121,8 +121,19 @@ fn check_one(object: Object, name: &str, value: &str, labels: &Labels) -> Result
     }
 }
 
+/// The labels of a service and of its containers that have to be checked. Stack files often give the same labels to both. Those
+/// count only where they have an effect.
+pub fn without_copies(service: &Labels, containers: &Labels) -> (Labels, Labels) {
+    let (mut of_service, mut of_containers) = (service.clone(), containers.clone());
+    for (name, _) in service.iter().filter(|(name, value)| containers.get(*name) == Some(*value)) {
+        let copy = if is_for(Object::ServiceContainer, name) { &mut of_service } else { &mut of_containers };
+        copy.remove(name);
+    }
+    (of_service, of_containers)
+}
+
 /// Whether the table has a label with this name for the object.
-pub fn is_for(object: Object, name: &str) -> bool {
+fn is_for(object: Object, name: &str) -> bool {
     ALL.iter().any(|definition| definition.matches(name) && definition.objects.contains(&object))
 }
 

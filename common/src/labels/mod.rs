@@ -26,7 +26,7 @@ mod value;
 
 pub use backup::BackupPlan;
 pub use callers::{Callers, Names, of_attachment};
-pub use check::{Error, check, is_for, limits_access};
+pub use check::{Error, check, limits_access, without_copies};
 pub use label::{Definition, InvalidLabel, Label, Labels, Object};
 pub use schedule::{Cron, Schedule, Timetable, Zone};
 pub use settings::{ContainerSettings, ServiceSettings, TaskSettings};

@@ -153,6 +153,7 @@ pub(super) async fn add_new_images(
 
 /// The changes of a deployment, with the volumes that services could not use any more.
 pub(super) async fn changes(client: &Client, stack: &Stack, existing: &Existing, prune: bool) -> Result<Vec<Change>> {
+    super::labels::check(stack, existing)?;
     let mut changes = plan::changes(stack, existing, prune);
     for change in changes.iter_mut().filter(|change| change.kind == "service") {
         let service = stack.services.iter().find(|service| service.name == change.name);

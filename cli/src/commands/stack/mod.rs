@@ -2,6 +2,7 @@
 
 mod deploy;
 mod existing;
+mod labels;
 mod plan;
 pub(super) mod untyped;
 pub(super) mod value;

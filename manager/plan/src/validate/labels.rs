@@ -36,12 +36,7 @@ pub(super) fn check_service(spec: &ServiceSpec, old: Option<&Service>) -> Result
     let (own, container) = (&spec.annotations().labels, spec.task().container());
     let containers = || stored.iter().map(|old| old.task().container());
 
-    // Stack files often give the same labels to a service and to its containers. Those are checked where they have an effect.
-    let (mut of_service, mut of_container) = (own.clone(), container.labels.clone());
-    for (name, _) in own.iter().filter(|(name, value)| container.labels.get(*name) == Some(*value)) {
-        let copy = if labels::is_for(Object::ServiceContainer, name) { &mut of_service } else { &mut of_container };
-        copy.remove(name);
-    }
+    let (of_service, of_container) = labels::without_copies(own, &container.labels);
     check(Object::Service, &of_service, &Vec::from_iter(stored.iter().map(|old| &old.annotations().labels)))?;
     check(Object::ServiceContainer, &of_container, &Vec::from_iter(containers().map(|old| &old.labels)))?;
 
