@@ -268,6 +268,13 @@ async fn tasks_of_the_swarm_are_listed_inspected_and_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_drain_reports_a_node_that_is_empty_already() {
+    let node = Node::start();
+    node.ok("swarm init").await;
+    assert_eq!(node.ok("node drain --wait fake").await, "fake\nfake: no tasks left\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_shell_completes_commands_and_names() {
     let node = Node::start();
     assert!(node.ok("completion bash").await.contains("SKEP_COMPLETE=\"bash\""));

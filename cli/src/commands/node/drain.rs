@@ -8,7 +8,7 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::tasks::TaskExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_model::docker::{NodeState, TaskState};
+use skep_model::docker::{NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
 
 use crate::ui::names::NameCache;
 use crate::ui::output::{line, warning};
@@ -43,22 +43,27 @@ pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result
 }
 
 async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
-    let (mut shown, mut since) = (0, Instant::now());
+    let (mut shown, mut since) = (None, Instant::now());
     loop {
+        let current = client.nodes().get(node).await?;
+        let availability = current.availability();
+        if availability != Availability::DRAIN {
+            bail!("the drain of node {node} was cancelled: its availability is {availability} now");
+        }
         let tasks = client.tasks().list(&Filters::by("node", node)).await?;
         let active = tasks.iter().filter(|task| ACTIVE.contains(&task.status.state)).count();
-        if active != shown {
+        if shown != Some(active) {
             line(match active {
                 0 => format!("{node}: no tasks left"),
                 1 => format!("{node}: 1 task left"),
                 more => format!("{node}: {more} tasks left"),
             })?;
-            (shown, since) = (active, Instant::now());
+            (shown, since) = (Some(active), Instant::now());
         }
         if active == 0 {
             return Ok(());
         }
-        if client.nodes().get(node).await?.state() == NodeState::DOWN {
+        if current.state() == NodeState::DOWN {
             let message = format!("node {node} is down, so it is not known whether its tasks have ended");
             bail!(Hinted::new(message, "they end when it is back"));
         }

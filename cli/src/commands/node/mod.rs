@@ -42,7 +42,7 @@ pub(crate) enum Command {
         /// Stop each task after its successor runs, and wait until no task runs there
         #[arg(long)]
         wait: bool,
-        /// Nodes
+        /// Nodes; "skep node update --availability active NODE" undoes a drain
         #[arg(required = true)]
         nodes: Vec<String>,
     },

@@ -24,7 +24,7 @@ use skep_common::{Hinted, Subnet, template};
 use skep_proto::id::{Id, NodeId};
 use skep_proto::time::duration;
 use skep_proto::v1::{
-    Annotations, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
+    Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
     Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
 };
 use skep_state::State;
@@ -173,6 +173,11 @@ pub fn node(state: &State, node: &Node, mut spec: NodeSpec) -> Result<NodeSpec, 
     }
     if state.cluster().is_some_and(|cluster| cluster.has_label_fields()) {
         spec.move_labels_to_fields();
+    }
+    // The order of a drain ends with the drain. Clients send it back as a label.
+    let ends_drain = node.spec().availability() == Availability::Drain && spec.availability() != Availability::Drain;
+    if let Some(cluster) = state.cluster().filter(|_| ends_drain) {
+        spec.set_drain_start_first(false, &cluster);
     }
     let manager = |n: &Node| n.spec().role() == Role::Manager;
     let others = state.nodes().filter(|n| n.id != node.id && manager(n)).count();

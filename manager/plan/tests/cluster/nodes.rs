@@ -176,6 +176,21 @@ fn a_node_is_drained_start_first_within_the_parallelism_of_updates() {
 }
 
 #[test]
+fn the_order_of_a_drain_ends_with_the_drain() {
+    let mut w = world(2);
+    w.node("node0", |s| {
+        s.availability = Availability::Drain.into();
+        s.drain_start_first = true;
+    });
+    let node = w.state.node(NodeId::new("node0")).unwrap();
+    for (availability, is_kept) in [(Availability::Drain, true), (Availability::Active, false)] {
+        let mut spec = node.spec().clone();
+        spec.set_availability(availability);
+        assert_eq!(skep_plan::validate::node(&w.state, &node, spec).unwrap().drains_start_first(), is_kept);
+    }
+}
+
+#[test]
 fn a_container_gives_up_its_place_on_a_network_when_its_node_stays_down() {
     let mut w = world(2);
     let mut place = spec("container-place", 1);
