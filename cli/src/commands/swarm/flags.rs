@@ -1,10 +1,13 @@
 //! Flags that several commands of `skep swarm` share.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use skep_model::docker::SwarmSpec;
 use skep_model::swarm::SwarmSettings;
 
 use crate::flags::parse;
+
+/// The most ended tasks of a slot that managers keep. For Docker's clients, the API replaces other numbers by this one.
+const MAX_TASK_HISTORY: i64 = 1000;
 
 /// Flags for addresses and for the availability.
 #[derive(Debug, clap::Args)]
@@ -49,6 +52,13 @@ pub(crate) struct SettingFlags {
     task_history_limit: Option<i64>,
 }
 
+/// Parses a duration for a field in which 0 means that it is not set.
+fn period_ns(flag: &str, text: &str) -> Result<i64> {
+    let ns = parse::nanoseconds(text)?;
+    ensure!(ns > 0, "invalid {flag} {text}: use a duration above 0");
+    Ok(ns)
+}
+
 impl SettingFlags {
     /// Whether managers get an unlock key, which the user must see.
     pub(super) fn locks_managers(&self) -> bool {
@@ -67,10 +77,10 @@ impl SettingFlags {
             spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(lock);
         }
         if let Some(expiry) = &self.cert_expiry {
-            spec.ca_config.get_or_insert_default().node_cert_expiry = Some(parse::nanoseconds(expiry)?);
+            spec.ca_config.get_or_insert_default().node_cert_expiry = Some(period_ns("--cert-expiry", expiry)?);
         }
         if let Some(period) = &self.dispatcher_heartbeat {
-            spec.dispatcher.get_or_insert_default().heartbeat_period = Some(parse::nanoseconds(period)?);
+            spec.dispatcher.get_or_insert_default().heartbeat_period = Some(period_ns("--dispatcher-heartbeat", period)?);
         }
         if let Some(count) = self.max_snapshots {
             spec.raft.get_or_insert_default().keep_old_snapshots = Some(count);
@@ -79,6 +89,10 @@ impl SettingFlags {
             spec.raft.get_or_insert_default().snapshot_interval = Some(count);
         }
         if let Some(limit) = self.task_history_limit {
+            ensure!(
+                (-1..=MAX_TASK_HISTORY).contains(&limit),
+                "invalid --task-history-limit {limit}: use 0 to {MAX_TASK_HISTORY}, or -1 for the most"
+            );
             spec.orchestration.get_or_insert_default().task_history_retention_limit = Some(limit);
         }
         Ok(())
