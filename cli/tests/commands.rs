@@ -278,7 +278,9 @@ async fn a_drain_reports_a_node_that_is_empty_already() {
 async fn settings_that_the_swarm_would_replace_are_refused() {
     let node = Node::start();
     node.ok("swarm init").await;
-    for flag in ["--task-history-limit 5000", "--task-history-limit -7", "--dispatcher-heartbeat 0s", "--cert-expiry 0s"] {
+    for flag in
+        ["--task-history-limit 5000", "--task-history-limit -7", "--dispatcher-heartbeat 0s", "--cert-expiry 0s"]
+    {
         node.fails(&format!("swarm update {flag}"), &format!("invalid {flag}: use")).await;
     }
 }

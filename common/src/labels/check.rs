@@ -2,7 +2,9 @@
 
 use super::label::MAX_SHOWN;
 use super::value::alternatives;
-use super::{ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, InvalidLabel, Labels, Object, VERSION_OF, VOLUME_SHARED};
+use super::{
+    ALL, ALLOW_CALLERS, ALLOW_FROM, ALLOW_ON, DENY_CALLERS, InvalidLabel, Labels, Object, VERSION_OF, VOLUME_SHARED,
+};
 use crate::{Hinted, shortened};
 
 /// The beginning of the names that are reserved for Skep.

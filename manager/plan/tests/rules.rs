@@ -406,6 +406,7 @@ fn nodes_and_the_cluster() {
         validate::cluster(&w.state.cluster().unwrap(), spec).is_ok()
     };
     assert!(cluster(|_| {}));
+    assert!(!cluster(|s| s.disconnected_timeout_ns = Some(i64::MAX)));
     assert!(!cluster(|s| s.heartbeat_ns = 1));
     assert!(!cluster(|s| s.certificate_expiry_ns = 1));
     let old = ClusterSpec { snapshot_interval: 10_000, ..ClusterSpec::default() };

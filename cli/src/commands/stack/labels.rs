@@ -21,7 +21,8 @@ pub(super) fn check(stack: &Stack, existing: &Existing) -> Result<()> {
         for object in wanted {
             let Some(spec) = &object.spec else { continue };
             let stored = old.get(&object.name).map(|old| read(old, path)).unwrap_or_default();
-            labels::check(kind, &read(spec, "Labels"), &[&stored]).with_context(|| format!("{word} {}", object.name))?;
+            labels::check(kind, &read(spec, "Labels"), &[&stored])
+                .with_context(|| format!("{word} {}", object.name))?;
         }
     }
     for service in &stack.services {

@@ -80,7 +80,8 @@ impl SettingFlags {
             spec.ca_config.get_or_insert_default().node_cert_expiry = Some(period_ns("--cert-expiry", expiry)?);
         }
         if let Some(period) = &self.dispatcher_heartbeat {
-            spec.dispatcher.get_or_insert_default().heartbeat_period = Some(period_ns("--dispatcher-heartbeat", period)?);
+            spec.dispatcher.get_or_insert_default().heartbeat_period =
+                Some(period_ns("--dispatcher-heartbeat", period)?);
         }
         if let Some(count) = self.max_snapshots {
             spec.raft.get_or_insert_default().keep_old_snapshots = Some(count);

@@ -24,8 +24,8 @@ use skep_common::{Hinted, Subnet, template};
 use skep_proto::id::{Id, NodeId};
 use skep_proto::time::duration;
 use skep_proto::v1::{
-    Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal, RefusalReason, Role,
-    Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
+    Annotations, Availability, Cluster, ClusterSpec, Config, ConfigSpec, Node, NodeSpec, ObjectKind, Refusal,
+    RefusalReason, Role, Secret, SecretSpec, Service, Task, TaskSpec, TaskState,
 };
 use skep_state::State;
 use skep_state::subnet::parse_subnet;
@@ -204,11 +204,15 @@ pub fn cluster(cluster: &Cluster, mut spec: ClusterSpec) -> Result<ClusterSpec, 
     if spec.heartbeat_ns != 0 && heartbeat < MIN_HEARTBEAT {
         return Err(invalid("Dispatcher.HeartbeatPeriod", "the shortest heartbeat period is 100 ms"));
     }
-    if heartbeat > MAX_DURATION || expiry > 100 * MAX_DURATION {
-        return Err(invalid(
-            "Dispatcher.HeartbeatPeriod",
-            "a period is at most one year, and certificates are valid for at most 100 years",
-        ));
+    if heartbeat > MAX_DURATION {
+        return Err(invalid("Dispatcher.HeartbeatPeriod", "a period is at most one year"));
+    }
+    // A longer timeout that an earlier version has stored does not prevent other changes.
+    if spec.disconnected_timeout() > MAX_DURATION.max(cluster.spec().disconnected_timeout()) {
+        return Err(invalid("DisconnectedTimeout", "a period is at most one year"));
+    }
+    if expiry > 100 * MAX_DURATION {
+        return Err(invalid("CAConfig.NodeCertExpiry", "certificates are valid for at most 100 years"));
     }
     if spec.certificate_expiry_ns != 0 && expiry < MIN_CERTIFICATE_EXPIRY {
         return Err(invalid("CAConfig.NodeCertExpiry", "certificates must be valid for at least one hour"));
