@@ -4,7 +4,7 @@
 use crate::hint::SEPARATOR;
 
 /// Whether a terminal shows a character as it is. Those that change the direction of the text can reorder a line.
-fn is_printable(c: char) -> bool {
+pub fn is_printable(c: char) -> bool {
     !c.is_control() && !matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

@@ -251,14 +251,14 @@ impl Cluster {
 pub(crate) async fn run(client: &Client, name: Option<&str>, all: bool) -> Result<()> {
     let max_lines = if all { usize::MAX } else { MAX_LINES };
     let cluster = Cluster::read(client).await?;
-    let Some(name) = name else { return output::raw(cluster.summary(changes::width(), max_lines).as_bytes()) };
+    let Some(name) = name else { return output::text(&cluster.summary(changes::width(), max_lines)) };
     let is_service = cluster.services.iter().any(|service| service["Spec"]["Name"] == name);
     if !is_service && cluster.nodes.iter().any(|node| node["Description"]["Hostname"] == name) {
         // The managers refuse a name that several nodes have.
         client.get(&format!("/nodes/{}", escape(name)), &[]).await?;
     }
     if let Some(text) = cluster.about(name) {
-        return output::raw(text.as_bytes());
+        return output::text(&text);
     }
     // `web.2` is the newest task of that slot.
     let in_slot = cluster.tasks.iter().filter(|task| task_name(task, cluster.service_name(task)) == name);

@@ -7,6 +7,7 @@ use anyhow::Result;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 
 use crate::ui::output;
+use crate::ui::style::printable;
 
 /// Bars are redrawn without news, too, so that rate and time left show a stalled transfer.
 const TICK: Duration = Duration::from_millis(100);
@@ -81,8 +82,9 @@ impl Bars {
 
     /// Adds a line below the others.
     pub(crate) fn add(&self, layout: Layout, prefix: impl Into<String>, total: Option<u64>) -> ProgressBar {
+        let prefix: String = prefix.into();
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden());
-        let bar = bar.with_style(layout.style()).with_prefix(prefix.into()).with_finish(ProgressFinish::AndClear);
+        let bar = bar.with_style(layout.style()).with_prefix(printable(&prefix)).with_finish(ProgressFinish::AndClear);
         let bar = self.0.add(bar);
         if !self.is_hidden() {
             bar.enable_steady_tick(TICK);

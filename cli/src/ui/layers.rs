@@ -7,6 +7,7 @@ use skep_client::images::Transfer;
 use skep_model::docker::CreateImageInfo;
 
 use crate::ui::bars::{Bars, Layout};
+use crate::ui::style::printable;
 
 /// Maximum number of bars. Images have at most 128 layers, so only a repository with many tags has more.
 const MAX_BARS: usize = 200;
@@ -69,7 +70,7 @@ impl Layers {
                 bar.unset_length();
             }
         }
-        bar.set_message(status);
+        bar.set_message(printable(&status));
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_common::template::Template;
 
-use crate::ui::style::Tone;
+use crate::ui::style::{self, Tone};
 use crate::ui::{human, table};
 
 /// Fields that the API may leave out when they are empty.
@@ -66,13 +66,17 @@ pub(crate) fn terminal_width() -> Option<usize> {
 #[error("standard output")]
 pub(crate) struct StandardOutput;
 
-/// Prints a text and a newline.
+/// Prints a text and a newline. See [`text`].
 pub(crate) fn line(text: impl AsRef<str>) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    out.write_all(text.as_ref().as_bytes()).and_then(|()| out.write_all(b"\n")).context(StandardOutput)
+    self::text(&format!("{}\n", text.as_ref()))
 }
 
-/// Prints bytes unchanged.
+/// Prints a text. Containers, labels and daemons choose parts of it, so control characters are replaced.
+pub(crate) fn text(text: &str) -> Result<()> {
+    raw(style::printable(text).as_bytes())
+}
+
+/// Prints bytes unchanged: archives, the output of containers, and the user's own files.
 pub(crate) fn raw(bytes: &[u8]) -> Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).context(StandardOutput)
@@ -86,7 +90,7 @@ pub(crate) fn note(text: impl AsRef<str>) {
         Some((label @ ("Warning:" | "WARNING:"), rest)) => format!("{} {rest}", Tone::Warning.paint_stderr(label)),
         _ => line.to_owned(),
     };
-    let text: String = text.as_ref().split_inclusive('\n').map(painted).collect();
+    let text: String = style::printable_stderr(text.as_ref()).split_inclusive('\n').map(painted).collect();
     // Ignored: there is no other place to report an error.
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }

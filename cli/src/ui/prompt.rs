@@ -25,7 +25,7 @@ pub(crate) fn require_consent(warning: &str) -> Result<()> {
 
 /// Prints a question and reads one line, which is returned without surrounding white space.
 pub(crate) fn ask(question: &str) -> Result<String> {
-    output::raw(question.as_bytes())?;
+    output::text(question)?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(answer.trim().to_owned())

@@ -5,6 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
+use skep_common::text::is_printable;
+
+const RESET: &str = "\x1b[0m";
+/// The escape sequences that tones consist of.
+const CODES: [&str; 12] = [
+    RESET, "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x1b[33m", "\x1b[34m", "\x1b[35m", "\x1b[36m", "\x1b[94m",
+    "\x1b[95m", "\x1b[96m",
+];
 
 static COLORS_STDOUT: AtomicBool = AtomicBool::new(false);
 static COLORS_STDERR: AtomicBool = AtomicBool::new(false);
@@ -24,6 +32,42 @@ pub(crate) fn init(choice: clap::ColorChoice) {
     // Progress bars use these settings.
     console::set_colors_enabled(stdout);
     console::set_colors_enabled_stderr(stderr);
+}
+
+/// A text for standard output, without control characters other than tabs, line ends and the colours of a [`Tone`].
+pub(crate) fn printable(text: &str) -> String {
+    printable_with(text, COLORS_STDOUT.load(Ordering::Relaxed))
+}
+
+/// Like [`printable`], for standard error.
+pub(crate) fn printable_stderr(text: &str) -> String {
+    printable_with(text, COLORS_STDERR.load(Ordering::Relaxed))
+}
+
+/// A foreign text can imitate a tone, but a tone hides nothing, and it ends with the text.
+fn printable_with(text: &str, has_colors: bool) -> String {
+    let (mut out, mut rest, mut is_painted) = (String::with_capacity(text.len()), text, false);
+    while let Some(character) = rest.chars().next() {
+        if has_colors && let Some(code) = CODES.iter().find(|code| rest.starts_with(**code)) {
+            out.push_str(code);
+            is_painted = *code != RESET;
+            rest = &rest[code.len()..];
+            continue;
+        }
+        if is_printable(character) || matches!(character, '\n' | '\t') || rest.starts_with("\r\n") {
+            out.push(character);
+        } else if character < ' ' {
+            out.push(char::REPLACEMENT_CHARACTER);
+        } else {
+            // JSON has these characters unescaped. In this form, it keeps its meaning.
+            out += &format!("\\u{:04x}", u32::from(character));
+        }
+        rest = &rest[character.len_utf8()..];
+    }
+    if is_painted {
+        out.push_str(RESET);
+    }
+    out
 }
 
 /// What a text means to the reader.
@@ -120,6 +164,24 @@ impl Tone {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_tones_control_the_terminal() {
+        for (text, has_colors, expected) in [
+            ("é\tb\r\nc\rd", false, "é\tb\r\nc\u{fffd}d"),
+            ("\x1b[31mx", false, "\u{fffd}[31mx"),
+            ("\x1b[31mx", true, "\x1b[31mx\x1b[0m"),
+            ("\x1b]0;x\x07\x1b[8m", true, "\u{fffd}]0;x\u{fffd}\u{fffd}[8m"),
+            ("\"\u{9b}\u{202e}\"", true, "\"\\u009b\\u202e\""),
+        ] {
+            assert_eq!(printable_with(text, has_colors), expected);
+        }
+        let tones = [Tone::Good, Tone::Warning, Tone::Bad, Tone::Faint, Tone::Heading, Tone::Error, Tone::Hint];
+        for tone in tones.into_iter().chain((0..8).map(Tone::Source)) {
+            let painted = tone.paint_if(&AtomicBool::new(true), "x");
+            assert_eq!(printable_with(&painted, true), painted);
+        }
+    }
 
     #[test]
     fn the_tone_of_a_state_tells_whether_it_needs_attention() {

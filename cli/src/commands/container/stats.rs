@@ -36,12 +36,13 @@ pub(super) async fn processes(
     let top = client.containers().top(container, &options.join(" ")).await?;
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {
+        let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|it| table::one_line(it)).collect()).collect();
         // Like `ps`, cut long commands at the edge of a terminal.
         let text = match output::terminal_width().filter(|_| format.is_none()) {
             Some(width) => table::narrow(titles, rows, width),
             None => table::plain(titles, rows),
         };
-        return output::raw(text.as_bytes());
+        return output::text(&text);
     }
     let named = |row: &Vec<String>| serde_json::to_value(titles.iter().zip(row).collect::<BTreeMap<_, _>>());
     output::inspect(&rows.iter().map(named).collect::<Result<Vec<_>, _>>()?, format)

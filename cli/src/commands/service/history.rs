@@ -19,7 +19,7 @@ const MAX_CHANGES: usize = 5;
 pub(super) async fn print(client: &Client, service: &str, format: Option<&str>) -> Result<()> {
     let revisions = client.services().history(service).await?;
     match format {
-        None | Some("table") => output::raw(text(&revisions, changes::width()).as_bytes()),
+        None | Some("table") => output::text(&text(&revisions, changes::width())),
         Some(format) => output::items(&revisions, format),
     }
 }

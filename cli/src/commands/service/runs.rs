@@ -34,7 +34,7 @@ pub(super) async fn print(client: &Client, args: &Args) -> Result<()> {
             None => String::new(),
         });
     }
-    output::raw(text(&job, &logs).as_bytes())
+    output::text(&text(&job, &logs))
 }
 
 /// Formats the schedule and the runs. `logs`: the last log lines of each run.

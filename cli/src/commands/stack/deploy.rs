@@ -72,7 +72,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
     }
     let plan = plan::text(&changes, width());
     if args.plan {
-        return output::raw(plan.as_bytes());
+        return output::text(&plan);
     } else if asks {
         ensure!(
             std::io::stdin().is_terminal(),

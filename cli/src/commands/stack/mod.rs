@@ -154,7 +154,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
             let existing = existing::Existing::read(client, &stack).await?;
             let mut changes = deploy::changes(client, &wanted, &existing, prune).await?;
             deploy::add_new_images(client, &wanted, &existing, &mut changes).await?;
-            output::raw(plan::text(&changes, width()).as_bytes())
+            output::text(&plan::text(&changes, width()))
         }
         Command::Config(source) => {
             let text = serde_saphyr::to_string(&source.document()?).context("the document can't be written")?;

@@ -17,6 +17,7 @@ use super::file::NewProgram;
 use super::next::{Role, UpgradeNode};
 use crate::ui::bars::Bars;
 use crate::ui::output::{error_text, line};
+use crate::ui::style::printable;
 
 /// Interval between two requests during a wait.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,7 +65,7 @@ pub(super) async fn run(
             }
             Err(error) => error_text(&error),
         };
-        spinner.set_message(missing.lines().next().unwrap_or_default().to_owned());
+        spinner.set_message(printable(missing.lines().next().unwrap_or_default()));
         // The advice below would be wrong: `.previous` is still the program from before the last upgrade.
         if let Some(error) = &broken
             && sent.elapsed() > RESTART_TIME.min(timeout)

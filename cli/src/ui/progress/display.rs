@@ -6,7 +6,7 @@ use indicatif::ProgressBar;
 use skep_model::service::TaskProgress;
 
 use crate::ui::bars::{Bars, Layout};
-use crate::ui::style::Tone;
+use crate::ui::style::{Tone, printable};
 
 /// Maximum number of tasks that are shown individually on a terminal.
 const MAX_TASK_LINES: u64 = 20;
@@ -124,7 +124,7 @@ impl Display {
         self.details.resize_with(lines.len(), || self.bars.add(Layout::Text, "", None));
         for (bar, (prefix, message)) in self.details.iter().zip(lines) {
             bar.set_prefix(prefix);
-            bar.set_message(message);
+            bar.set_message(printable(&message));
         }
     }
 

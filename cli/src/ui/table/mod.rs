@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use skep_common::template::Template;
 
-use crate::ui::output::{self, ListArgs, line, raw};
+use crate::ui::output::{self, ListArgs, line};
 use crate::ui::style::Tone;
 
 pub(crate) use layout::{narrow, plain};
@@ -101,8 +101,13 @@ impl Column {
 
     fn text(&self, row: usize) -> String {
         let cell = &self.cells[row];
-        cell.as_str().map_or_else(|| cell.to_string(), str::to_owned)
+        cell.as_str().map_or_else(|| cell.to_string(), one_line)
     }
+}
+
+/// A text for a cell. With line ends and tabs, it could forge rows and columns.
+pub(crate) fn one_line(text: &str) -> String {
+    skep_common::text::line(text, usize::MAX)
 }
 
 /// A printable list.
@@ -160,8 +165,8 @@ impl<'a, T> Table<'a, T> {
                 let key = self.columns.iter().find(|column| column.is_key).or(self.columns.first());
                 self.texts(key.as_slice()).iter().flatten().try_for_each(line)
             }
-            None => raw(self.render(output::terminal_width().filter(|_| !args.no_trunc)).as_bytes()),
-            Some(format) => raw(self.format(format)?.as_bytes()),
+            None => output::text(&self.render(output::terminal_width().filter(|_| !args.no_trunc))),
+            Some(format) => output::text(&self.format(format)?),
         }
     }
 
@@ -205,7 +210,14 @@ impl<'a, T> Table<'a, T> {
         let template = self.template(columns.unwrap_or(format))?;
         let lines = rows.map(|row| -> Result<String> {
             let label = |name: &str| self.labels.as_ref().and_then(|labels| labels[row].get(name).copied());
-            Ok(template.render_with(&self.fields(row), &|_, name| Ok(label(name).unwrap_or_default().to_owned()))?)
+            let shown = |text: &str| if columns.is_some() { one_line(text) } else { text.to_owned() };
+            let mut fields = self.fields(row);
+            for field in fields.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()) {
+                if let Value::String(text) = field {
+                    *text = shown(text.as_str());
+                }
+            }
+            Ok(template.render_with(&fields, &|_, name| Ok(shown(label(name).unwrap_or_default())))?)
         });
         if columns.is_none() {
             return lines.map(|line| Ok(line? + "\n")).collect();

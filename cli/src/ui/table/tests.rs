@@ -102,6 +102,15 @@ fn no_line_is_wider_than_the_terminal() {
 }
 
 #[test]
+fn a_cell_forges_no_rows_or_columns() {
+    let (hostile, harmless) = (rows("a\tb\nc", ""), rows("a b c", ""));
+    assert_eq!(table(&hostile).render(None), table(&harmless).render(None));
+    for format in ["table", r"table {{.Name}}\t{{.ID}}"] {
+        assert_eq!(table(&hostile).format(format).unwrap(), table(&harmless).format(format).unwrap());
+    }
+}
+
+#[test]
 fn formats_offer_all_fields() {
     let rows = rows("web", "");
     let json = r#"{"ID":"z24u6mnj4rjt","Image":"library/nginx","Labels":"a=1,b=3,b=2","Name":"web","Ports":""}"#;
