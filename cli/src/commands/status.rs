@@ -75,7 +75,7 @@ fn health(service: &Value, tasks: &[&Value]) -> (Health, String) {
     let may_end = matches!(service.text("Spec.TaskTemplate.RestartPolicy.Condition"), "none" | "on-failure");
     let completed = service.number("ServiceStatus.CompletedTasks");
     let needed = service.at("Spec.Mode.ReplicatedJob.TotalCompletions").as_i64().unwrap_or(desired);
-    let has_ended = may_end && running + completed >= needed;
+    let has_ended = may_end && running.saturating_add(completed) >= needed;
     match () {
         // Between two runs of a job with a schedule.
         () if desired == 0 && has_failed(service, tasks) => {

@@ -35,7 +35,7 @@ pub(crate) fn ago(time: &str) -> String {
 
 /// Like [`ago`], for a time in Unix seconds.
 pub(crate) fn ago_unix(seconds: i64) -> String {
-    format!("{} ago", skep_api::human_duration(Timestamp::now().as_second() - seconds))
+    format!("{} ago", skep_api::human_duration(Timestamp::now().as_second().saturating_sub(seconds)))
 }
 
 /// Formats a timestamp as Docker's lists do, `2026-12-24 03:00:00 +0000 UTC`; empty if it is not a valid time.
@@ -149,5 +149,6 @@ mod tests {
         assert_eq!(ellipsis("abcdef", 4), "abc…");
         assert_eq!(date("2026-12-24T03:00:00.5+01:00"), "2026-12-24 02:00:00 +0000 UTC");
         assert_eq!([count(1, "file"), count(2, "file")], ["1 file", "2 files"]);
+        assert_eq!(ago_unix(i64::MIN), "292471208677 years ago");
     }
 }

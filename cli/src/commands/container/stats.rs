@@ -67,12 +67,12 @@ fn memory(reading: &ContainerStatsResponse) -> [f64; 2] {
 
 fn network(reading: &ContainerStatsResponse) -> String {
     let links = || reading.networks.iter().flat_map(|links| links.values());
-    sizes([links().filter_map(|link| link.rx_bytes).sum(), links().filter_map(|link| link.tx_bytes).sum()])
+    sizes([links().filter_map(|link| link.rx_bytes).fold(0, u64::saturating_add), links().filter_map(|link| link.tx_bytes).fold(0, u64::saturating_add)])
 }
 
 fn blocks(reading: &ContainerStatsResponse) -> String {
     let entries = || reading.blkio_stats.iter().flat_map(|stats| &stats.io_service_bytes_recursive).flatten();
-    let sum = |op| entries().filter(|entry| entry.op.as_deref() == Some(op)).filter_map(|entry| entry.value).sum();
+    let sum = |op| entries().filter(|entry| entry.op.as_deref() == Some(op)).filter_map(|entry| entry.value).fold(0, u64::saturating_add);
     sizes(["read", "write"].map(sum))
 }
 

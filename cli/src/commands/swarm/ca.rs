@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client, args: Ca) -> Result<()> {
             ca.signing_ca_cert = Some(read(certificate)?);
             ca.signing_ca_key = args.ca_key.as_deref().map(read).transpose()?;
         }
-        None => *ca.force_rotate.get_or_insert(0) += 1,
+        None => ca.force_rotate = Some(ca.force_rotate.unwrap_or(0).wrapping_add(1)),
     }
     client.swarm().update(&swarm, &spec).await?;
     if args.detach {

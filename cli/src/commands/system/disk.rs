@@ -72,9 +72,9 @@ pub(super) async fn prune(client: &Client, all: bool, volumes: bool, force: bool
         return Ok(());
     }
     let filters = Filters::parse(filters)?;
-    let mut reclaimed = 0;
+    let mut reclaimed = 0_i64;
     let mut report = |names: Option<Vec<String>>, bytes: Option<i64>| {
-        reclaimed += bytes.unwrap_or(0);
+        reclaimed = reclaimed.saturating_add(bytes.unwrap_or(0));
         names.iter().flatten().try_for_each(|name| line(format!("deleted: {name}")))
     };
     let pruned = client.containers().prune(&filters).await?;
