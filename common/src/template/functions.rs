@@ -85,7 +85,7 @@ pub(super) fn text(value: &Value) -> Cow<'_, str> {
             let members: Vec<String> = members.iter().map(|(key, value)| format!("{key}:{}", text(value))).collect();
             format!("map[{}]", members.join(" ")).into()
         }
-        Value::Bool(_) | Value::Number(_) => value.to_string().into(),
+        Value::Bool(_) | Value::Number(_) => value.to_string().trim_end_matches(".0").to_owned().into(),
     }
 }
 
@@ -96,6 +96,7 @@ fn join(values: &[Value], separator: &str) -> String {
 fn index<'a>(value: &'a Value, key: &Value) -> Result<&'a Value, Error> {
     match position(key) {
         Some(position) => value.get(position).ok_or(Error::Index),
+        None if key.is_number() => Err(Error::Index),
         None => Ok(value.get(&*text(key)).unwrap_or(&Value::Null)),
     }
 }

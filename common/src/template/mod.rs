@@ -52,6 +52,8 @@ enum Problem {
     UnclosedParenthesis,
     #[error("unterminated quoted string")]
     UnclosedString,
+    #[error("invalid or unsupported escape")]
+    Escape,
     #[error("missing value")]
     MissingValue,
     #[error("unexpected {0:?}")]
@@ -174,11 +176,11 @@ impl Template {
         parse::template(text, functions)
     }
 
-    /// Renders the template without a limit, so it must be the user's own. The case of a field's name may differ, and a missing
+    /// Renders the template with a generous limit, for the user's own. The case of a field's name may differ, and a missing
     /// field has no value.
     ///
     /// # Errors
-    /// A value does not fit what the template does with it.
+    /// A value does not fit what the template does with it, or the result is too large.
     pub fn render(&self, data: &Value) -> Result<String, Error> {
         self.render_with(data, &|name, _| Err(Error::Arguments(name.to_owned())))
     }
@@ -188,7 +190,7 @@ impl Template {
     /// # Errors
     /// See [`Self::render`].
     pub fn render_with(&self, data: &Value, functions: Functions<'_>) -> Result<String, Error> {
-        Renderer::run(&self.nodes, data, functions, Budget(usize::MAX))
+        Renderer::run(&self.nodes, data, functions, Budget::generous(data))
     }
 
     /// The top-level fields of the data that the template uses, in any branch.

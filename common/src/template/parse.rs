@@ -1,6 +1,7 @@
 //! Parses a template by recursive descent.
 
 use std::ops::Range;
+use std::str::Chars;
 
 use serde_json::Value;
 
@@ -270,16 +271,41 @@ fn quoted(text: &str) -> Result<(String, &str), Problem> {
     let quote = characters.next();
     loop {
         match characters.next().ok_or(Problem::UnclosedString)? {
-            '\\' if quote == Some('"') => content.extend(characters.next().map(|escaped| match escaped {
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                other => other,
-            })),
+            '\\' if quote == Some('"') => content.push(escaped(&mut characters)?),
             character if Some(character) == quote => return Ok((content, characters.as_str())),
             character => content.push(character),
         }
     }
+}
+
+/// Takes what follows a backslash. Texts are UTF-8, so the escapes for single bytes are limited to ASCII.
+fn escaped(characters: &mut Chars<'_>) -> Result<char, Problem> {
+    let first = characters.next().ok_or(Problem::UnclosedString)?;
+    let character = match first {
+        '\\' | '"' => Some(first),
+        'a' => Some('\x07'),
+        'b' => Some('\x08'),
+        'f' => Some('\x0c'),
+        'n' => Some('\n'),
+        'r' => Some('\r'),
+        't' => Some('\t'),
+        'v' => Some('\x0b'),
+        'x' => numbered(characters, 2, 16).filter(char::is_ascii),
+        'u' => numbered(characters, 4, 16),
+        'U' => numbered(characters, 8, 16),
+        '0' | '1' => numbered(&mut std::iter::once(first).chain(characters), 3, 8),
+        _ => None,
+    };
+    character.ok_or(Problem::Escape)
+}
+
+/// Takes `length` digits, and returns the character with that number.
+fn numbered(digits: &mut impl Iterator<Item = char>, length: usize, radix: u32) -> Option<char> {
+    let mut number = 0;
+    for _ in 0..length {
+        number = number * radix + digits.next()?.to_digit(radix)?;
+    }
+    char::from_u32(number)
 }
 
 /// A number, a truth value or a built-in function.

@@ -61,7 +61,7 @@ impl<'a> Modifiers<'a> {
         };
         let (float, whole) = (number.as_f64()?, number.as_i128().map(i128::unsigned_abs));
         let digits = match verb {
-            'v' | 's' => number.to_string().trim_start_matches('-').to_owned(),
+            'v' | 's' => text(value).trim_start_matches('-').to_owned(),
             'd' => whole?.to_string(),
             'o' => format!("{:o}", whole?),
             'x' => format!("{:x}", whole?),

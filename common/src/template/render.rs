@@ -9,6 +9,11 @@ use super::{Block, Command, Error, Functions, Keyword, Node, Operand};
 pub(super) struct Budget(pub(super) usize);
 
 impl Budget {
+    /// For a user's own template: far more than formatting the data needs, but not all of the machine's memory.
+    pub(super) fn generous(data: &Value) -> Self {
+        Self(size(data).saturating_mul(16).saturating_add(64 << 20))
+    }
+
     /// Call this before an allocation whose size the template chooses.
     pub(super) fn spend(&mut self, cost: usize) -> Result<(), Error> {
         self.0 = self.0.checked_sub(cost).ok_or(Error::TooLarge)?;

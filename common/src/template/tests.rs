@@ -30,6 +30,8 @@ fn templates_render_like_go_s() {
         ("a {{- .ID -}} b", "axb"),
         ("{{range .Items}}{{$.ID}}{{.V}}{{end}}", "x1x2"),
         ("plain", "plain"),
+        (r#"{{"\x41\101\u00e9\U0001f41d\a\\\""}}{{`\q`}}"#, "AAé\u{1f41d}\x07\\\"\\q"),
+        ("{{printf \"%v %v\" 1.0 -10.0}} {{100.0}}", "1 -10 100"),
         ("a{{/* it's \"}} */}}b{{\"}} ) :=\"}}", "ab}} ) :="),
         ("{{with .Spec}}{{.Name}}{{end}}{{with .No}}a{{else with .ID}}{{.}}{{end}}", "webx"),
         ("{{with $s := .Spec}}{{$s.Name}}{{end}}", "web"),
@@ -56,6 +58,8 @@ fn invalid_templates_are_refused() {
         ("{{end}}", "unexpected {{end}}"),
         ("{{if .A}}{{else}}{{else}}{{end}}", "unexpected {{else}}"),
         ("{{\"x}}", r#"unterminated quoted string in "{{\"x}}""#),
+        (r#"{{"\q"}}"#, r#"invalid or unsupported escape in "{{\"\\q\"}}""#),
+        (r#"{{"\xff"}}"#, r#"invalid or unsupported escape in "{{\"\\xff\"}}""#),
         ("{{| json}}", "missing value in \"| json\""),
         ("{{(.A}}", "unclosed left paren in \"(.A\""),
         ("{{.A)}}", "unexpected \")\" in \".A)\""),
@@ -64,9 +68,15 @@ fn invalid_templates_are_refused() {
         assert_eq!(Template::parse(template).unwrap_err().to_string(), format!("template parsing error: {problem}"));
     }
     let value = json!({ "A": "x" });
-    for template in ["{{.A.B}}", "{{range .A}}{{end}}", "{{index .L 5}}", "{{json}}", "{{printf \"%.99999f\" 1}}"] {
+    for template in ["{{.A.B}}", "{{range .A}}{{end}}", "{{index .L 5}}", "{{index .A -1}}", "{{json}}", "{{printf \"%.99999f\" 1}}"] {
         assert!(Template::parse(template).unwrap().render(&value).is_err(), "{template}");
     }
+}
+
+#[test]
+fn the_size_of_a_result_is_limited() {
+    let template = Template::parse(r#"{{join (split (printf "%60000s" "") " ") (printf "%60000s" "")}}"#).unwrap();
+    assert_eq!(template.render(&json!({})), Err(Error::TooLarge));
 }
 
 #[test]
