@@ -211,7 +211,7 @@ impl<'a> Containers<'a> {
 
     /// Reads the whole file system as a tar archive.
     pub async fn export(self, container: &str) -> Result<ByteStream> {
-        self.read(container, "export").stream().await
+        self.read(container, "export").tar().await
     }
 
     /// Reads a file or directory as a tar archive.

@@ -65,6 +65,9 @@ pub enum Error {
         /// Names the line and column in the body.
         source: serde_json::Error,
     },
+    /// The response has a successful status, but lacks the result that this names.
+    #[error("the daemon's response has no {0}")]
+    NoResult(&'static str),
     /// A segment of the path is empty, so the request would reach another route.
     #[error("the name or id in the request is empty: give a name or an id")]
     EmptyName,

@@ -77,7 +77,7 @@ impl ImageCalls<'_> {
 
     /// Reads images as one tar archive.
     pub async fn save(self, images: &[String]) -> Result<ByteStream> {
-        self.0.get("/images/get").query_each("names", images).stream().await
+        self.0.get("/images/get").query_each("names", images).tar().await
     }
 
     /// Loads an archive of images. Returns a line for each of them: `Loaded image: web:latest`.
@@ -95,7 +95,7 @@ impl ImageCalls<'_> {
     ) -> Result<String> {
         let request = self.0.post("/images/create").query("fromSrc", "-").params(&options).archive(archive);
         let messages: Vec<_> = transfer(request).await?.try_collect().await?;
-        Ok(messages.into_iter().rev().find_map(|message| message.status).unwrap_or_default())
+        messages.into_iter().rev().find_map(|message| message.status).ok_or(Error::NoResult("image id"))
     }
 
     /// Begins to pull an image.

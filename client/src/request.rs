@@ -148,9 +148,11 @@ impl<'a> Request<'a> {
         Ok(response)
     }
 
-    /// Sends the request and decodes the response.
+    /// Sends the request and decodes the response. Only a change may have an empty one.
     pub async fn json<T: DeserializeOwned>(self) -> Result<T> {
-        self.send().await?.json().await
+        let is_read = self.head.method_ref() == Some(&Method::GET);
+        let response = self.send().await?;
+        if is_read { response.json_or(b"").await } else { response.json().await }
     }
 
     /// Sends the request, waits for the end of the response and ignores its content.
@@ -161,6 +163,11 @@ impl<'a> Request<'a> {
     /// Sends the request for a stream of bytes.
     pub async fn stream(self) -> Result<ByteStream> {
         Ok(self.send().await?.stream())
+    }
+
+    /// Sends the request for a tar archive.
+    pub(crate) async fn tar(self) -> Result<ByteStream> {
+        crate::response::expect_tar(self.stream().await?).await
     }
 
     /// Sends the request for a stream with one JSON message on each line.

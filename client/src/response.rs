@@ -95,9 +95,14 @@ impl Response {
 
     /// Decodes the body. An empty body counts as `null`.
     pub async fn json<T: DeserializeOwned>(self) -> Result<T> {
+        self.json_or(b"null").await
+    }
+
+    /// Decodes the body, or `empty` if there is none.
+    pub(crate) async fn json_or<T: DeserializeOwned>(self, empty: &[u8]) -> Result<T> {
         let (host, path) = (self.host.clone(), self.path.clone());
         let bytes = self.bytes().await?;
-        let json: &[u8] = if bytes.is_empty() { b"null" } else { &bytes };
+        let json: &[u8] = if bytes.is_empty() { empty } else { &bytes };
         serde_json::from_slice(json).map_err(|source| Error::Decode { host, path, source })
     }
 
@@ -134,6 +139,22 @@ impl Response {
     }
 }
 
+/// Passes a stream on if it starts as a tar archive does: with a header, or with the zeros that end an empty one.
+pub(crate) async fn expect_tar(mut pieces: ByteStream) -> Result<ByteStream> {
+    const BLOCK: usize = 512;
+    const MAGIC_OFFSET: usize = 257;
+    let mut start = BytesMut::new();
+    while start.len() < BLOCK {
+        let piece = pieces.try_next().await?.ok_or(Error::NoResult("tar archive"))?;
+        start.extend_from_slice(&piece);
+    }
+    if !start[MAGIC_OFFSET..].starts_with(b"ustar") && start[..BLOCK].iter().any(|byte| *byte != 0) {
+        return Err(Error::NoResult("tar archive"));
+    }
+    let first: Result<Bytes> = Ok(start.freeze());
+    Ok(stream::iter([first]).chain(pieces).boxed())
+}
+
 /// Splits the output of a container into standard output and standard error. With `tty` all of it is standard output.
 pub fn frames(bytes: impl Stream<Item = Result<Bytes>> + Send + 'static, tty: bool) -> Frames {
     if tty {
@@ -161,5 +182,26 @@ fn take_frame(buffer: &mut BytesMut) -> Result<Option<Frame>> {
         format::Output::Stdout => Ok(Some(Frame { output: Output::Stdout, bytes })),
         format::Output::Stderr => Ok(Some(Frame { output: Output::Stderr, bytes })),
         format::Output::System => Err(Error::Stream(String::from_utf8_lossy(&bytes).trim_end().to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_tar_archive_is_passed_on() {
+        let mut archive = vec![1_u8; 1024];
+        archive[257..262].copy_from_slice(b"ustar");
+        for (body, is_tar) in [(archive, true), (vec![0; 1024], true), (Vec::new(), false), (vec![b'<'; 1024], false)] {
+            let pieces: Vec<Result<Bytes>> = body.chunks(100).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
+            let read = async {
+                let passed: Vec<Bytes> = expect_tar(stream::iter(pieces).boxed()).await?.try_collect().await?;
+                Ok::<Vec<u8>, Error>(passed.concat())
+            };
+            assert_eq!(read.now_or_never().and_then(Result::ok), is_tar.then_some(body));
+        }
     }
 }

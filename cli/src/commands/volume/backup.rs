@@ -177,6 +177,7 @@ pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
     let request = repository.request(if schedule.is_empty() { Purpose::Backup } else { Purpose::Schedule })?;
     let request = BackupRequest { before, after, container, keep, schedule, time_zone, ..request };
     let run = follow("Backing up", volume, api.create(&request).await?).await?;
+    ensure!(!run.snapshot.is_empty() || !run.error.is_empty(), "the daemon's response has no snapshot");
     line(format!(
         "Snapshot {} of volume {volume}: {}, {} added",
         short(&run.snapshot),
