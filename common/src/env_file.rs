@@ -45,6 +45,8 @@ pub enum Error {
 /// # Errors
 /// A line is malformed. With [`Syntax::Literal`], none is.
 pub fn parse(text: &str, syntax: Syntax) -> Result<Vec<Variable>, Error> {
+    // Editors on Windows write a byte order mark.
+    let text = text.trim_start_matches('\u{feff}');
     let (mut found, mut lines) = (Vec::new(), (1..).zip(text.lines()));
     while let Some((number, line)) = lines.next() {
         let line = line.trim_start();
@@ -112,7 +114,8 @@ fn unescape(text: &str) -> String {
             ('\\', Some('r')) => out.push('\r'),
             // `$$` becomes one dollar sign when the variables are replaced.
             ('\\', Some('$')) => out.push_str("$$"),
-            ('\\', Some(other)) => out.push(other),
+            ('\\', Some(plain @ ('\\' | '"'))) => out.push(plain),
+            ('\\', Some(other)) => out.extend(['\\', other]),
             (character, _) => out.push(character),
         }
     }
@@ -130,10 +133,11 @@ mod tests {
             ("export A='x y'", "export A='x y'", "A=x y", "A=x y"),
             ("A=x #y", "A=x #y", "A=x #y", "A=x"),
             (r#"A="a\tb""#, r#"A="a\tb""#, r"A=a\tb", "A=a\tb"),
+            (r#"A="\d\\""#, r#"A="\d\\""#, r"A=\d\\", r"A=\d\"),
             ("A", "A", "line 3 is not NAME=VALUE", "A"),
             ("A='x", "A='x", "A='x", "line 3: the quotation mark at the end is missing"),
         ] {
-            let read = |syntax| match parse(&format!("# first\n\n{line}\r\n"), syntax).as_deref() {
+            let read = |syntax| match parse(&format!("\u{feff}# first\n\n{line}\r\n"), syntax).as_deref() {
                 Ok([Variable { name, value: Some(value), line: 3, .. }]) => format!("{name}={value}"),
                 Ok(variables) => variables.iter().map(|variable| variable.name.as_str()).collect(),
                 Err(error) => error.to_string(),
