@@ -120,7 +120,7 @@ pub(crate) fn inspect(values: &[Value], format: Option<&str>) -> Result<()> {
 pub(crate) fn items(items: &[impl Serialize], format: &str) -> Result<()> {
     let values = items.iter().map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?;
     match format.strip_prefix("table ") {
-        Some(columns) => raw(table_of(&values, columns)?.as_bytes()),
+        Some(columns) => text(&table_of(&values, columns)?),
         None => inspect(&values, Some(format)),
     }
 }
@@ -132,7 +132,7 @@ fn table_of(values: &[Value], columns: &str) -> Result<String> {
     let mut rows: Vec<Vec<String>> = Vec::new();
     for value in values {
         check_fields(&template, value)?;
-        rows.push(template.render(value)?.split('\t').map(str::to_owned).collect());
+        rows.push(template.render(value)?.split('\t').map(table::one_line).collect());
     }
     Ok(table::plain(header, rows))
 }

@@ -68,7 +68,14 @@ fn invalid_templates_are_refused() {
         assert_eq!(Template::parse(template).unwrap_err().to_string(), format!("template parsing error: {problem}"));
     }
     let value = json!({ "A": "x" });
-    for template in ["{{.A.B}}", "{{range .A}}{{end}}", "{{index .L 5}}", "{{index .A -1}}", "{{json}}", "{{printf \"%.99999f\" 1}}"] {
+    for template in [
+        "{{.A.B}}",
+        "{{range .A}}{{end}}",
+        "{{index .L 5}}",
+        "{{index .A -1}}",
+        "{{json}}",
+        "{{printf \"%.99999f\" 1}}",
+    ] {
         assert!(Template::parse(template).unwrap().render(&value).is_err(), "{template}");
     }
 }

@@ -36,7 +36,8 @@ pub(super) async fn processes(
     let top = client.containers().top(container, &options.join(" ")).await?;
     let (titles, rows) = (top.titles.unwrap_or_default(), top.processes.unwrap_or_default());
     if matches!(format, None | Some("" | "table")) {
-        let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|it| table::one_line(it)).collect()).collect();
+        let rows: Vec<Vec<String>> =
+            rows.iter().map(|row| row.iter().map(|it| table::one_line(it)).collect()).collect();
         // Like `ps`, cut long commands at the edge of a terminal.
         let text = match output::terminal_width().filter(|_| format.is_none()) {
             Some(width) => table::narrow(titles, rows, width),
@@ -67,12 +68,20 @@ fn memory(reading: &ContainerStatsResponse) -> [f64; 2] {
 
 fn network(reading: &ContainerStatsResponse) -> String {
     let links = || reading.networks.iter().flat_map(|links| links.values());
-    sizes([links().filter_map(|link| link.rx_bytes).fold(0, u64::saturating_add), links().filter_map(|link| link.tx_bytes).fold(0, u64::saturating_add)])
+    sizes([
+        links().filter_map(|link| link.rx_bytes).fold(0, u64::saturating_add),
+        links().filter_map(|link| link.tx_bytes).fold(0, u64::saturating_add),
+    ])
 }
 
 fn blocks(reading: &ContainerStatsResponse) -> String {
     let entries = || reading.blkio_stats.iter().flat_map(|stats| &stats.io_service_bytes_recursive).flatten();
-    let sum = |op| entries().filter(|entry| entry.op.as_deref() == Some(op)).filter_map(|entry| entry.value).fold(0, u64::saturating_add);
+    let sum = |op| {
+        entries()
+            .filter(|entry| entry.op.as_deref() == Some(op))
+            .filter_map(|entry| entry.value)
+            .fold(0, u64::saturating_add)
+    };
     sizes(["read", "write"].map(sum))
 }
 
