@@ -84,7 +84,9 @@ impl ImageCalls<'_> {
     pub async fn load(self, archive: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Result<Vec<String>> {
         let request = self.0.post("/images/load").archive(archive);
         let messages = until_error(request, |message: &mut BuildInfo| message.error_detail.take()).await?;
-        messages.map_ok(|message| message.stream.unwrap_or_default().trim_end().to_owned()).try_collect().await
+        let lines: Vec<String> =
+            messages.map_ok(|message| message.stream.unwrap_or_default().trim_end().to_owned()).try_collect().await?;
+        if lines.iter().all(String::is_empty) { Err(Error::NoResult("loaded image")) } else { Ok(lines) }
     }
 
     /// Makes an image of a tar archive with a root file system, and returns its id.
