@@ -82,6 +82,10 @@ fn many_containers_survive_a_killed_daemon_and_exhausted_resources() -> Result<(
     let why = start_error(&cluster, "full")?;
     ensure!(why.contains("No space left on device") || why.contains("disk"), "{why}");
     ensure!(running(&cluster)? == CONTAINERS);
+    // They can still be ended, and their restart policy does not bring them back.
+    cluster.skep("n1", &["stop", "-t", "0", "c0"])?;
+    cluster.skep("n1", &["kill", "c2"])?;
+    cluster.skep("n1", &["rm", "--force", "c4"])?;
     cluster.lab.free_disk("n1")?;
     cluster.skep("n1", &["run", "--rm", "busybox", "true"])?;
 
@@ -97,7 +101,7 @@ fn many_containers_survive_a_killed_daemon_and_exhausted_resources() -> Result<(
             cluster.skep("n1", &["run", "--rm", "busybox", "true"])?;
         }
     }
-    ensure!(running(&cluster)? == CONTAINERS);
+    ensure!(running(&cluster)? == CONTAINERS - 3);
     let left: Vec<String> = cluster.skep("n1", &["ps", "--all", "--quiet"])?.lines().map(str::to_owned).collect();
     let force: Vec<&str> = ["rm", "--force"].into_iter().chain(left.iter().map(String::as_str)).collect();
     cluster.skep("n1", &force)?;

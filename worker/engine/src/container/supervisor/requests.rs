@@ -3,6 +3,7 @@
 //! A request takes the container's lock, is checked against the container's state, and goes to the supervisor together with the
 //! lock. The supervisor completes the request also if the client disconnects.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_lifecycle::{Phase, Refusal, Request, RequestAction};
@@ -90,7 +91,7 @@ impl Containers {
             }
         }
         if signal == SIGKILL || Some(signal) == self.stop_signal(&record.id).await {
-            self.change(&entry, |record| record.wanted = false)?;
+            self.prevent_restarts(&entry);
         }
         let (mut run_state, ends) = (entry.run_state.subscribe(), entry.run_state.borrow().ends);
         self.0.runtime.signal(&record.id, signal).await.map_err(|error| match error {
@@ -145,7 +146,7 @@ impl Containers {
         }
         if cancels_restart || request != Request::Start && entry.phase().is_active() {
             // Stored first, so that the next daemon does not restart the container either.
-            self.change(entry, |record| record.wanted = false)?;
+            self.prevent_restarts(entry);
         }
         if cancels_restart {
             // There is no process whose end the supervisor could report.
@@ -158,6 +159,17 @@ impl Containers {
             }
         }
         entry.request(lock, request, options).await
+    }
+
+    /// Records that a container is no longer wanted. If the disk refuses that, only this daemon knows it: the container may be
+    /// the one that fills the disk, so it must be possible to end it.
+    fn prevent_restarts(&self, entry: &ContainerEntry) {
+        if let Err(error) = self.change(entry, |record| record.wanted = false) {
+            let mut record = Arc::unwrap_or_clone(entry.record());
+            tracing::warn!(container.id = record.id, %error, "the stop can't be saved; the next daemon may start the container");
+            record.wanted = false;
+            entry.set_record(record);
+        }
     }
 
     /// Takes the container's lock. Another request may hold it while it waits for the container to stop. After `timeout`
