@@ -51,6 +51,14 @@ jobs:
       - uses: actions/checkout@v4
       - run: sudo env "PATH=$PATH" "HOME=$HOME" make advisories
 
+  fuzz-targets:
+    name: The fuzz targets compile
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" sh -c 'make setup-build && cargo check --locked --manifest-path fuzz/Cargo.toml'
+
   test:
     name: Tests
     runs-on: ubuntu-24.04

@@ -13,7 +13,7 @@ use skep_plan::untrusted::{self, Reporter, Untrusted};
 use skep_proto::id::NodeId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::*;
-use world::{World, put, spec};
+use world::{World, spec};
 
 const HOSTILE: &NodeId = NodeId::new("node0");
 const OTHER: &NodeId = NodeId::new("node1");
@@ -58,7 +58,7 @@ fuzz_target!(|input: &[u8]| {
         let texts = [&own.hostname, &own.engine_version, &own.certificate_subject, &registration.message];
         texts.into_iter().chain(own.engine_labels.values()).for_each(|text| assert_printable(text));
         let node = Node { description: Some(own), ..Node::clone(&world.state.node(HOSTILE).unwrap()) };
-        world.must(vec![put(object::Kind::Node(node))]);
+        world.must(vec![Action::put(node)]);
     }
     assert_eq!(tasks_of_other(&world), before);
     world.settle();
