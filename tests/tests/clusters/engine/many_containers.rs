@@ -82,6 +82,7 @@ fn many_containers_survive_a_killed_daemon_and_exhausted_resources() -> Result<(
     let why = start_error(&cluster, "full")?;
     ensure!(why.contains("No space left on device") || why.contains("disk"), "{why}");
     ensure!(running(&cluster)? == CONTAINERS);
+    ensure!(cluster.skep("n1", &["restart", "-t", "0", "c0"]).is_err() && running(&cluster)? == CONTAINERS);
     // They can still be ended, and their restart policy does not bring them back.
     cluster.skep("n1", &["stop", "-t", "0", "c0"])?;
     cluster.skep("n1", &["kill", "c2"])?;

@@ -146,7 +146,12 @@ impl Containers {
         }
         if cancels_restart || request != Request::Start && entry.phase().is_active() {
             // Stored first, so that the next daemon does not restart the container either.
-            self.prevent_restarts(entry);
+            if request == Request::Restart {
+                // A start needs the disk, so a container that was stopped without it would stay down.
+                self.change(entry, |record| record.wanted = false)?;
+            } else {
+                self.prevent_restarts(entry);
+            }
         }
         if cancels_restart {
             // There is no process whose end the supervisor could report.
