@@ -314,6 +314,9 @@ async fn a_pipe_has_colours_only_on_request() {
     assert!(node.skep("node ls --color always").await.err.starts_with("\x1b[1m\x1b[31mError:\x1b[0m This node"));
     node.ok("swarm init").await;
     assert!(node.ok("--color always node ls").await.contains("\x1b[32mReady\x1b[0m"));
+    for command in ["node ls", "node inspect self"] {
+        assert_eq!(node.ok(&format!("{command} --format \x1b[31m")).await, "\x1b[31m\n", "{command}");
+    }
     for line in ["node ls", "node ls --color always --format table", "node ls --color always -q", "--help"] {
         assert!(!node.ok(line).await.contains('\x1b'), "{line}");
     }

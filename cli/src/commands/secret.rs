@@ -33,7 +33,7 @@ pub(crate) enum Command {
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
-    /// Change the content to that of a file or STDIN. The services that use it are updated
+    /// Change the content to that of a file or STDIN. The services that use it are updated; the command does not wait for them
     Update {
         /// Name
         name: String,

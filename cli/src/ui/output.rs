@@ -1,6 +1,6 @@
 //! Writes to standard output and standard error: lines, messages, and objects as JSON or with a template.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
@@ -76,6 +76,11 @@ pub(crate) fn text(text: &str) -> Result<()> {
     raw(style::printable(text).as_bytes())
 }
 
+/// Prints the result of the user's template. Scripts get it unchanged, because they may ask for separators such as NUL.
+pub(crate) fn formatted(text: &str) -> Result<()> {
+    if std::io::stdout().is_terminal() { self::text(text) } else { raw(text.as_bytes()) }
+}
+
 /// Prints bytes unchanged: archives, the output of containers, and the user's own files.
 pub(crate) fn raw(bytes: &[u8]) -> Result<()> {
     let mut out = std::io::stdout().lock();
@@ -109,7 +114,7 @@ pub(crate) fn inspect(values: &[Value], format: Option<&str>) -> Result<()> {
             let template = template(format, &[])?;
             for value in values {
                 check_fields(&template, value)?;
-                line(template.render(value)?)?;
+                formatted(&(template.render(value)? + "\n"))?;
             }
             Ok(())
         }

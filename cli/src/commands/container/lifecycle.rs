@@ -19,6 +19,7 @@ use crate::ui::batch::{self, change, excuse_missing};
 use crate::ui::download;
 use crate::ui::output::line;
 use crate::ui::style::Tone;
+use crate::ui::table::one_line;
 
 /// Commands that exist with and without `container`.
 #[derive(Debug, Subcommand)]
@@ -294,7 +295,7 @@ async fn diff(client: &Client, container: &str) -> Result<()> {
             ChangeType::_1 => Tone::Good.paint("A"),
             ChangeType::_2 => Tone::Bad.paint("D"),
         };
-        line(format!("{kind} {}", change.path))
+        line(format!("{kind} {}", one_line(&change.path)))
     })
 }
 

@@ -166,7 +166,7 @@ impl<'a, T> Table<'a, T> {
                 self.texts(key.as_slice()).iter().flatten().try_for_each(line)
             }
             None => output::text(&self.render(output::terminal_width().filter(|_| !args.no_trunc))),
-            Some(format) => output::text(&self.format(format)?),
+            Some(format) => output::formatted(&self.format(format)?),
         }
     }
 
