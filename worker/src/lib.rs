@@ -8,20 +8,15 @@
 pub mod assignments;
 mod attachments;
 mod connector;
-mod container;
 pub mod images;
 mod introductions;
-mod invalid_task;
 mod leftovers;
 mod logs;
 pub mod network_config;
 mod network_loop;
-mod permissions;
 mod ports;
 mod reachability;
-mod readiness;
 mod removed_nodes;
-mod secret_templates;
 mod session;
 mod state;
 mod statuses;
@@ -65,8 +60,8 @@ use translate::Translator;
 pub use connector::Connector;
 pub use images::FetchError;
 pub use leftovers::remove_leftovers;
-pub use permissions::Permission;
 pub use skep_netdrv as netdrv;
+pub use translate::permissions::Permission;
 
 /// How long the tasks' supervisors may take to end with the daemon.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::assignments::Assignments;
 use crate::images::Images;
 use crate::statuses::Statuses;
-use crate::{container, translate};
+use crate::translate::{self, container};
 
 /// How long to wait for secrets and configs: after a restart of the daemon, they arrive with the first assignment.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);

@@ -24,7 +24,7 @@ use skep_proto::v1::{
 
 use crate::assignments::Assignments;
 use crate::attachments::container_of;
-use crate::container::on_host_network;
+use crate::translate::container::on_host_network;
 use groups::{ById, Groups, ServiceGroup};
 
 /// The settings of the node itself.
@@ -391,7 +391,7 @@ fn sandbox(assigned: &TaskAssignment, task: &v1::Task) -> Sandbox {
     (0..).zip(networks.values_mut()).for_each(|(link, attachment)| attachment.link = link);
     let unbound = task.host_ports.iter().filter(|port| publishes_ports(task) && !port.is_bound());
     Sandbox {
-        hostname: container.map(|c| crate::container::hostname(task, c)).unwrap_or_default(),
+        hostname: container.map(|c| crate::translate::container::hostname(task, c)).unwrap_or_default(),
         networks,
         host_ports: unbound.filter_map(host_port).collect(),
         gateway: true,

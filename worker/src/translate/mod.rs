@@ -1,5 +1,11 @@
 //! Translates assignments into the containers of this node's tasks. Pure.
 
+pub(crate) mod container;
+mod invalid_task;
+pub(crate) mod permissions;
+mod readiness;
+mod secret_templates;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +23,9 @@ use skep_proto::v1::{
 use skep_runtime::InjectedFile;
 
 use crate::assignments::Assignments;
-use crate::invalid_task::InvalidTask;
-use crate::permissions::{self, Permission};
-use crate::{attachments, container, readiness, secret_templates};
+use crate::attachments;
+use invalid_task::InvalidTask;
+use permissions::Permission;
 
 /// The delay before a restart if the specification has none.
 const DEFAULT_DELAY: Duration = Duration::from_secs(5);

@@ -9,8 +9,8 @@ use skep_proto::id::TaskId;
 use skep_proto::v1::{ContainerSpec, FileTarget, Task, TaskAssignment};
 use skep_runtime::InjectedFile;
 
+use super::invalid_task::InvalidTask;
 use crate::assignments::Assignments;
-use crate::invalid_task::InvalidTask;
 
 /// The container's host name: the spec's, or the first twelve digits of its id.
 pub(crate) fn hostname(task: &Task, spec: &ContainerSpec) -> String {

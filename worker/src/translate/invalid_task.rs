@@ -3,7 +3,7 @@
 use skep_common::template::PlaceholderError;
 use skep_proto::id::OwnedTaskId;
 
-use crate::permissions;
+use super::permissions;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidTask {
