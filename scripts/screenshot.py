@@ -59,7 +59,7 @@ class Session:
     def comment(self, text):
         self.terminal.feed(f"\r\n\x1b[30m# {text}\x1b[0m\r\n".encode())
 
-    def run(self, machine, line):
+    def run(self, machine, line, exit_code=0):
         """Shows a command with its output."""
         prompt = "laptop" if machine == "outside" else machine
         self.terminal.feed(f"\x1b[34m{prompt}$\x1b[0m \x1b[1m{line}\x1b[0m\r\n".encode())
@@ -75,7 +75,7 @@ class Session:
             except OSError:
                 pass  # Linux reports the end of a pseudo terminal as an error.
         os.close(ours)
-        if process.returncode != 0:
+        if process.returncode != exit_code:
             sys.exit(f"`{line}` has failed:\n" + "\n".join(self.screen.display).rstrip())
 
 
@@ -95,8 +95,8 @@ def record(session):
     session.run("outside", "curl http://192.168.77.2:8080/")
     session.comment("n3 loses power.")
     session.lab("kill", "n3")
-    session.wait_for("skep status", "3 tasks run.*n3 is down")
-    session.run("n1", "skep status")
+    session.wait_for("skep status || true", "3 tasks run.*n3 is down")
+    session.run("n1", "skep status", exit_code=1)
     session.run("n1", "skep service ps myip_web")
 
 

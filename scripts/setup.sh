@@ -45,12 +45,17 @@ setup_test() {
     client dockerode "$dockerode" from_npm "dockerode@$dockerode"
     client prometheus debian from_debian prometheus
     client postgresql debian postgresql
+    client nginx debian with_libraries nginx
+    client redis debian with_libraries redis-server redis-tools
     client restic debian from_debian restic
     client secilc debian from_debian secilc libsepol2
     client apparmor debian from_debian apparmor
     client openssh debian from_debian openssh-server libwrap0
     buildx=0.13.1+ds1-3 compose=2.26.1-4
     client buildx "$buildx" from_next_debian "docker-buildx=$buildx" "docker-compose=$compose"
+    # The reference for the meaning of Compose files.
+    current_compose=5.5.1
+    client compose "$current_compose" from_conda docker-compose "$current_compose" .
 }
 
 setup_programs() {
@@ -173,15 +178,32 @@ from_next_debian() {
         mkdir -p lists/partial && next_apt_get update && next_apt_get download "$@" && unpack . ./*.deb && rm -rf lists cache ./*.deb
 }
 
-# PostgreSQL with all libraries that it needs on a machine that has none.
+# Packages with all libraries that they need on a machine that has none, in the directory `root`.
+with_libraries() {
+    download_with_dependencies "$@" && unpack root $debs/lib*.deb $debs/zlib1g*.deb || return 1
+    for package; do unpack root "$debs/$package"_*.deb || return 1; done
+    remove_unused
+}
+
+# The same for PostgreSQL, whose packages have its version in their names.
 postgresql() {
-    debs=cache/archives
+    download_with_dependencies postgresql &&
+        unpack root $debs/lib*.deb $debs/postgresql-[0-9]*.deb $debs/postgresql-client-[0-9]*.deb $debs/tzdata*.deb $debs/zlib1g*.deb &&
+        remove_unused
+}
+
+debs=cache/archives
+
+# Leaves out large libraries that no test needs.
+download_with_dependencies() {
     mkdir -p $debs/partial &&
         with_current_lists apt_get -y -o Dir::State::status=/dev/null -o "Dir::Cache=$PWD/cache" -o Debug::NoLocking=1 \
-            install --download-only --no-install-recommends postgresql &&
-        rm -f $debs/libllvm* $debs/libperl* $debs/libz3* &&
-        unpack root $debs/lib*.deb $debs/postgresql-[0-9]*.deb $debs/postgresql-client-[0-9]*.deb $debs/tzdata*.deb $debs/zlib1g*.deb &&
-        rm -rf cache root/usr/share/doc root/usr/share/man root/usr/share/locale root/usr/include
+            install --download-only --no-install-recommends "$@" &&
+        rm -f $debs/libllvm* $debs/libperl* $debs/libz3*
+}
+
+remove_unused() {
+    rm -rf cache root/usr/share/doc root/usr/share/man root/usr/share/locale root/usr/include
 }
 
 # apt's own user can't write to the build directory.

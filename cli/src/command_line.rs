@@ -90,13 +90,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Stack(commands::stack::Command),
     /// Show what is not healthy in the cluster, or one object's state
-    Status {
-        /// List all problems, instead of those that fit in ten lines
-        #[arg(short, long)]
-        all: bool,
-        /// Node, service, stack, task or network
-        name: Option<String>,
-    },
+    Status(commands::status::Args),
     /// Show the tasks of the swarm
     #[command(subcommand)]
     Task(commands::task::Command),

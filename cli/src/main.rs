@@ -104,7 +104,7 @@ async fn run_on_node(client: &Client, command: Command) -> Result<ExitCode> {
         Command::Swarm(command) => commands::swarm::run(client, command).await?,
         Command::Node(command) => commands::node::run(client, command).await?,
         Command::Service(command) => commands::service::run(client, *command).await?,
-        Command::Status { all, name } => commands::status::run(client, name.as_deref(), all).await?,
+        Command::Status(args) => return commands::status::run(client, args).await,
         Command::Stack(command) => commands::stack::run(client, command).await?,
         Command::Migrate(args) => commands::migrate::run(client, *args).await?,
         Command::Task(command) => commands::task::run(client, command).await?,

@@ -21,6 +21,7 @@ pub mod nodes;
 pub mod program;
 pub mod secrets;
 pub mod services;
+pub mod stacks;
 pub mod swarm;
 pub mod system;
 pub mod tasks;
@@ -113,6 +114,11 @@ impl Client {
     /// The calls for services.
     pub fn services(&self) -> services::Services<'_> {
         services::Services(self)
+    }
+
+    /// The calls for stacks.
+    pub fn stacks(&self) -> stacks::Stacks<'_> {
+        stacks::Stacks(self)
     }
 
     /// The calls for the swarm.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use skep_model::docker::{Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
+use skep_model::docker::{Network, NetworkCreateRequest, NetworkCreateResponse, NetworkInspect, NetworkPruneResponse};
 
 use crate::{Client, Filters, Result, escape};
 
@@ -24,6 +24,11 @@ impl Networks<'_> {
     /// Reads a network of the swarm, even if the node has one of its own with that name.
     pub async fn get_in_swarm(self, network: &str) -> Result<Network> {
         self.0.get(path(network)).query("scope", "swarm").json().await
+    }
+
+    /// Reads a network with its services and their tasks.
+    pub async fn get_verbose(self, network: &str) -> Result<NetworkInspect> {
+        self.0.get(path(network)).query("verbose", true).json().await
     }
 
     /// Reads a network as the node sends it. `verbose`: with its services and their tasks.

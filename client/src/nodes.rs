@@ -5,6 +5,7 @@ use skep_model::docker::{
     Node, NodeSpec, NodeSpecAvailabilityEnum as Availability, NodeSpecRoleEnum as Role, NodeState, Reachability,
     TlsInfo,
 };
+use skep_model::moves::{DrainOutlook, ForecastQuery, NeededMove};
 use skep_model::swarm::DrainQuery;
 
 use crate::{Client, Filters, Result, escape};
@@ -30,10 +31,15 @@ impl Nodes<'_> {
         request.version(current.version.as_ref()).body(spec).done().await
     }
 
-    /// Moves the tasks of a node to other nodes. `start_first`: stops them after their successors run.
-    pub async fn drain(self, node: &Node, start_first: bool) -> Result<()> {
-        let request = self.0.post(format!("{}/drain", path(node.id()))).params(&DrainQuery { start_first });
-        request.done().await.map_err(|error| error.or_too_old("drain a node for this client"))
+    /// Says what a drain of a node would do. `with`: the nodes that are drained at the same time.
+    pub async fn forecast_drain(self, node: &Node, with: &[String]) -> Result<DrainOutlook> {
+        let request = self.0.get(format!("{}/drain", path(node.id()))).params(&ForecastQuery { with: with.to_vec() });
+        request.json().await.map_err(|error| error.or_too_old("drain a node for this client"))
+    }
+
+    /// Moves the tasks of a node to other nodes. Returns the moves of volumes that come first.
+    pub async fn drain(self, node: &Node, query: &DrainQuery) -> Result<Vec<NeededMove>> {
+        self.0.post(format!("{}/drain", path(node.id()))).params(query).json().await
     }
 
     /// Ends the effect of `start_first`. The availability stays as it is.

@@ -1,7 +1,10 @@
 //! Services.
 
+use skep_model::conditions::TaskFailure;
 use skep_model::docker::{ServiceSpec, TaskSpec, TaskSpecContainerSpec};
-use skep_model::service::{Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, Updated};
+use skep_model::service::{
+    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, ServiceMoves, Updated,
+};
 
 use crate::{Client, Filters, Frames, LogOptions, Request, Result, escape, frames};
 
@@ -66,9 +69,19 @@ impl<'a> Services<'a> {
         self.0.get(format!("{}/runs", path(service))).json().await
     }
 
+    /// The last failures of a service, the newest first. A service that was removed is found by its name.
+    pub async fn failures(self, service: &str) -> Result<Vec<TaskFailure>> {
+        self.0.get(format!("{}/failures", path(service))).json().await
+    }
+
     /// Spreads the tasks of a service over the nodes again.
     pub async fn rebalance(self, service: &str, query: RebalanceQuery) -> Result<Rebalance> {
         self.0.post(format!("{}/rebalance", path(service))).params(&query).json().await
+    }
+
+    /// Spreads the tasks of all services again, so that the nodes also get about equal numbers of tasks.
+    pub async fn rebalance_all(self, query: RebalanceQuery) -> Result<Vec<ServiceMoves>> {
+        self.0.post("/swarm/rebalance").params(&query).json().await
     }
 
     /// The output of the tasks of a service: one frame for each line, unless they have a terminal.

@@ -1,5 +1,6 @@
 //! The swarm: the membership of the node, the settings and keys, and backups of the whole state.
 
+use skep_model::conditions::{HealthQuery, HealthReport};
 use skep_model::docker::{self, LocalNodeState, NodeSpecRoleEnum as Role, SwarmInfo, SwarmSpec};
 use skep_model::import::{ImportRequest, Imported};
 use skep_model::swarm::{InitRequest, JoinRequest, RestoreQuery, Restored, SwarmSettings, UnlockKey};
@@ -35,6 +36,16 @@ impl<'a> Swarm<'a> {
             swarm: SwarmInfo,
         }
         Ok(self.0.get("/info").json::<Info>().await?.swarm)
+    }
+
+    /// What is wrong in the swarm. A manager answers also without a quorum.
+    pub async fn health(self) -> Result<HealthReport> {
+        self.0.get("/conditions").json().await.map_err(|error| error.or_too_old("report the health of the swarm"))
+    }
+
+    /// What is wrong with a node, service, stack or volume.
+    pub async fn health_of(self, name: &str) -> Result<HealthReport> {
+        self.0.get("/conditions").params(&HealthQuery { name: name.to_owned() }).json().await
     }
 
     /// Creates a swarm. Returns the id of the node.

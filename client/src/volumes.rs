@@ -1,7 +1,8 @@
 //! Volumes.
 
 use skep_model::docker::{VolumeCreateRequest, VolumePruneResponse};
-use skep_model::volume::{Volume, VolumeList};
+use skep_model::moves::{MoveRequest, MoveStatus};
+use skep_model::volume::{SwarmVolume, Volume, VolumeList};
 
 use crate::{Client, Filters, Result, escape};
 
@@ -13,6 +14,11 @@ impl Volumes<'_> {
     /// Lists volumes.
     pub async fn list(self, filters: &Filters) -> Result<VolumeList> {
         self.0.get("/volumes").filters(filters).json().await
+    }
+
+    /// Lists the volumes of all nodes as the managers know them, also those that are missing.
+    pub async fn of_swarm(self) -> Result<Vec<SwarmVolume>> {
+        self.0.get("/swarm/volumes").json().await
     }
 
     /// Reads a volume.
@@ -30,10 +36,29 @@ impl Volumes<'_> {
         self.0.delete(path(volume)).query("force", force).done().await
     }
 
+    /// Starts to move a volume of the swarm to another node.
+    pub async fn start_move(self, volume: &str, request: &MoveRequest) -> Result<MoveStatus> {
+        self.0.post(move_path(volume)).body(request).json().await
+    }
+
+    /// Reads the move of a volume that is in progress, or else its last one.
+    pub async fn get_move(self, volume: &str) -> Result<MoveStatus> {
+        self.0.get(move_path(volume)).json().await
+    }
+
+    /// Cancels the move of a volume.
+    pub async fn cancel_move(self, volume: &str) -> Result<MoveStatus> {
+        self.0.delete(move_path(volume)).json().await
+    }
+
     /// Removes the volumes that no container uses.
     pub async fn prune(self, filters: &Filters) -> Result<VolumePruneResponse> {
         self.0.post("/volumes/prune").filters(filters).json().await
     }
+}
+
+fn move_path(volume: &str) -> String {
+    format!("/swarm/moves/{}", escape(volume))
 }
 
 pub(crate) fn path(volume: &str) -> String {

@@ -11,6 +11,8 @@ pub struct Phrase(&'static str);
 
 /// In the status of an update, before the id of a task: that task has paused the update or rolled it back.
 pub const DUE_TO_FAILED_TASK: Phrase = Phrase("due to failure or early termination of task");
+/// In the status of an update, before the name of a node: the update has failed before it stopped the next task.
+pub const DUE_TO_MISSING_IMAGE: Phrase = Phrase("because the image is missing on node");
 /// In the error of a task: its process has run, and has failed.
 pub const NON_ZERO_EXIT: Phrase = Phrase("non-zero exit");
 /// In a refusal: the object has changed since the client read it.

@@ -1,35 +1,36 @@
-//! Removes unused images: old ones, and more when the disk is nearly full. The settings define both limits. [`select`] decides and
-//! is pure. An image that a container or a known service uses is never removed.
+//! Removes unused images: old ones, and more when the disk is nearly full. [`select`] decides and is pure.
+//!
+//! By default only *leftovers* are removed: images that came for tasks or were replaced by a newer build. The settings can extend
+//! this to the images of users. An image that a container uses, or that a service or a rollback needs, is never removed.
 
-use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use skep_api::Images;
-use skep_image::Store;
+use skep_image::{ImageUse, Store};
 
-use crate::node::Node;
-
+/// How often the images are looked at while the disk has room.
 const INTERVAL: Duration = Duration::from_secs(600);
+/// How often the disk is looked at, and the images while it is nearly full.
+const DISK_INTERVAL: Duration = Duration::from_secs(60);
 /// An image that was used within this time is kept, even if the disk is full: the next task may need it.
 const RECENT_USE: Duration = Duration::from_secs(3600);
+/// The same for leftovers. A task has created its container by then, and a deployment has stored the digest of a build.
+const RECENT_LEFTOVER: Duration = Duration::from_secs(120);
+/// While more than this percentage of the disk is used, leftovers are removed before their time.
+const LEFTOVERS_ABOVE: u8 = 85;
+/// The default of [`Policy::leftovers_after`].
+pub(crate) const LEFTOVERS_AFTER: Duration = Duration::from_secs(3600);
 
-/// When unused images are removed automatically.
+/// When unused images are removed automatically. The default value removes none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
+    /// Removes images that came for tasks or were replaced by a newer build, if they were not used for this time.
+    pub leftovers_after: Option<Duration>,
     /// Removes images that were not used for this time.
     pub unused_for: Option<Duration>,
     /// Removes images while more than this percentage of the disk is used.
     pub disk_above: Option<u8>,
-}
-
-/// An image that may be removed.
-#[derive(Debug)]
-struct Candidate {
-    id: String,
-    unused: Duration,
-    /// The size in bytes. Removal may free less, because images share layers.
-    size: u64,
 }
 
 /// The file system with the images, in bytes.
@@ -39,42 +40,70 @@ struct DiskSpace {
     used: u64,
 }
 
-/// Removes images according to the policy until cancelled. Returns at once if the policy is empty.
-pub(crate) async fn run(policy: Policy, node: Arc<Node>, images: Images) {
-    if policy == Policy::default() {
-        return;
+impl DiskSpace {
+    fn of(store: &Store) -> std::io::Result<Self> {
+        let disk = rustix::fs::statvfs(store.path())?;
+        let size = disk.f_blocks.saturating_mul(disk.f_frsize);
+        Ok(Self { size, used: size.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)) })
     }
-    loop {
-        if let Err(error) = clean(policy, &node, &images).await {
-            tracing::warn!(error = format!("{error:#}"), "unused images can't be removed");
-        }
-        tokio::time::sleep(INTERVAL).await;
+
+    fn is_above(self, percent: u8) -> bool {
+        self.used > self.size / 100 * u64::from(percent)
     }
 }
 
-async fn clean(policy: Policy, node: &Node, images: &Images) -> anyhow::Result<()> {
-    let mut wanted: HashSet<String> = images.in_use().await?.into_keys().collect();
-    let (store, references) = (Arc::clone(node.images()), referenced(node));
-    let read = move |store: &Store| -> skep_image::Result<_> {
-        let ids: Vec<_> = references
-            .iter()
-            .filter_map(|name| store.resolve(skep_image::reference::by_content(name)).ok())
-            .map(|image| image.id)
-            .collect();
-        Ok((ids, store.last_used()?))
+impl Policy {
+    /// Whether an image that nothing uses is removed.
+    fn removes(self, image: &ImageUse, disk: DiskSpace, now: SystemTime) -> bool {
+        let unused = now.duration_since(image.used).unwrap_or_default();
+        let as_leftover =
+            |after: Duration| unused > after || (disk.is_above(LEFTOVERS_ABOVE) && unused > RECENT_LEFTOVER);
+        (image.leftover && self.leftovers_after.is_some_and(as_leftover))
+            || self.unused_for.is_some_and(|most| unused > most)
+            || (self.disk_above.is_some_and(|percent| disk.is_above(percent)) && unused > RECENT_USE)
+    }
+}
+
+/// Removes images according to the policy until cancelled. Returns at once if the policy is empty.
+pub(crate) async fn run(policy: Policy, store: Arc<Store>, images: Images) {
+    if policy == Policy::default() {
+        return;
+    }
+    let interval = policy.leftovers_after.unwrap_or(INTERVAL).clamp(Duration::from_secs(1), INTERVAL);
+    let mut cleaned: Option<Instant> = None;
+    loop {
+        let is_due = cleaned.is_none_or(|at| at.elapsed() >= interval);
+        match clean(policy, &store, &images, is_due).await {
+            Ok(()) if is_due => cleaned = Some(Instant::now()),
+            Ok(()) => {}
+            // A node that has just started has no session yet.
+            Err(error) => tracing::info!(error = format!("{error:#}"), "unused images are not removed now"),
+        }
+        tokio::time::sleep(interval.min(DISK_INTERVAL)).await;
+    }
+}
+
+/// Does nothing unless `is_due` is set or the disk is nearly full.
+async fn clean(policy: Policy, store: &Arc<Store>, images: &Images, is_due: bool) -> anyhow::Result<()> {
+    let reader = Arc::clone(store);
+    let read = move || -> anyhow::Result<_> {
+        let disk = DiskSpace::of(&reader)?;
+        let is_full = disk.is_above(LEFTOVERS_ABOVE) || policy.disk_above.is_some_and(|percent| disk.is_above(percent));
+        Ok((disk, if is_due || is_full { reader.last_used()? } else { Vec::new() }))
     };
-    let (referenced, last_used) = tokio::task::spawn_blocking(move || read(&store)).await??;
-    wanted.extend(referenced);
-    let now = SystemTime::now();
-    let candidates = last_used.into_iter().filter(|image| !wanted.contains(&image.id));
-    let candidates = candidates.map(|skep_image::ImageUse { id, size, used }| {
-        let unused = now.duration_since(used).unwrap_or_default();
-        Candidate { id, unused, size }
-    });
-    let disk = rustix::fs::statvfs(node.images().path())?;
-    let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-    let disk = DiskSpace { size, used: size.saturating_sub(disk.f_bavail.saturating_mul(disk.f_frsize)) };
-    for id in select(policy, disk, candidates.collect()) {
+    let ((disk, mut candidates), now) = (tokio::task::spawn_blocking(read).await??, SystemTime::now());
+    candidates.retain(|image| policy.removes(image, disk, now));
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    let of_containers = images.in_use().await?;
+    candidates.retain(|image| !of_containers.contains_key(&image.id));
+    let needed = images.used_by_swarm(&candidates).await?;
+    // A user may have tagged or pulled one of them while a manager was asked.
+    let reader = Arc::clone(store);
+    let current = tokio::task::spawn_blocking(move || reader.last_used()).await??;
+    candidates.retain(|image| !needed.contains(&image.id) && current.contains(image));
+    for id in select(policy, disk, candidates, now) {
         match images.remove(&id, true).await {
             Ok(_) => tracing::info!(image.id = id, "unused image removed"),
             // A new container may use the image now.
@@ -84,48 +113,43 @@ async fn clean(policy: Policy, node: &Node, images: &Images) -> anyhow::Result<(
     Ok(())
 }
 
-/// The pinned references of the services and tasks that this node knows.
-fn referenced(node: &Node) -> HashSet<String> {
-    let mut names = HashSet::new();
-    if let Some(member) = node.member() {
-        let tasks = member.worker().tasks();
-        names.extend(pinned_references(tasks.iter().filter_map(|(task, _)| task.spec.as_ref())));
-    }
-    if let Some(manager) = node.manager() {
-        let view = manager.store().view();
-        let services: Vec<_> = view.state.services().cloned().collect();
-        names.extend(pinned_references(services.iter().map(|service| service.spec().task())));
-    }
-    names
-}
-
-/// The ids of the images to remove. The least recently used image comes first.
-fn select(policy: Policy, mut disk: DiskSpace, mut candidates: Vec<Candidate>) -> Vec<String> {
-    candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.unused));
+/// The ids of the images to remove: leftovers first, and the least recently used image first.
+fn select(policy: Policy, mut disk: DiskSpace, mut unused: Vec<ImageUse>, now: SystemTime) -> Vec<String> {
+    unused.sort_by_key(|image| (!image.leftover, image.used));
     let mut removed = Vec::new();
-    for candidate in candidates {
-        let old = policy.unused_for.is_some_and(|most| candidate.unused > most);
-        let full = policy.disk_above.is_some_and(|percent| disk.used > disk.size / 100 * u64::from(percent));
-        if old || (full && candidate.unused > RECENT_USE) {
-            disk.used = disk.used.saturating_sub(candidate.size);
-            removed.push(candidate.id);
+    for image in unused {
+        if policy.removes(&image, disk, now) {
+            // Removal may free less, because images share layers.
+            disk.used = disk.used.saturating_sub(image.size);
+            removed.push(image.id);
         }
     }
     removed
-}
-
-/// The pinned references of the images in these specifications.
-fn pinned_references<'a>(specs: impl Iterator<Item = &'a skep_proto::v1::TaskSpec>) -> HashSet<String> {
-    specs.filter_map(|spec| spec.container.as_ref()).map(skep_proto::image::pinned).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn hours(hours: u64) -> Duration {
+        Duration::from_secs(hours * 3600)
+    }
+
+    /// Each image has a tenth of the disk. `images`: the id, for how long it was not used, and whether it is a leftover.
+    fn removed(policy: Policy, used: u64, images: &[(&str, Duration, bool)]) -> String {
+        let now = SystemTime::UNIX_EPOCH + hours(1000);
+        let image = |&(id, unused, leftover): &(&str, Duration, bool)| ImageUse {
+            id: id.to_owned(),
+            size: 10,
+            used: now - unused,
+            leftover,
+            references: Vec::new(),
+        };
+        select(policy, DiskSpace { size: 100, used }, images.iter().map(image).collect(), now).join(" ")
+    }
+
     #[test]
     fn old_images_are_removed_and_others_only_while_the_disk_is_full() {
-        let hours = |hours: u64| Duration::from_secs(hours * 3600);
         let table = [
             (None, None, 99, ""),
             (Some(48), None, 99, "old"),
@@ -134,13 +158,26 @@ mod tests {
             (None, Some(80), 95, "old middle"),
             (Some(48), Some(80), 10, "old"),
         ];
+        let images = [("new", hours(0), false), ("old", hours(100), false), ("middle", hours(20), false)];
         for (unused, above, used, expected) in table {
-            let policy = Policy { unused_for: unused.map(hours), disk_above: above };
-            let candidate = |id: &str, unused| Candidate { id: id.to_owned(), unused, size: 10 };
-            let candidates =
-                vec![candidate("new", hours(0)), candidate("old", hours(100)), candidate("middle", hours(20))];
-            let removed = select(policy, DiskSpace { size: 100, used }, candidates).join(" ");
-            assert_eq!(removed, expected, "{policy:?} {used}");
+            let policy = Policy { unused_for: unused.map(hours), disk_above: above, leftovers_after: None };
+            assert_eq!(removed(policy, used, &images), expected, "{policy:?} {used}");
         }
+    }
+
+    #[test]
+    fn by_default_only_leftovers_are_removed() {
+        let minutes = |minutes: u64| Duration::from_secs(minutes * 60);
+        let images = [
+            ("pulled", hours(900), false),
+            ("old", hours(2), true),
+            ("recent", minutes(10), true),
+            ("arriving", minutes(1), true),
+        ];
+        let policy = Policy { leftovers_after: Some(LEFTOVERS_AFTER), ..Policy::default() };
+        for (used, expected) in [(10, "old"), (90, "old"), (100, "old recent")] {
+            assert_eq!(removed(policy, used, &images), expected, "{used}");
+        }
+        assert_eq!(removed(Policy::default(), 100, &images), "");
     }
 }

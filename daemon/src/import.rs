@@ -169,6 +169,12 @@ fn name_of(object: &object::Kind) -> String {
         object::Kind::Config(config) => config.name().to_owned(),
         object::Kind::Cluster(cluster) => cluster.id.clone(),
         object::Kind::Task(task) => task.id.clone(),
+        object::Kind::Stack(record) => record.id.clone(),
+        object::Kind::StackRevision(record) => record.id.clone(),
+        object::Kind::Volume(record) => record.id.clone(),
+        object::Kind::ImageName(record) => record.id.clone(),
+        object::Kind::NodeFacts(record) => record.id.clone(),
+        object::Kind::ServiceFailures(record) => record.id.clone(),
     }
 }
 

@@ -147,11 +147,11 @@ async fn serve(config: Config, options: Options, level: logging::Level) -> Resul
     servers.spawn(skep_api::serve(local_api, managers, |_| String::new()));
     servers.spawn(stop.clone().run_until_cancelled_owned(usage.record(engine.clone())));
     servers.spawn(skep_api::follow_cluster(swarm, events));
-    let cleaner = image_cleaner::run(node.config().images, Arc::clone(&node), images);
+    let cleaner = image_cleaner::run(node.config().images, Arc::clone(node.images()), images);
     servers.spawn(stop.clone().run_until_cancelled_owned(cleaner));
     let dns = host::dns::follow(engine.clone(), node.config().dns.clone());
     servers.spawn(stop.clone().run_until_cancelled_owned(dns));
-    servers.spawn(backups.clone().follow_schedules());
+    servers.spawn(backups.clone().follow_schedules(node.failed_backups()));
     servers.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&node).follow_addresses()));
     let removals = Arc::clone(&node).handle_removals();
     servers.spawn(stop.clone().run_until_cancelled_owned(removals));

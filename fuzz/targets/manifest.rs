@@ -12,6 +12,7 @@ fuzz_target!(|bytes: &[u8]| {
         config: bytes.to_vec(),
         references: Vec::new(),
         pinned: Vec::new(),
+        for_task: false,
         in_registry: true,
     };
     let _ = image.layers(&Limits::default());

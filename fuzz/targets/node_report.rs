@@ -45,7 +45,8 @@ fuzz_target!(|input: &[u8]| {
             assert!(status.at_ns <= world.now);
             [&status.message, &status.error].into_iter().for_each(|text| assert_printable(text));
         }
-        let action = |TaskStatusReport { node_id, task_id, status }| {
+        let action = |TaskStatusReport { node_id, task_id, status, last_output }| {
+            assert_printable(&last_output);
             let change = TaskChange { id: task_id, status, reporter_node_id: node_id, ..TaskChange::default() };
             Action { kind: Some(action::Kind::Task(change)) }
         };
@@ -69,6 +70,7 @@ fuzz_target!(|input: &[u8]| {
     check::<LocateImageRequest>(input, &world);
     check::<ReportImageRequest>(input, &world);
     check::<AuthorizeImageRequest>(input, &world);
+    check::<ImageReferences>(input, &world);
     if let Ok(message) = PublishLogsRequest::decode(input)
         && let Ok(batch) = untrusted::log_batch(message, HOSTILE, &mut BTreeSet::from(["t000001".into()]))
     {

@@ -215,6 +215,7 @@ impl Manager {
         let heartbeat_channel = LeaderChannel::new(Arc::clone(&dialer));
         let control = Control::new(Arc::clone(&raft), Arc::clone(&store), Arc::clone(&liveness), dialer, stop.clone());
         let reports = Arc::new(ReportHandler {
+            recording_failures: tokio::sync::Mutex::default(),
             raft: Arc::clone(&raft),
             store: Arc::clone(&store),
             liveness: Arc::clone(&liveness),
@@ -231,8 +232,15 @@ impl Manager {
         tasks.spawn(relay::run(items, Arc::clone(&raft), control.leader.clone(), Arc::clone(&reports), stop.clone()));
         tasks.spawn(clocks::comparison::run(control.clone(), stop.clone()));
         tasks.spawn(leader::run(control.clone(), stop.clone()));
-        let dispatcher =
-            Arc::new(Dispatcher::new(Arc::clone(&raft), Arc::clone(&store), liveness, relay, stop.child_token()));
+        let facts = control.reported_facts.clone();
+        let dispatcher = Arc::new(Dispatcher::new(
+            Arc::clone(&raft),
+            Arc::clone(&store),
+            liveness,
+            relay,
+            facts,
+            stop.child_token(),
+        ));
         let images = images::Images::new(control.clone(), Arc::clone(&dispatcher), config.address.clone());
         Self {
             images: Arc::new(images),

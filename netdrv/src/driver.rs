@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::Config;
 use crate::error::{Error, Result};
 use crate::paths::{self, NarrowPaths};
+use crate::peer_probe::PeerProbe;
 use crate::pins::{self, Opened, Opening, OpeningGuard, Pins};
 use crate::reconcile::{Outcome, Reconciler, Resync};
 use crate::status::Status;
@@ -49,6 +50,7 @@ pub struct Driver {
 struct Inner {
     requests: mpsc::Sender<DriverRequest>,
     status: watch::Receiver<Arc<Status>>,
+    desired: watch::Receiver<Arc<Desired>>,
     pins: Pins,
     opening: Opening,
     task: Mutex<Option<JoinHandle<()>>>,
@@ -87,8 +89,8 @@ impl Driver {
         let (narrow_paths, measured) = watch::channel(NarrowPaths::new());
         // Ends with the loop, which owns the receiver.
         tokio::spawn(paths::watch(desired.clone(), pins.clone(), config.measure, narrow_paths));
-        let task = tokio::spawn(run(reconciler, (desired, measured), incoming, status, config.verify));
-        let inner = Inner { requests, status: status_rx, pins, opening, task: Mutex::new(Some(task)) };
+        let task = tokio::spawn(run(reconciler, (desired.clone(), measured), incoming, status, config.verify));
+        let inner = Inner { requests, status: status_rx, desired, pins, opening, task: Mutex::new(Some(task)) };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -96,6 +98,12 @@ impl Driver {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Arc<Status>> {
         self.inner.status.clone()
+    }
+
+    /// A new probe of the paths to other nodes. It sends packets only while its owner makes rounds.
+    #[must_use]
+    pub fn peer_probe(&self) -> PeerProbe {
+        PeerProbe::new(self.inner.desired.clone(), self.inner.pins.clone())
     }
 
     /// Opens the namespace of a sandbox, and creates it if it doesn't exist. Returns the path where it is pinned. The

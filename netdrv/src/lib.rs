@@ -20,6 +20,7 @@ mod gateway;
 mod observe;
 mod open_namespace;
 mod paths;
+mod peer_probe;
 mod pins;
 mod reconcile;
 mod status;
@@ -34,6 +35,7 @@ use std::time::Duration;
 pub use bridges::links_of_others;
 pub use driver::Driver;
 pub use error::{Error, Result};
+pub use peer_probe::{PeerProbe, SilentPeers};
 pub use skep_net_kernel::ns::{Error as NamespaceError, Namespace};
 pub use skep_net_plan as plan;
 pub use skep_net_plan::{

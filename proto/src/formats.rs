@@ -7,7 +7,9 @@
 ///
 /// Version 2 adds the addresses of published ports, IPv6 addresses that users choose, the order of a node's drain, the timeout
 /// for disconnected nodes, and templates with more than single placeholders.
-pub const WIRE: u32 = 2;
+///
+/// Version 3 adds stacks, volumes, names of images, the facts of nodes and the failures of services.
+pub const WIRE: u32 = 3;
 
 /// Version of the files in a node's data directory. A program refuses a directory with a newer version.
 pub const DISK: u32 = 1;

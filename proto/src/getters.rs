@@ -8,16 +8,21 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::id::{ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+use crate::id::{
+    ConfigId, ImageNameId, NetworkId, NodeFactsId, NodeId, SecretId, ServiceFailuresId, ServiceId, StackId,
+    StackRevisionId, TaskId, VolumeId,
+};
 use crate::time::{UnixTime, duration};
 use crate::v1::{
     Annotations, AuthorizeImageRequest, CertificateIssuer, Cluster, ClusterSpec, Config, ConfigReference, ConfigSpec,
-    ContainerSpec, Driver, Endpoint, EndpointSpec, ImageHolder, Ipam, JobRuns, JoinRaftRequest, LeaveRaftRequest,
-    LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange, NetworkSpec, Node,
-    NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeSpec, NodeStatus, Placement, Platform, ProbeNodeRequest,
-    RemovedNode, ReportImageRequest, Resources, RestartHistory, RestartPolicy, RootCa, RootRotation, Secret,
-    SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceSpec, SwarmAttachment, Task, TaskChange, TaskNetwork,
-    TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp,
+    ContainerSpec, Driver, Endpoint, EndpointSpec, ImageHolder, ImageName, Ipam, JobRuns, JoinRaftRequest,
+    LeaveRaftRequest, LocateImageRequest, LogFailure, LogLine, Meta, Network, NetworkAttachmentConfig, NetworkChange,
+    NetworkSpec, Node, NodeAttachment, NodeBeat, NodeChange, NodeDescription, NodeFacts, NodeSpec, NodeStatus,
+    Placement, Platform, ProbeNodeRequest, RemovedNode, ReportImageRequest, Resources, RestartHistory, RestartPolicy,
+    RootCa, RootRotation, Secret, SecretReference, SecretSpec, Service, ServiceEndpoint, ServiceFailures, ServiceSpec,
+    Stack, StackDeployment, StackFile, StackNetwork, StackRevision, StackService, StackWork, SwarmAttachment, Task,
+    TaskChange, TaskNetwork, TaskSpec, TaskStatus, TaskStatusReport, UpdateConfig, UpdateStatus, VirtualIp, Volume,
+    VolumeMove,
 };
 
 macro_rules! getters {
@@ -49,6 +54,15 @@ getters! {
     SecretSpec { annotations: Annotations }
     Config { meta: Meta, spec: ConfigSpec }
     ConfigSpec { annotations: Annotations }
+    Stack { meta: Meta, work: StackWork }
+    StackService { spec: ServiceSpec }
+    StackNetwork { spec: NetworkSpec }
+    StackFile { annotations: Annotations }
+    StackRevision { meta: Meta }
+    Volume { meta: Meta }
+    ImageName { meta: Meta }
+    NodeFacts { meta: Meta }
+    ServiceFailures { meta: Meta }
 }
 
 macro_rules! ids {
@@ -77,6 +91,12 @@ ids! {
     Network { id: NetworkId }
     Secret { id: SecretId }
     Config { id: ConfigId }
+    Stack { id: StackId }
+    StackRevision { id: StackRevisionId }
+    Volume { id: VolumeId, node_id: NodeId }
+    ImageName { id: ImageNameId }
+    NodeFacts { id: NodeFactsId }
+    ServiceFailures { id: ServiceFailuresId }
     NodeBeat { node_id: NodeId }
     TaskStatusReport { task_id: TaskId }
     LogLine { task_id: TaskId }
@@ -127,12 +147,14 @@ macro_rules! times {
 
 times! {
     Meta { created_at: created_ns, updated_at: updated_ns }
+    VolumeMove { started_at: started_ns, stopped_at: stopped_ns, checked_at: checked_ns }
     NodeStatus { since: since_ns }
     Task { drained_at: drain_ns, not_before: not_before_ns }
     TaskStatus { at: at_ns }
     RestartHistory { failed_at: failed_ns }
     UpdateStatus { started_at: started_ns }
     RemovedNode { until: until_ns }
+    StackDeployment { started_at: started_ns, ended_at: ended_ns }
     JobRuns { next_at: next_ns, decided_at: decided_ns }
 }
 

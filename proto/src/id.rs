@@ -15,7 +15,10 @@ use rand::Rng;
 use ref_cast::{RefCastCustom, ref_cast_custom};
 use sha2::{Digest as _, Sha256};
 
-use crate::v1::{Config, Network, Node, ObjectKind, ObjectRef, Secret, Service, Task};
+use crate::v1::{
+    Config, ImageName, Network, Node, NodeFacts, ObjectKind, ObjectRef, Secret, Service, ServiceFailures, Stack,
+    StackRevision, Task, Volume,
+};
 
 /// The id of an object of type `T`. Like `str`, it is used by reference; [`OwnedId`] is the owned form.
 ///
@@ -60,6 +63,12 @@ aliases! {
     Network: NetworkId, OwnedNetworkId;
     Secret: SecretId, OwnedSecretId;
     Config: ConfigId, OwnedConfigId;
+    Stack: StackId, OwnedStackId;
+    StackRevision: StackRevisionId, OwnedStackRevisionId;
+    Volume: VolumeId, OwnedVolumeId;
+    ImageName: ImageNameId, OwnedImageNameId;
+    NodeFacts: NodeFactsId, OwnedNodeFactsId;
+    ServiceFailures: ServiceFailuresId, OwnedServiceFailuresId;
 }
 
 impl<T> Id<T> {

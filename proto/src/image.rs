@@ -1,6 +1,7 @@
-//! The digest of a container's image.
+//! The digests and names of a container's images.
 
-use crate::v1::ContainerSpec;
+use crate::id::{NodeId, TaskId};
+use crate::v1::{ContainerSpec, ImageName, MountType, NamedImage, SuccessorPlace};
 
 const DIGEST: &str = "@sha256:";
 
@@ -17,6 +18,57 @@ pub fn pinned(spec: &ContainerSpec) -> String {
     match digest(spec) {
         Some(digest) if !spec.image.contains(DIGEST) => format!("{}@{digest}", spec.image),
         _ => spec.image.clone(),
+    }
+}
+
+/// The image of a container and the images that it mounts, each with only the fields that a node needs to get it.
+pub fn all(spec: &ContainerSpec) -> Vec<ContainerSpec> {
+    let image = |image: &str, digest: &str| ContainerSpec {
+        image: image.to_owned(),
+        image_digest: digest.to_owned(),
+        registry_auth: spec.registry_auth.clone(),
+        ..ContainerSpec::default()
+    };
+    let mounted = spec.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
+    let mounted = mounted.map(|mount| image(&mount.source, ""));
+    std::iter::once(image(&spec.image, &spec.image_digest)).chain(mounted).collect()
+}
+
+/// A name as `docker images` shows it, with a tag and without a digest. It is the id of an [`ImageName`].
+///
+/// ```
+/// assert_eq!(skep_proto::image::tagged_name("docker.io/library/web@sha256:1"), "web:latest");
+/// assert_eq!(skep_proto::image::tagged_name("registry:5000/web:2"), "registry:5000/web:2");
+/// ```
+pub fn tagged_name(image: &str) -> String {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    let name = ["docker.io/", "index.docker.io/"].iter().find_map(|hub| name.strip_prefix(hub)).unwrap_or(name);
+    let name = name.strip_prefix("library/").filter(|short| !short.contains('/')).unwrap_or(name);
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    if has_tag { name.to_owned() } else { format!("{name}:latest") }
+}
+
+impl ImageName {
+    /// The images that have or had the name, the newest first.
+    pub fn images(&self) -> impl Iterator<Item = &NamedImage> {
+        self.newest.iter().chain(&self.earlier)
+    }
+
+    /// The id that `docker images` shows for one of these images.
+    pub fn id_of(&self, digest: &str) -> Option<&str> {
+        self.images().find(|image| image.digest == digest).map(|image| image.id.as_str())
+    }
+}
+
+impl SuccessorPlace {
+    /// The field `task_id` with its type.
+    pub fn task_id(&self) -> &TaskId {
+        TaskId::new(&self.task_id)
+    }
+
+    /// The field `node_id` with its type.
+    pub fn node_id(&self) -> &NodeId {
+        NodeId::new(&self.node_id)
     }
 }
 

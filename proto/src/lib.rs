@@ -15,6 +15,7 @@ mod namespace;
 pub mod network;
 mod placeholder;
 mod port;
+mod stack;
 pub mod task_state;
 pub mod time;
 pub mod volume;
@@ -33,6 +34,9 @@ pub const AUTHOR: &str = "skep-author";
 
 /// Id of the network `host`, on which tasks use the network of their node. The state has no object for it.
 pub const HOST_NETWORK: &str = "4077f8cc7eaf4d6ff01945412cb92c82218ea823c17090d92e9a8dcfb72d4f44";
+
+/// Size limit in bytes for the facts of a node: they have to fit into a report, and into an entry of the managers' log.
+pub const MAX_FACTS_BYTES: usize = 1 << 20;
 
 /// One whole processor in the fields `nano_cpus`.
 pub const ONE_CPU: i64 = 1_000_000_000;

@@ -4,14 +4,37 @@ use std::path::Path;
 
 use skep_common::labels::{Labels, VOLUME_SHARED};
 
-use crate::v1::{ContainerSpec, Mount, MountType};
+use crate::v1::{ContainerSpec, LocalVolume, Mount, MountType, MovePhase, Volume, VolumeKind};
 
 /// The volume driver that each node has.
 const LOCAL_DRIVER: &str = "local";
 /// Directories of a node that contain sockets, devices and settings, but no data.
-const SYSTEM: [&str; 5] = ["/run", "/var/run", "/dev", "/proc", "/sys"];
+const SYSTEM: [&str; 7] = ["/run", "/var/run", "/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"];
 /// Network file systems.
 const NETWORK: [&str; 4] = ["nfs", "nfs4", "cifs", "smb3"];
+/// File systems that lose their content with the last container.
+const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
+
+impl Volume {
+    /// The name of the volume on its node, or the path of the directory.
+    pub fn name(&self) -> &str {
+        self.id.split_once(':').map_or(self.id.as_str(), |(_, name)| name)
+    }
+
+    /// The name of the only service that it is for. `None`: it is for all that mount its name.
+    pub fn service(&self) -> Option<&str> {
+        let (owner, _) = self.id.split_once(':')?;
+        match self.kind() {
+            VolumeKind::Slot => Some(owner.rsplit_once('.')?.0),
+            VolumeKind::Named | VolumeKind::Directory | VolumeKind::Copy => Some(owner),
+        }
+    }
+
+    /// Whether no task may start on the volume, because a move needs its files to stay unchanged.
+    pub fn blocks_tasks(&self) -> bool {
+        self.moving.as_ref().is_some_and(|moving| moving.phase() != MovePhase::Copying)
+    }
+}
 
 impl Mount {
     /// The volume driver, if it is one that no node has.
@@ -22,17 +45,35 @@ impl Mount {
 
     /// Whether the mount is a persistent volume that is on one node only.
     pub fn is_of_node(&self) -> bool {
-        let options = self.volume.as_ref();
-        let shared = options.is_some_and(|volume| is_shared(&volume.labels));
-        let driver = options.and_then(|volume| volume.driver.as_ref());
-        let kind = driver.and_then(|driver| driver.options.get("type")).map_or("", String::as_str);
-        self.r#type() == MountType::Volume && !self.source.is_empty() && !shared && !NETWORK.contains(&kind)
+        let shared = self.volume.as_ref().is_some_and(|volume| is_shared(&volume.labels));
+        self.r#type() == MountType::Volume
+            && !self.source.is_empty()
+            && !shared
+            && !NETWORK.contains(&self.file_system())
+    }
+
+    /// Whether the mount is a volume that keeps no data when its containers have ended.
+    pub fn is_in_memory(&self) -> bool {
+        IN_MEMORY.contains(&self.file_system())
+    }
+
+    /// The option `type` of a volume; empty if it has none.
+    fn file_system(&self) -> &str {
+        let driver = self.volume.as_ref().and_then(|volume| volume.driver.as_ref());
+        driver.and_then(|driver| driver.options.get("type")).map_or("", String::as_str)
     }
 
     /// Whether the container can write to a directory or file of the node that contains data.
     fn is_writable_data(&self) -> bool {
         let is_system = || SYSTEM.iter().any(|directory| Path::new(&self.source).starts_with(directory));
         self.r#type() == MountType::Bind && !self.read_only && !is_system()
+    }
+}
+
+impl LocalVolume {
+    /// Whether a volume with these options and labels has the same data on each node.
+    pub fn is_shared(&self) -> bool {
+        is_shared(&self.labels) || self.options.get("type").is_some_and(|kind| NETWORK.contains(&kind.as_str()))
     }
 }
 

@@ -13,6 +13,12 @@ impl ObjectKind {
             Self::Network => "network",
             Self::Secret => "secret",
             Self::Config => "config",
+            Self::Stack => "stack",
+            Self::StackRevision => "stack revision",
+            Self::Volume => "volume",
+            Self::ImageName => "image name",
+            Self::NodeFacts => "report of a node",
+            Self::ServiceFailures => "list of failures",
         }
     }
 }

@@ -4,7 +4,10 @@
 
 pub mod clock;
 pub mod lookups;
+pub mod notes;
 pub mod peer;
+pub mod postgres;
+pub mod status;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

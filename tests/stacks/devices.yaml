@@ -1,4 +1,4 @@
-# Keys that have no effect in a swarm; each is named once.
+# Keys that are meant for one machine: they become a name, a note of the plan, and a label.
 services:
   app:
     image: ${IMAGE}

@@ -1,5 +1,7 @@
 //! The interface through which a worker connects to other nodes. The daemon implements it.
 
+use std::time::SystemTime;
+
 use futures::future::BoxFuture;
 use skep_proto::id::NodeId;
 use skep_proto::v1::NodeDescription;
@@ -18,6 +20,8 @@ pub trait Connector: Send + Sync + 'static {
     fn is_unknown_to_manager(&self, status: &Status) -> bool;
     /// Adds the node's root certificate and the issuer of its own certificate to the description for managers.
     fn describe(&self, description: &mut NodeDescription);
+    /// When the node's certificate expires, if it should have been renewed by now.
+    fn overdue_certificate(&self) -> Option<SystemTime>;
     /// Returns when the node's root certificate or issuer differs from that in the description that was sent.
     fn ca_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()>;
 }

@@ -33,6 +33,12 @@ pub async fn remove_leftovers(engine: &Engine) {
     };
     futures::future::join_all(containers.into_iter().map(remove)).await;
     remove_networks(engine.network()).await;
+    // No manager will say how their moves have ended.
+    let volumes = engine.volumes().clone();
+    let thaw = move || volumes.frozen().iter().try_for_each(|name| volumes.thaw(name));
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(thaw).await {
+        tracing::warn!(%error, "a volume of the previous swarm stays frozen");
+    }
 }
 
 /// Removes the network namespaces of tasks, and the swarm's networks.

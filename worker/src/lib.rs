@@ -8,10 +8,12 @@
 pub mod assignments;
 mod attachments;
 mod connector;
+mod facts;
 pub mod images;
 mod introductions;
 mod leftovers;
 mod logs;
+mod moves;
 pub mod network_config;
 mod network_loop;
 mod ports;
@@ -23,6 +25,7 @@ mod statuses;
 mod stored_assignments;
 mod task_agent;
 mod translate;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,8 +40,8 @@ use skep_net_plan::{Ipv4Net, Underlay};
 use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Role, TaskAssignment,
-    TaskStatus,
+    BackupFault, FindImageResponse, FindPortOwnersResponse, ImageHolder, NodeDescription, PortConfig, Role,
+    TaskAssignment, TaskStatus, node_fault,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -46,8 +49,10 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use assignments::Assignments;
+use facts::{FaultSource, Monitor};
 use images::Images;
 use introductions::PeerSources;
+use moves::Moves;
 use network_loop::{RemoteNodes, acknowledge, configure_network};
 use removed_nodes::RemovedNodes;
 use skep_registry::Registries;
@@ -58,6 +63,7 @@ use task_agent::TaskAgent;
 use translate::Translator;
 
 pub use connector::Connector;
+pub use facts::{Facts, FactsHold};
 pub use images::FetchError;
 pub use leftovers::remove_leftovers;
 pub use skep_netdrv as netdrv;
@@ -80,7 +86,7 @@ pub fn forget(run_dir: &Path) {
 
 /// Applies the network configuration that an earlier daemon has stored, on a node whose worker can't start. Until the
 /// swarm's part of the configuration is known, the network of no container can change.
-pub fn restore_network(run_dir: &Path, facts: network_config::Facts, engine: &Engine) {
+pub fn restore_network(run_dir: &Path, facts: network_config::LocalNode, engine: &Engine) {
     let (stored, open) = (load_assignments(&run_dir.join(ASSIGNMENTS)), engine.network().task_sandboxes());
     if stored.generation > 0 && stored.covers(&open) {
         let (mut desired, _) = network_config::ConfigBuilder::new(facts).desired(&stored, &open);
@@ -96,6 +102,8 @@ pub struct Config {
     pub node_id: OwnedNodeId,
     /// Directory for the stored assignments, which must survive a restart of the daemon, but not a reboot.
     pub run_dir: PathBuf,
+    /// A file in the data directory. The worker reads it regularly, to find out whether the disk answers.
+    pub disk_probe: PathBuf,
     /// The data-path address, port and MTU for VXLAN.
     pub underlay: Underlay,
     /// Subnet of the gateway bridge.
@@ -130,10 +138,13 @@ impl Worker {
         let file = Arc::new(parking_lot::Mutex::new(Some(file)));
         let assigned = watch::Sender::new(Arc::new(unconfirmed));
         let statuses = Arc::new(Statuses::default());
+        let facts = Facts::default();
+        let monitor = Monitor::new(facts.clone(), engine.clone(), Arc::clone(&connector), config.disk_probe);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (applied_sender, applied) = watch::channel(0);
         let connected = watch::Sender::new(None);
         let images = Arc::new(Images::new(config.registries, Arc::clone(&connector), connected.subscribe()));
+        let moves = Moves::new(engine.clone(), Arc::clone(&connector), Arc::clone(&images), facts.clone());
         let agent = TaskAgent {
             images: Arc::clone(&images),
             statuses: Arc::clone(&statuses),
@@ -162,13 +173,16 @@ impl Worker {
             adopted: AtomicBool::new(false),
             applied,
             images,
+            moves: Arc::clone(&moves),
             containers,
             statuses,
+            facts,
             engine,
             stop: stop.clone(),
             background: tasks.clone(),
+            runtime: tokio::runtime::Handle::current(),
         }));
-        let facts = network_config::Facts {
+        let local = network_config::LocalNode {
             node_id: config.node_id.clone(),
             underlay: config.underlay,
             gateway: config.gateway,
@@ -178,7 +192,7 @@ impl Worker {
         let nodes = reachability::watch(worker.0.link.connected.subscribe(), others.subscribe(), lost.clone());
         let (peers, sources) = (watch::Sender::default(), worker.0.peer_sources.subscribe());
         let introduce = introductions::introduce(
-            facts.underlay.address,
+            local.underlay.address,
             Arc::clone(&connector),
             peers.subscribe(),
             sources.clone(),
@@ -188,10 +202,13 @@ impl Worker {
             sandboxes,
             RemoteNodes { others, lost: lost.subscribe(), peers, sources },
             network,
-            facts,
+            local,
         );
         let save_changes = save_changes(file, assigned.subscribe());
-        let background: [BoxFuture<'static, ()>; 5] = [
+        let report_volumes = volumes::report(worker.0.engine.volumes().clone(), worker.0.facts.clone());
+        let background: [BoxFuture<'static, ()>; 7] = [
+            Box::pin(moves.run(assigned.subscribe())),
+            Box::pin(report_volumes),
             Box::pin(configure_network),
             Box::pin(introduce),
             Box::pin(nodes),
@@ -201,8 +218,12 @@ impl Worker {
         for job in background {
             tasks.spawn(stop.clone().run_until_cancelled_owned(job));
         }
-        let state = Arc::clone(&worker.0);
-        tasks.spawn(async move { session::run(&state, &config.node_id).await });
+        let answers =
+            images::requests::answer(Arc::clone(&worker.0.images), assigned.subscribe(), worker.0.facts.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(answers));
+        let copies = images::requests::keep_copies(Arc::clone(&worker.0.images), assigned.subscribe());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(copies));
+        session::start(Arc::clone(&worker.0), config.node_id, monitor);
         tasks.spawn(worker.clone().supervise(config.allowed));
         worker
     }
@@ -214,7 +235,9 @@ impl Worker {
         let mut translator = Translator::new(self.0.description.clone(), allowed);
         loop {
             let current = Arc::clone(&assigned.borrow_and_update());
-            self.0.containers.reconcile(&translator.containers(&current));
+            let containers = translator.containers(&current);
+            self.0.engine.volumes().set_claims(volumes::claims(&current, &containers));
+            self.0.containers.reconcile(&containers);
             attachments::report(&current, &self.0.statuses, &self.0.engine, &mut reported);
             // Only after the first assignment is it known which containers are not wanted any more.
             if !adopted.load(Ordering::Acquire) && current.is_confirmed() {
@@ -277,6 +300,16 @@ impl Worker {
         warnings
     }
 
+    /// The facts that this node reports.
+    pub fn facts(&self) -> &Facts {
+        &self.0.facts
+    }
+
+    /// Replaces the scheduled backups that this node reports as failed.
+    pub fn set_failed_backups(&self, failed: impl IntoIterator<Item = BackupFault>) {
+        self.0.facts.set_faults(FaultSource::Backups, failed.into_iter().map(node_fault::Kind::Backup));
+    }
+
     /// The address of the manager with the current session.
     pub fn connected(&self) -> watch::Receiver<Option<String>> {
         self.0.link.connected.subscribe()
@@ -301,6 +334,20 @@ impl Worker {
     /// Asks a manager whether another node may get an image from this one.
     pub async fn authorize_image(&self, node_id: &NodeId, digest: &str) -> Result<(), Status> {
         self.0.images.authorize(node_id, digest).await
+    }
+
+    /// Answers the call of a node to which a volume of this node moves.
+    ///
+    /// # Errors
+    /// The managers have assigned no such move to this node.
+    pub async fn send_volume(
+        &self,
+        caller: OwnedNodeId,
+        requests: tonic::Streaming<skep_proto::v1::CopyVolumeRequest>,
+    ) -> Result<tokio_stream::wrappers::ReceiverStream<Result<skep_proto::v1::TreePiece, Status>>, Status> {
+        let (answers, work) = Arc::clone(&self.0.moves).send(caller, requests).await?;
+        self.0.background.spawn(self.0.stop.clone().run_until_cancelled_owned(work));
+        Ok(answers.into())
     }
 
     /// Asks a manager whether another node is a manager now.
@@ -336,6 +383,22 @@ impl Worker {
     /// Looks up an image name on nodes that may have built or loaded the image. The newest image counts.
     pub async fn find_image(&self, name: &str, nodes: Vec<ImageHolder>) -> Option<FindImageResponse> {
         self.0.images.find(name, nodes).await
+    }
+
+    /// Tells the managers in the background that this node has an image now. They may remember that it had none.
+    pub fn announce_image(&self, digest: String) {
+        let images = Arc::clone(&self.0.images);
+        self.0
+            .background
+            .spawn(self.0.stop.clone().run_until_cancelled_owned(async move { images.wanted(&digest, false).await }));
+    }
+
+    /// Asks a manager which of these digests and names of images a service uses or a rollback needs.
+    ///
+    /// # Errors
+    /// No manager with a quorum answers. `UNIMPLEMENTED`: the manager has an older program.
+    pub async fn used_images(&self, references: &[String]) -> Result<BTreeSet<String>, Status> {
+        self.0.images.used(references).await
     }
 
     /// Copies an image from another node to this one. Managers may do that for any image.
@@ -383,6 +446,8 @@ impl Worker {
         self.0.containers.stop_supervisors(DRAIN_TIMEOUT).await;
         self.0.background.close();
         self.0.background.wait().await;
+        self.0.engine.volumes().set_claims(None);
+        self.0.engine.volumes().set_reported(None);
         let assignments = self.assignments();
         // Taking the path prevents an earlier write, which may still wait for its thread, from overwriting this one.
         if let Some(path) = self.0.file.lock().take()

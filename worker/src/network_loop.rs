@@ -29,7 +29,7 @@ pub(crate) async fn configure_network(
     mut sandboxes: watch::Receiver<Vec<OwnedTaskId>>,
     mut nodes: RemoteNodes,
     network: NodeNetwork,
-    facts: network_config::Facts,
+    facts: network_config::LocalNode,
 ) {
     let mut builder = network_config::ConfigBuilder::new(facts);
     let mut published = BTreeSet::new();

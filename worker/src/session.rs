@@ -1,5 +1,8 @@
 //! The worker's side of a session: connects to a manager, receives assignments and sends reports. When a manager is
 //! lost, the worker connects to another one; tasks continue to run.
+//!
+//! The session has a thread of its own, on which nothing may wait for a disk. A disk that hangs can block all other threads of the
+//! daemon, and the managers have to learn of that.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +12,8 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use sha2::{Digest, Sha256};
 use skep_common::debounce::Debounce;
 use skep_common::timer;
-use skep_proto::id::NodeId;
+use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::time::UnixTime;
 use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::session_message::Kind;
 use skep_proto::v1::{AssignmentChange, NodeDescription, ReportRequest, SessionMessage, SessionRequest};
@@ -20,6 +24,7 @@ use tonic::{Code, Status, Streaming};
 use tracing::Instrument as _;
 
 use crate::assignments::{PartialChange, Refused};
+use crate::facts::Monitor;
 use crate::logs;
 use crate::state::WorkerState;
 
@@ -35,6 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 /// The most statuses in one report. With the longest errors, they fit into the 2 MiB that managers accept.
 const REPORT_SIZE: usize = 400;
+/// The most statuses in a report with facts, which may take half of that size.
+const REPORT_SIZE_WITH_FACTS: usize = REPORT_SIZE / 4;
 /// The pauses after no known manager opened a session.
 const RETRY: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(RETRY_MIN).with_max_delay(RETRY_MAX).without_max_times();
@@ -45,8 +52,27 @@ const STABLE_SESSION: Duration = Duration::from_secs(5);
 /// The largest message of a manager, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
+/// Starts the thread of the session and of the monitor. It ends with the worker.
+pub(crate) fn start(worker: Arc<WorkerState>, node_id: OwnedNodeId, monitor: Monitor) {
+    worker.background.clone().spawn_blocking(move || {
+        let work =
+            Box::pin(async { tokio::join!(run(&worker, &node_id), worker.stop.run_until_cancelled(monitor.run())) });
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(own) => {
+                own.block_on(work);
+                // The measurement of a disk that hangs never ends.
+                own.shutdown_background();
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the session has no runtime of its own; a disk that hangs may interrupt it");
+                worker.runtime.block_on(work);
+            }
+        }
+    });
+}
+
 /// Keeps a session open until the worker ends it. `node_id`: this node's id, which selects the first manager.
-pub(crate) async fn run(worker: &WorkerState, node_id: &NodeId) {
+async fn run(worker: &WorkerState, node_id: &NodeId) {
     let (link, stop) = (&worker.link, &worker.link.session);
     let mut next_manager = first_manager(node_id);
     let mut pauses = RETRY.build();
@@ -185,7 +211,7 @@ fn assign(worker: &WorkerState, change: AssignmentChange) -> Result<(), Refused>
 fn answer_about_image(worker: &WorkerState, digest: String, always: bool) {
     let images = Arc::clone(&worker.images);
     // The task has deadlines, so it always ends.
-    worker.background.spawn(async move { images.wanted(&digest, always).await });
+    worker.background.spawn_on(async move { images.wanted(&digest, always).await }, &worker.runtime);
 }
 
 /// Handles a manager's messages until the stream ends.
@@ -220,8 +246,11 @@ async fn receive_messages(
                     continue;
                 }
                 let id = subscription.id.clone();
-                let task =
-                    tokio::spawn(logs::publish(Arc::clone(worker.engine.runtime()), client.clone(), subscription));
+                let task = worker.runtime.spawn(logs::publish(
+                    Arc::clone(worker.engine.runtime()),
+                    client.clone(),
+                    subscription,
+                ));
                 streams.insert(id, AbortOnDropHandle::new(task));
                 debug_assert!(streams.len() <= logs::MAX_STREAMS, "the log streams of a session have a limit");
             }
@@ -243,27 +272,36 @@ async fn send_reports(
 ) -> Status {
     let mut changes = worker.statuses.changes();
     let mut applied = worker.applied.clone();
+    let mut unsent_facts = worker.facts.unsent();
     let mut debounce = Debounce::default();
     loop {
         let begun = Instant::now();
         changes.borrow_and_update();
-        let statuses = worker.statuses.take(REPORT_SIZE);
+        let facts = unsent_facts.take();
+        let room = if facts.is_some() { REPORT_SIZE_WITH_FACTS } else { REPORT_SIZE };
+        let mut statuses = worker.statuses.take(room);
+        worker.statuses.output.add_to(&mut statuses, worker.engine.runtime()).await;
         for report in &statuses {
             let state = report.status.as_ref().map(|status| status.state().word());
             tracing::debug!(task.id = report.task_id, state, "reporting the task's status");
         }
-        let more = statuses.len() == REPORT_SIZE;
+        let more = statuses.len() == room;
         let leaving = !more && worker.link.leave_requested.is_cancelled();
         let report = ReportRequest {
             session_id: session_id.to_owned(),
             statuses,
             applied_generation: *applied.borrow_and_update(),
             leaving,
+            facts,
         };
-        // If the report fails, its statuses are lost, but the next session sends all statuses again.
-        if let Err(status) = wait_for_answer(address, REPORT_TIMEOUT, client.report(report)).await {
-            return status;
-        }
+        let sent = SystemTime::now();
+        // If the report fails, its statuses are lost, but the next session sends all statuses and facts again.
+        let answer = match wait_for_answer(address, REPORT_TIMEOUT, client.report(report)).await {
+            Ok(answer) => answer.into_inner(),
+            Err(status) => return status,
+        };
+        worker.facts.compare_clock(sent, UnixTime::from_ns(answer.now_ns));
+        let pause = unsent_facts.answered(answer.facts_pending).map_or(heartbeat, |soon| soon.min(heartbeat));
         if leaving {
             worker.link.leave_acknowledged.cancel();
             return Status::ok("this node leaves the swarm");
@@ -272,10 +310,11 @@ async fn send_reports(
             continue;
         }
         debounce.finished(begun, Instant::now());
-        let next_heartbeat = timer::aligned(timer::epoch(), Instant::now(), heartbeat);
+        let next_heartbeat = timer::aligned(timer::epoch(), Instant::now(), pause);
         tokio::select! {
             _ = changes.changed() => {}
             _ = applied.changed() => {}
+            () = unsent_facts.changed() => {}
             () = worker.link.leave_requested.cancelled() => continue,
             // Heartbeats are not delayed.
             () = tokio::time::sleep_until(next_heartbeat.into()) => continue,

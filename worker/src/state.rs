@@ -12,8 +12,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::assignments::Assignments;
 use crate::connector::Connector;
+use crate::facts::Facts;
 use crate::images::Images;
 use crate::introductions::PeerSources;
+use crate::moves::Moves;
 use crate::removed_nodes::RemovedNodes;
 use crate::statuses::Statuses;
 
@@ -31,12 +33,16 @@ pub(crate) struct WorkerState {
     /// The generation that the network driver has applied.
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) statuses: Arc<Statuses>,
+    pub(crate) facts: Facts,
     pub(crate) images: Arc<Images>,
+    pub(crate) moves: Arc<Moves>,
     pub(crate) containers: Tasks,
     pub(crate) engine: Engine,
     /// Ends the tasks in `background`.
     pub(crate) stop: CancellationToken,
     pub(crate) background: TaskTracker,
+    /// The daemon's runtime. The session has another one, and starts work that reads disks here.
+    pub(crate) runtime: tokio::runtime::Handle,
 }
 
 /// The session with a manager.

@@ -1,5 +1,7 @@
 //! The statuses of this node's tasks. Stores the latest status of each task, and which of them must still be reported.
 
+mod last_output;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
@@ -12,6 +14,7 @@ use tokio::sync::watch;
 pub(crate) struct Statuses {
     state: Mutex<StatusQueue>,
     changes: watch::Sender<u64>,
+    pub(crate) output: last_output::OutputReader,
 }
 
 #[derive(Debug, Default)]
@@ -73,7 +76,7 @@ impl Statuses {
             Some(TaskStatusReport {
                 status: Some(latest.get(&id)?.clone()),
                 task_id: id.to_string(),
-                node_id: String::new(),
+                ..TaskStatusReport::default()
             })
         };
         std::iter::from_fn(|| unsent.pop_first()).take(limit).filter_map(report).collect()

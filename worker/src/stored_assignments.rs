@@ -73,10 +73,18 @@ pub(crate) fn save_assignments(file: &Path, assignments: &Assignments) -> std::i
     let mut change = assignments.to_change();
     change.put.retain(|item| !matches!(item.kind, Some(Kind::Secret(_))));
     for item in &mut change.put {
+        // They have credentials, and are carried out only when a manager has confirmed them.
+        if let Some(Kind::Node(node)) = &mut item.kind {
+            node.moves = None;
+        }
         if let Some(Kind::Task(task)) = &mut item.kind
             && let Some(container) = task.spec.as_mut().and_then(|spec| spec.container.as_mut())
         {
             container.registry_auth.clear();
+        }
+        if let Some(Kind::Node(node)) = &mut item.kind {
+            // They contain credentials, and only a manager can receive the answers.
+            node.image_requests.clear();
         }
     }
     record::write(file, &change.encode_to_vec())

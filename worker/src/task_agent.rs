@@ -43,7 +43,7 @@ impl skep_engine::Agent for TaskAgent {
                 drop(tokio::time::timeout(FILES_TIMEOUT, assigned.wait_for(|held| held.is_confirmed())).await);
                 spec.registry_auth = container::registry_auth(&assigned.borrow(), &spec).unwrap_or_default();
             }
-            self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Failed(error.to_string()))
+            self.images.ensure(&spec).await.map_err(|error| skep_engine::Error::Invalid(error.explain(&spec.image)))
         })
     }
 

@@ -2,68 +2,64 @@
 //! repeat data, so a small file can stand for gigabytes.
 
 use std::cell::Cell;
-use std::rc::Rc;
 
-use serde_json::Value;
-
-use crate::error::{Error, Result};
+use crate::error::Problem;
+use crate::syntax::Yaml;
 
 /// The limit in bytes. A project of 100 services needs about 5 MiB.
 const MAX_BYTES: usize = 64 << 20;
-/// Maximum number of items of a list or mapping. Merging compares each item with all others.
+/// Maximum number of items of a list or mapping. Some conversions compare each item with all others.
 const MAX_ITEMS: usize = 10_000;
+/// Maximum depth of lists and mappings, which keeps the stack small. The deepest key of the specification has 9 levels.
+pub(crate) const MAX_NESTING: usize = 64;
 /// The memory of a value without its text, and that of a mapping without its members.
-const VALUE_BYTES: usize = 64;
-const MAPPING_BYTES: usize = 512;
+pub(crate) const VALUE_BYTES: usize = 64;
+pub(crate) const MAPPING_BYTES: usize = 512;
 /// What each file costs in addition to its content. This limits the number of files.
 const FILE_BYTES: usize = 8 << 10;
 
-/// The bytes that a project has used. Clones share the count.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Budget(Rc<Cell<usize>>);
+/// The bytes that a project has used.
+#[derive(Debug, Default)]
+pub(crate) struct Budget(Cell<usize>);
 
 impl Budget {
-    /// Counts bytes. `place`: what needs them.
-    pub(crate) fn spend(&self, place: &str, bytes: usize) -> Result<()> {
+    /// Counts bytes.
+    pub(crate) fn spend(&self, bytes: usize) -> Result<(), Problem> {
         self.0.set(self.0.get().saturating_add(bytes));
-        if self.0.get() <= MAX_BYTES {
-            return Ok(());
-        }
-        let reason = format!(
-            "the project expands to more than {} MiB; look for files, aliases or variables that repeat each other",
-            MAX_BYTES >> 20
-        );
-        Err(Error::new(place, reason))
+        if self.0.get() <= MAX_BYTES { Ok(()) } else { Err(Problem::TooLarge(MAX_BYTES >> 20)) }
     }
 
     /// Counts a file that was read.
-    pub(crate) fn spend_file(&self, place: &str, content: &[u8]) -> Result<()> {
-        self.spend(place, FILE_BYTES + content.len())
+    pub(crate) fn spend_file(&self, content: &[u8]) -> Result<(), Problem> {
+        self.spend(FILE_BYTES + content.len())
     }
 
     /// Counts a value with all that it contains.
-    pub(crate) fn spend_value(&self, place: &str, value: &Value) -> Result<()> {
-        self.spend_below(place, value, 0)
+    pub(crate) fn spend_value(&self, value: &Yaml) -> Result<(), Problem> {
+        self.spend_below(value, 0, 0)
     }
 
     /// `path_bytes`: the length of the keys that lead to the value. Messages about the value repeat them.
-    fn spend_below(&self, place: &str, value: &Value, path_bytes: usize) -> Result<()> {
+    fn spend_below(&self, value: &Yaml, path_bytes: usize, depth: usize) -> Result<(), Problem> {
         let (bytes, items) = match value {
-            Value::String(text) => (VALUE_BYTES + text.len(), 0),
-            Value::Array(items) => (VALUE_BYTES, items.len()),
-            Value::Object(members) => (MAPPING_BYTES, members.len()),
-            Value::Null | Value::Bool(_) | Value::Number(_) => (VALUE_BYTES, 0),
+            Yaml::Text(text) => (VALUE_BYTES + text.len(), 0),
+            Yaml::List(items) => (VALUE_BYTES, items.len()),
+            Yaml::Mapping(members) => (MAPPING_BYTES, members.len()),
+            Yaml::Null | Yaml::Bool(_) | Yaml::Integer(_) | Yaml::Float(_) => (VALUE_BYTES, 0),
         };
         if items > MAX_ITEMS {
-            return Err(Error::new(place, format!("a list or mapping has {items} items; {MAX_ITEMS} are allowed")));
+            return Err(Problem::TooMany(MAX_ITEMS, "items in a list or mapping"));
         }
-        self.spend(place, bytes + path_bytes)?;
-        for item in value.as_array().into_iter().flatten() {
-            self.spend_below(place, item, path_bytes)?;
+        if depth > MAX_NESTING {
+            return Err(Problem::TooMany(MAX_NESTING, "nested levels"));
         }
-        for (key, member) in value.as_object().into_iter().flatten() {
-            self.spend_below(place, member, path_bytes + key.len())?;
+        self.spend(bytes + path_bytes)?;
+        match value {
+            Yaml::List(items) => items.iter().try_for_each(|item| self.spend_below(item, path_bytes, depth + 1)),
+            Yaml::Mapping(members) => {
+                members.iter().try_for_each(|(key, member)| self.spend_below(member, path_bytes + key.len(), depth + 1))
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 }

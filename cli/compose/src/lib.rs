@@ -1,32 +1,92 @@
-//! Compose files: reads them, and describes a stack as requests of the Engine API.
+//! Compose files: reads them as Compose does, and describes them as the document of a stack.
 //!
-//! [`load`] makes one document of all files: it replaces variables, follows `include` and `extends`, and writes each short form
-//! as its long form. [`Stack::new`] converts the document. [`differences`] compares what is wanted with what exists.
+//! [`Project::load`] replaces the variables, follows `include` and `extends`, merges the files, and reads the result into types.
+//! [`Project::convert`] makes the document for the managers. Each key is honoured, refused, or named as without effect.
 //!
-//! The published crates for Compose files have types for the final document only. Variables, merging and `extends` come before
-//! that, so this crate works on documents.
+//! The reference is `docker compose config`: the tests give both programs the same files. The published crates for Compose files have
+//! types for the final document only, and variables, merging and `extends` come before that.
 #![forbid(unsafe_code)]
 
 mod budget;
-mod difference;
-mod env_file;
+mod convert;
 mod error;
-mod fields;
+mod files;
 mod load;
-mod merge;
-mod normalize;
-mod objects;
+mod model;
 mod ports;
-mod security;
-mod service;
-mod stack;
-mod tags;
-mod variables;
+mod print;
+mod syntax;
+#[cfg(test)]
+mod tests;
 
-pub use difference::{Difference, differences};
-pub use error::Error;
-pub use load::{Read, Sources, load};
-pub use objects::Object;
-pub use ports::{NewPort, addresses_of, replace_ports};
-pub use service::{Build, Condition, Service};
-pub use stack::{NAMESPACE_LABEL, Stack};
+use std::fmt;
+use std::path::PathBuf;
+
+pub use convert::{Build, Converted};
+pub use error::{Error, Problem};
+pub use files::{DirectoryEntry, PathInfo, PathKind, ProjectFiles};
+pub use load::Sources;
+pub use ports::{NewPort, replace_ports};
+
+/// Label of all objects of a stack, with the stack's name.
+pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
+
+/// All Compose files of an application, merged.
+pub struct Project {
+    file: model::ComposeFile,
+    other_keys: Vec<model::other_keys::OtherKey>,
+    notes: Vec<Note>,
+    unset_variables: Vec<String>,
+    /// The directory of the first file.
+    directory: PathBuf,
+}
+
+impl Project {
+    /// Reads a project.
+    ///
+    /// # Errors
+    /// A file can't be read, or is not valid for Compose.
+    pub fn load(sources: &Sources<'_>) -> Result<Self, Error> {
+        load::project(sources)
+    }
+
+    /// The variables that the files use without a default, and that have no value. They were replaced with an empty text.
+    pub fn unset_variables(&self) -> &[String] {
+        &self.unset_variables
+    }
+
+    /// The project as a stack of this name. Reads the files of secrets, configs and bind mounts.
+    ///
+    /// # Errors
+    /// A swarm can't honour a key, a file can't be read, or a service refers to something that the project does not define.
+    pub fn convert(&self, stack: &str, access: &dyn ProjectFiles) -> Result<Converted, Error> {
+        convert::stack(self, stack, access)
+    }
+}
+
+impl fmt::Debug for Project {
+    /// Shows only the names of the services, because variables are often secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Project").field("services", &self.file.services.keys()).finish_non_exhaustive()
+    }
+}
+
+/// Something that a swarm does differently from Compose, for the plan.
+#[derive(Clone)]
+struct Note {
+    /// The path of the key.
+    place: String,
+    text: String,
+    /// Whether the key, or a part of its value, is dropped.
+    is_without_effect: bool,
+}
+
+impl Note {
+    fn new(place: impl Into<String>, text: impl Into<String>) -> Self {
+        Self { place: place.into(), text: text.into(), is_without_effect: false }
+    }
+
+    fn without_effect(place: impl Into<String>, text: impl Into<String>) -> Self {
+        Self { is_without_effect: true, ..Self::new(place, text) }
+    }
+}

@@ -91,6 +91,9 @@ pub(crate) enum Args {
         /// Drop only what the first group sends to the second one, or to all others
         #[arg(long)]
         one_way: bool,
+        /// Drop only the packets of overlay networks, from and to the named nodes
+        #[arg(long, conflicts_with = "one_way")]
+        overlay: bool,
     },
     /// Fill the data disks of nodes, in a lab that was made with --disk
     Fill {
@@ -100,6 +103,17 @@ pub(crate) enum Args {
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
         /// Free the space again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Make the data disks of nodes hang, in a lab that was made with --disk: each write waits
+    Hang {
+        #[command(flatten)]
+        lab: Name,
+        /// The nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Let the disks answer again
         #[arg(long)]
         undo: bool,
     },
@@ -198,8 +212,9 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         Args::Kill { lab, nodes, daemon: true, .. } => lab.each(&nodes, Lab::known_node, Lab::kill_daemon)?,
         Args::Kill { lab, nodes, .. } => lab.each(&nodes, Lab::known, Lab::kill)?,
         Args::Restart { lab, nodes } => lab.each(&nodes, Lab::known, Lab::restart)?,
-        Args::Partition { lab, groups, one_way: true } => partition_one_way(&lab.name, &groups)?,
-        Args::Partition { lab, groups, one_way: false } => {
+        Args::Partition { lab, groups, overlay: true, .. } => block_overlay(&lab.name, &groups)?,
+        Args::Partition { lab, groups, one_way: true, .. } => partition_one_way(&lab.name, &groups)?,
+        Args::Partition { lab, groups, one_way: false, .. } => {
             output::line(describe_partition(&lab.name, &Lab::open(&lab.name)?.partition(&groups)?))?;
         }
         Args::Link { lab, one, other, delay, loss, undo } => {
@@ -216,6 +231,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
         Args::Heal { lab } => output::line(describe_partition(&lab.name, &[Lab::open(&lab.name)?.heal()?]))?,
         Args::Fill { lab, nodes, undo: true } => lab.each(&nodes, Lab::known_node, Lab::free_disk)?,
         Args::Fill { lab, nodes, undo: false } => lab.each(&nodes, Lab::known_node, Lab::fill_disk)?,
+        Args::Hang { lab, nodes, undo: true } => lab.each(&nodes, Lab::known_node, Lab::resume_disk)?,
+        Args::Hang { lab, nodes, undo: false } => lab.each(&nodes, Lab::known_node, Lab::hang_disk)?,
         Args::Down { lab } => {
             if leftovers(&lab.name).is_empty() {
                 output::note(format!("there is no lab {}, nor anything left of one", lab.name));
@@ -242,6 +259,12 @@ fn partition_one_way(name: &str, groups: &[String]) -> Result<()> {
     };
     let [from, to] = Lab::open(name)?.partition_one_way(from, to)?;
     output::line(format!("dropped: {}  ->  {}\nundo with: skep lab heal --name {name}", names(&from), names(&to)))
+}
+
+fn block_overlay(name: &str, groups: &[String]) -> Result<()> {
+    let nodes: Vec<String> = groups.iter().flat_map(|group| group.split(',')).map(str::to_owned).collect();
+    Lab::open(name)?.block_overlay(&nodes)?;
+    output::line(format!("dropped: overlay networks of {}\nundo with: skep lab heal --name {name}", nodes.join(", ")))
 }
 
 /// Creates or completes a lab, and prints how to use it.

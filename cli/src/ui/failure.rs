@@ -7,11 +7,14 @@ use skep_client::services::ServiceSpecExt;
 use skep_client::tasks::TaskExt;
 use skep_client::{Client, Filters, LogOptions};
 use skep_common::Hinted;
+use skep_model::conditions::TaskFailure;
 use skep_model::docker::TaskState;
 use skep_model::service::Service;
 use skep_model::task::Task;
 
+use crate::ui::changes;
 use crate::ui::names::NameCache;
+use crate::ui::style::Tone;
 
 /// After so many consecutive failures of a task, the service counts as failed.
 const MAX_FAILURES: usize = 3;
@@ -112,6 +115,18 @@ async fn last(client: &Client, tasks: &[Task], preceding: &str) -> Option<String
         text.push_str(&format!("\n    {line}"));
     }
     Some(text)
+}
+
+/// Describes a failure that the managers have recorded. `when` starts the text. Each line of the log has a mark, so that it can't
+/// pose as a line of the command.
+pub(crate) fn recorded(when: &str, failure: &TaskFailure, width: usize) -> String {
+    let TaskFailure { task, node, image, error, output, .. } = failure;
+    let error = error.strip_prefix("task: ").unwrap_or(error).replace('\n', " ");
+    let mut text = changes::wrap(&format!("{when}: task {task} ({image}) on {node}: {error}"), width, "  ") + "\n";
+    for line in output {
+        text += &format!("  {} {line}\n", Tone::Faint.paint('|'));
+    }
+    text
 }
 
 /// The last lines of a task's log. Empty if it has none, as a task without a container.

@@ -10,6 +10,7 @@ pub(crate) mod human;
 pub(crate) mod layers;
 pub(crate) mod logs;
 pub(crate) mod missing;
+pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod output;
 pub(crate) mod progress;

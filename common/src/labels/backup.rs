@@ -65,6 +65,18 @@ impl BackupPlan {
         }))
     }
 
+    /// Those labels of a volume that are about backups, valid or not.
+    pub fn labels(all: &Labels) -> Labels {
+        let own = all.iter().filter(|(name, _)| name.starts_with(PREFIX));
+        own.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+
+    /// Replaces the labels about backups by those among `plan`.
+    pub fn replace(labels: &mut Labels, plan: Labels) {
+        labels.retain(|name, _| !name.starts_with(PREFIX));
+        labels.extend(plan.into_iter().filter(|(name, _)| name.starts_with(PREFIX)));
+    }
+
     /// Replaces the labels about backups by those of this plan. Defaults get no label.
     pub fn write(&self, labels: &mut Labels) {
         labels.retain(|name, _| !name.starts_with(PREFIX));

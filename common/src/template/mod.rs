@@ -17,7 +17,7 @@ use std::ops::Range;
 use serde_json::Value;
 
 use functions::Builtin;
-pub use placeholders::{Field, PlaceholderError, expand, expand_file, is_plain};
+pub use placeholders::{Field, PlaceholderError, expand, expand_file, expand_variable, has_foreign_braces, is_plain};
 use render::{Budget, Renderer};
 
 /// Answers a call of a function that [`Template::parse_with`] has named, given its name and its one argument.

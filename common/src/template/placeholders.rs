@@ -92,6 +92,49 @@ pub fn expand(text: &str, value: impl Fn(&Field) -> String) -> Result<Cow<'_, st
     Ok(Renderer::run(&template.nodes, &data, no_functions, budget)?.into())
 }
 
+/// Like [`expand`], for the value of a variable. Many programs have templates of their own, so braces that name none of `.Service.`,
+/// `.Node.` and `.Task.` stay as they are.
+///
+/// ```
+/// let text = skep_common::template::expand_variable("Hello {{name}} from {{.Task.Slot}}", |_| "3".to_owned()).unwrap();
+/// assert_eq!(text, "Hello {{name}} from 3");
+/// ```
+///
+/// # Errors
+/// Braces that name one of these are not valid, or the result is too large.
+pub fn expand_variable(text: &str, value: impl Fn(&Field) -> String) -> Result<Cow<'_, str>, PlaceholderError> {
+    if !has_foreign_braces(text) {
+        return expand(text, value);
+    }
+    let mut out = String::new();
+    for part in text.split_inclusive("}}") {
+        let action = part.rfind("{{").map(|start| part.split_at(start));
+        match action.filter(|(_, action)| action.ends_with("}}") && names_placeholder(action)) {
+            Some((before, action)) => out.extend([before, &expand(action, &value)?]),
+            None => out.push_str(part),
+        }
+        if out.len() > MAX_BUDGET {
+            return Err(Error::TooLarge.into());
+        }
+    }
+    Ok(out.into())
+}
+
+/// Whether a text has braces and is not, as a whole, a template for placeholders. Nodes before wire version 3 reject such a variable.
+pub fn has_foreign_braces(text: &str) -> bool {
+    // Without a placeholder, only strings are meant for Swarm: `{{"{{"}}`, but not `{{1}}` or `{{title}}`.
+    let is_own = |template: Template| match &template.references[..] {
+        [] => is_plain(text),
+        references => references.iter().all(|reference| field(reference).is_some()),
+    };
+    text.contains("{{") && !Template::parse(text).is_ok_and(is_own)
+}
+
+fn names_placeholder(action: &str) -> bool {
+    let mut words = action.split(|c: char| !c.is_alphanumeric() && !"._".contains(c));
+    words.any(|word| [".Service.", ".Node.", ".Task."].iter().any(|root| word.starts_with(root)))
+}
+
 /// Like [`expand`], for a secret or config. It may also call `secret`, `config` and `env`; `call` gets the function's name and its
 /// argument. Inserted values are not expanded again.
 ///
@@ -222,6 +265,32 @@ mod tests {
             assert_eq!(shown(text), Err(PlaceholderError::Unknown(name.to_owned())), "{text}");
         }
         assert!(shown("{{.X}}").unwrap_err().to_string().starts_with("placeholder `{{.X}}` is unknown"));
+    }
+
+    #[test]
+    fn a_variable_keeps_the_braces_of_other_programs() {
+        let shown = |text| expand_variable(text, |field| format!("<{field:?}>")).map(Cow::into_owned);
+        for text in [
+            "Hello {{name}}",
+            "{{",
+            "{{}}",
+            "{{1}}",
+            "{{title}}",
+            "{{ .Name }}",
+            "{{.Values.Node.ID}}",
+            r#"{"a":{"b":{}}}"#,
+        ] {
+            assert_eq!(shown(text).unwrap(), text);
+        }
+        for (text, expected) in [
+            ("{{a}}-{{ .Task.Slot }}-{{b", "{{a}}-<TaskSlot>-{{b"),
+            ("{{ {{{lower .Node.ID}}}", "{{ {<nodeid>}"),
+            ("{{if .Task.Slot}}a{{end}}", "a"),
+            ("{{\"{{\"}}name}}", "{{name}}"),
+        ] {
+            assert_eq!(shown(text).unwrap(), expected, "{text}");
+        }
+        assert_eq!(shown("{{a}}{{.Node.Name}}"), Err(PlaceholderError::Unknown(".Node.Name".to_owned())));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! The methods return boxed futures instead of using `async_trait`: its `Send` bounds on every method made the compiler
 //! check the whole manager again for each method, which doubled this crate's compile time.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -219,6 +220,15 @@ pub trait OtherNodes: Send + Sync + 'static {
 
     /// Copies an image from another manager to this node.
     fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), ApiError>>;
+
+    /// The image that last got this name on a manager. `None` on workers.
+    fn named_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<v1::NamedImage>, ApiError>>;
+
+    /// Stores in the swarm what has happened to names of images on this node. Does nothing on workers.
+    fn change_image_names(&self, changes: Vec<v1::ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Selects the digests and names of images that a service uses or a rollback needs. Empty outside of a swarm.
+    fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>>;
 }
 
 /// A node of the swarm whose containers a manager can reach.

@@ -5,13 +5,15 @@ use axum::extract::State;
 use bollard_stubs::models::NodeSpec;
 use http::StatusCode;
 use serde_json::Value;
+use skep_model::moves::{DrainOutlook, ForecastQuery, NeededMove};
 use skep_model::swarm::DrainQuery;
 use skep_proto::v1;
 
 use super::{ApiError, Swarm, convert};
-use crate::protocol::body::JsonBody;
+use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
+use crate::volumes::moves::outlook;
 
 const FILTERS: [&str; 6] = ["id", "label", "node.label", "membership", "name", "role"];
 
@@ -56,19 +58,51 @@ pub(crate) async fn update(
     Ok(StatusCode::OK)
 }
 
+/// Says what a drain of a node would do.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/nodes/{id}/drain", operation_id = "NodeDrainForecast",
+    params(ForecastQuery),
+    responses((status = 200, description = "What keeps tasks on the node.", body = DrainOutlook)),
+))]
+pub(crate) async fn forecast_drain(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<SortedJson<DrainOutlook>, ApiError> {
+    let ForecastQuery { with: others } = params.read()?;
+    let request = v1::DrainRequest { node: own(&swarm, reference).await, others, start_first: false };
+    Ok(SortedJson(outlook(swarm.control().await?.forecast_drain(swarm.call(request)).await?.into_inner())))
+}
+
 /// Moves the tasks of a node to other nodes.
 #[cfg_attr(test, utoipa::path(
     post, path = "/nodes/{id}/drain", operation_id = "NodeDrain",
     params(DrainQuery),
-    responses((status = 200, description = "The availability of the node is `drain`.")),
+    responses((
+        status = 200,
+        description = "The moves that come first. If there are none, the availability of the node is `drain`.",
+        body = Vec<NeededMove>,
+    )),
 ))]
-pub(crate) async fn drain(State(swarm): State<Swarm>, Path(reference): Path, params: Params) -> Result<(), ApiError> {
-    let DrainQuery { start_first } = params.read()?;
-    change(&swarm, reference, |spec, cluster| {
-        spec.set_availability(v1::Availability::Drain);
-        spec.set_drain_start_first(start_first, cluster);
-    })
-    .await
+pub(crate) async fn drain(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+    params: Params,
+) -> Result<SortedJson<Vec<NeededMove>>, ApiError> {
+    let DrainQuery { start_first, move_volumes, with: others } = params.read()?;
+    let mut moves = Vec::new();
+    if move_volumes {
+        let request = v1::DrainRequest { node: own(&swarm, reference.clone()).await, others, start_first };
+        moves = outlook(swarm.control().await?.move_volumes_of_node(swarm.call(request)).await?.into_inner()).moves;
+    }
+    if moves.is_empty() {
+        let drained = change(&swarm, reference, |spec, cluster| {
+            spec.set_availability(v1::Availability::Drain);
+            spec.set_drain_start_first(start_first, cluster);
+        });
+        drained.await?;
+    }
+    Ok(SortedJson(moves))
 }
 
 /// Lets drains of a node follow the update order of each service again.

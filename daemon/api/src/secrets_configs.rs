@@ -77,9 +77,8 @@ macro_rules! resource_routes {
             ) -> Result<StatusCode, ApiError> {
                 let control = swarm.control().await?;
                 let (version, spec) = (params.number("version")?, Some($spec_in(body)?));
-                // Services that use the object change as well. `exceptServices` is an extension.
-                let except_services = params.text("exceptServices").split_terminator(',').map(str::to_owned).collect();
-                let request = v1::$update_request { reference, version, spec, except_services };
+                // Services that use the object change as well.
+                let request = v1::$update_request { reference, version, spec };
                 let request = swarm.call_by(&caller, request).await;
                 control.$update(request).await?;
                 Ok(StatusCode::OK)

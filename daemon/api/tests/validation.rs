@@ -78,7 +78,7 @@ async fn invalid_specs_are_refused_at_creation_and_update() {
         (container("Hostname"), json!("a b"), "Hostname: "),
         (container("Hostname"), json!("{{.Node.Name}}"), "Hostname: placeholder `{{.Node.Name}}` is unknown"),
         (container("Env"), json!(["=x"]), "Env: "),
-        (container("Env"), json!(["A={{.X}}"]), "Env: "),
+        (container("Env"), json!(["A={{.Task.X}}"]), "Env: "),
         (container("Env"), json!(["A=\u{0}"]), "Env: "),
         (container("User"), json!("a:"), "User: "),
         (container("Hosts"), json!(["name 1.2.3.4"]), "Hosts: "),

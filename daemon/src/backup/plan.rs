@@ -12,7 +12,7 @@ use skep_common::Hinted;
 use skep_manager::backup::Backup;
 use skep_plan::validate;
 use skep_proto::id::{NodeId, OwnedNodeId};
-use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role};
+use skep_proto::v1::{Availability, Node, NodeDescription, NodeSpec, NodeState, NodeStatus, Role, VolumeKind};
 use skep_state::{FindError, State};
 
 /// The first manager of a restored swarm.
@@ -123,7 +123,8 @@ fn is_same_machine(state: &State, node: &Node, own: &NewManager) -> bool {
 
 /// The volumes that services have on a node.
 fn volumes_of<'a>(state: &'a State, node: &Node) -> BTreeSet<&'a str> {
-    let mut volumes = BTreeSet::new();
+    let stored = state.volumes_of_node(node.id()).filter(|volume| volume.kind() != VolumeKind::Directory);
+    let mut volumes: BTreeSet<&str> = stored.map(|volume| volume.name()).collect();
     for service in state.services() {
         let keys = service.volume_nodes.iter().filter(|(_, node_id)| **node_id == node.id);
         let names = keys.filter_map(|(key, _)| Some(key.split_once('/')?.1));

@@ -88,6 +88,7 @@ struct File {
     registry_mirrors: Option<Vec<String>>,
     insecure_registries: Option<Vec<String>>,
     registry_certificates: Option<Vec<PathBuf>>,
+    remove_leftover_images_after: Option<String>,
     remove_images_unused_for: Option<String>,
     remove_images_above: Option<u8>,
     allow_services: Option<Vec<String>>,
@@ -260,6 +261,7 @@ impl Config {
             ("registry-mirrors", self.registries.mirrors != other.registries.mirrors),
             ("insecure-registries", self.registries.insecure != other.registries.insecure),
             ("registry-certificates", self.registries.certificates != other.registries.certificates),
+            ("remove-leftover-images-after", self.images.leftovers_after != other.images.leftovers_after),
             ("remove-images-unused-for", self.images.unused_for != other.images.unused_for),
             ("remove-images-above", self.images.disk_above != other.images.disk_above),
             ("labels", self.labels != other.labels),
@@ -392,6 +394,15 @@ fn merge(options: &Options, file: File) -> Result<Config, Error> {
             certificates: file.registry_certificates.unwrap_or_else(|| CERTIFICATE_DIRS.map(PathBuf::from).to_vec()),
         },
         images: Policy {
+            leftovers_after: match file.remove_leftover_images_after {
+                None => Some(crate::image_cleaner::LEFTOVERS_AFTER),
+                Some(text) if text == "never" => None,
+                Some(text) => Some(skep_common::units::duration(&text).ok_or(Error::Value {
+                    name: "remove-leftover-images-after",
+                    value: text,
+                    advice: "give a duration, such as 24h, or \"never\"",
+                })?),
+            },
             unused_for: match file.remove_images_unused_for {
                 None => None,
                 Some(text) => Some(skep_common::units::duration(&text).ok_or(Error::Value {

@@ -66,6 +66,7 @@ fn settings_that_need_a_restart_are_listed() -> Result<(), Box<dyn std::error::E
             "selinux" | "list-all-containers" => "true",
             "balancer" => "'ipvs'",
             "remove-images-unused-for" => "'1h'",
+            "remove-leftover-images-after" => "'never'",
             "log-format" => "'json'",
             "hosts" => "['unix:///x']",
             "allow-services" => "['devices']",

@@ -1,11 +1,12 @@
 //! Swarm membership and the cluster's objects, for the API.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use skep_image::Digest;
 use skep_proto::id::{NetworkId, OwnedNodeId};
-use skep_proto::v1::{NetworkAssignment, PortConfig};
+use skep_proto::v1::{ImageNameChange, NamedImage, NetworkAssignment, PortConfig};
 use skep_registry::Distribution;
 
 use crate::node::Node;
@@ -101,5 +102,17 @@ impl OtherNodes for ClusterFacility {
 
     fn fetch_image<'a>(&'a self, name: &'a str, digest: &'a Digest) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(super::swarm_images::fetch(&self.0, name, digest))
+    }
+
+    fn named_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<NamedImage>, ApiError>> {
+        Box::pin(super::swarm_images::named(&self.0, name))
+    }
+
+    fn change_image_names(&self, changes: Vec<ImageNameChange>) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(super::swarm_images::change_names(&self.0, changes))
+    }
+
+    fn used_images(&self, references: Vec<String>) -> BoxFuture<'_, Result<BTreeSet<String>, ApiError>> {
+        Box::pin(super::swarm_images::used(&self.0, references))
     }
 }

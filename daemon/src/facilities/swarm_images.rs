@@ -1,16 +1,100 @@
-//! Images that another manager of the swarm built or loaded, by their names. Workers are not asked: a name that one of them
-//! gives to an image would decide what the whole swarm runs.
+//! The names of images in the swarm, and the images that it uses. Only managers give names: a name that a worker gives to an
+//! image would decide what the whole swarm runs.
+
+use std::collections::BTreeSet;
 
 use skep_api::ApiError;
+use skep_api::facilities::SwarmState;
 use skep_image::{Descriptor, Digest, Platform};
-use skep_proto::v1::{ImageHolder, NodeState};
+use skep_manager::control::InProcess;
+use skep_plan::cluster::wire_version::has_applications;
+use skep_proto::id::ImageNameId;
+use skep_proto::image::tagged_name;
+use skep_proto::v1::control_server::Control as _;
+use skep_proto::v1::{
+    ChangeImageNamesRequest, GetRequest, ImageHolder, ImageNameChange, ImageNaming, NamedImage, NodeState,
+};
 use skep_registry::Distribution;
+use tonic::{Code, Request};
 
 use crate::node::Node;
 
-/// The newest image of this name on the other managers that no registry has. `None` on workers, too.
+/// The image that last got a name on a manager. `None` on workers, too.
+pub(crate) async fn named(node: &Node, name: &str) -> Result<Option<NamedImage>, ApiError> {
+    let Some(manager) = node.manager() else { return Ok(None) };
+    let request = in_process(GetRequest { reference: name.to_owned() });
+    Ok(manager.control().get_image_name(request).await?.into_inner().newest)
+}
+
+/// Stores what has happened to names on this node, if it is a manager.
+pub(crate) async fn change_names(node: &Node, mut changes: Vec<ImageNameChange>) -> Result<(), ApiError> {
+    let (Some(member), Some(manager)) = (node.member(), node.manager()) else {
+        let is_made = changes.iter().any(|change| change.naming() == ImageNaming::Made);
+        let is_lost = is_made && node.swarm_facts().state == SwarmState::Locked;
+        return if is_lost { Err(ApiError::unavailable("this manager is locked")) } else { Ok(()) };
+    };
+    if let Some(image) =
+        changes.first().filter(|change| change.naming() == ImageNaming::Made).and_then(|change| change.image.as_ref())
+    {
+        member.worker().announce_image(image.digest.clone());
+    }
+    let state = manager.store().view().state;
+    // Pulls and removals only concern names that the swarm knows. All others need no leader.
+    changes.retain(|change| {
+        matches!(change.naming(), ImageNaming::Made | ImageNaming::Found)
+            || state.image_name(ImageNameId::new(&tagged_name(&change.name))).is_some_and(|name| name.newest.is_some())
+    });
+    // A leader with an older program does not know the call.
+    if changes.is_empty() || (state.cluster().is_some() && !has_applications(&state)) {
+        return Ok(());
+    }
+    for image in changes.iter_mut().filter_map(|change| change.image.as_mut()) {
+        image.node_id = member.node_id().to_string();
+    }
+    manager.control().change_image_names(in_process(ChangeImageNamesRequest { changes })).await?;
+    Ok(())
+}
+
+/// Selects the digests and names of images that the swarm uses.
+pub(crate) async fn used(node: &Node, references: Vec<String>) -> Result<BTreeSet<String>, ApiError> {
+    let Some(member) = node.member() else {
+        return match node.swarm_facts().state {
+            SwarmState::Inactive => Ok(BTreeSet::new()),
+            SwarmState::Locked => Err(ApiError::unavailable("this manager is locked")),
+            SwarmState::Pending | SwarmState::Active | SwarmState::Error => {
+                Err(ApiError::unavailable("this node is not connected to its swarm"))
+            }
+        };
+    };
+    match (member.worker().used_images(&references).await, member.manager()) {
+        (Ok(used), _) => Ok(used),
+        // A full disk may be the reason why the managers have no quorum, so a manager must be able to prune without one.
+        (Err(_), Some(manager)) => Ok(skep_plan::images::used(&manager.store().view().state)),
+        // A manager with an older program only tells a worker about its tasks.
+        (Err(status), None) if status.code() == Code::Unimplemented => {
+            let tasks = member.worker().tasks();
+            let containers = tasks.iter().filter_map(|(task, _)| task.spec.as_ref()?.container.as_ref());
+            Ok(containers.flat_map(skep_plan::images::references).collect())
+        }
+        (Err(status), None) => Err(status.into()),
+    }
+}
+
+fn in_process<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(InProcess);
+    request
+}
+
+/// The newest image of this name that another manager built or loaded, and that no registry has. `None` on workers, too.
 pub(crate) async fn find(node: &Node, name: &str) -> Option<Distribution> {
     let (member, manager) = (node.member()?, node.manager()?);
+    if let Ok(Some(image)) = named(node, name).await
+        && !name.contains('@')
+    {
+        return skep_api::image_distribution(image.clone()).ok().filter(|_| !image.in_registry);
+    }
+    // The name is older than the swarm's list of names.
     let state = manager.store().view().state;
     let own = member.node_id();
     let ready = state.managers().filter(|other| {

@@ -144,17 +144,23 @@ impl Dispatcher for TestDispatcher {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         if request.get_ref().session_id == MANAGERS_ONLY {
             require_manager(&request)?;
-            return Ok(Response::new(ReportResponse {}));
+            return Ok(Response::new(ReportResponse::default()));
         }
         let peer = require_node(&request)?;
         assert!(request.extensions().get::<Address>().is_some());
         assert_eq!(peer.node_id.as_str(), request.get_ref().session_id);
-        Ok(Response::new(ReportResponse {}))
+        Ok(Response::new(ReportResponse::default()))
     }
     async fn locate_image(&self, _: Request<LocateImageRequest>) -> Result<Response<LocateImageResponse>, Status> {
         Err(Status::unimplemented(""))
     }
     async fn report_image(&self, _: Request<ReportImageRequest>) -> Result<Response<ReportImageResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+    async fn find_used_images(
+        &self,
+        _: Request<skep_proto::v1::ImageReferences>,
+    ) -> Result<Response<skep_proto::v1::ImageReferences>, Status> {
         Err(Status::unimplemented(""))
     }
     async fn authorize_image(

@@ -1,7 +1,7 @@
 //! Connects the worker to other nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use skep_proto::id::NodeId;
@@ -10,6 +10,8 @@ use skep_proto::v1::NodeDescription;
 use crate::identity::{Dialer, Identity};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A certificate is overdue after this part of its lifetime. Its renewal begins at 0.8 at the latest.
+const OVERDUE_AFTER: f64 = 0.85;
 
 /// Implements the worker's trait with the node's certificate.
 pub(super) struct WorkerConnector(pub(super) Dialer);
@@ -39,6 +41,11 @@ impl skep_worker::Connector for WorkerConnector {
         let identity = self.0.holder().current();
         identity.root_pem().clone_into(&mut description.root_ca_pem);
         description.certificate_issuer = Some(identity.issuer.clone());
+    }
+
+    fn overdue_certificate(&self) -> Option<SystemTime> {
+        let identity = self.0.holder().current();
+        (self.0.holder().clock().now() > identity.renewal_at(OVERDUE_AFTER)).then_some(identity.not_after)
     }
 
     fn ca_changed<'a>(&'a self, sent: &'a NodeDescription) -> BoxFuture<'a, ()> {

@@ -5,6 +5,7 @@
 mod admission;
 pub(crate) mod announcement;
 mod autolock;
+mod backups;
 mod certificate;
 mod clock;
 mod connector;
@@ -13,10 +14,12 @@ mod manager;
 mod role;
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use parking_lot::RwLock;
+use skep_backup::FailedSchedule;
 use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_net_plan::Underlay;
@@ -53,6 +56,9 @@ pub(crate) struct Dependencies {
     pub(crate) engine_server: EngineServer,
     /// Set when the swarm has removed this node.
     pub(crate) removed: watch::Sender<Option<Removal>>,
+    pub(crate) failed_backups: watch::Receiver<Vec<FailedSchedule>>,
+    /// See [`skep_worker::Config::disk_probe`].
+    pub(crate) disk_probe: PathBuf,
 }
 
 impl Dependencies {
@@ -66,6 +72,7 @@ impl Dependencies {
         Ok(skep_worker::Config {
             node_id: identity.subject.node_id.clone(),
             run_dir: config.run_dir.clone(),
+            disk_probe: self.disk_probe.clone(),
             underlay: Underlay { address, port: VXLAN_PORT, mtu: 0 },
             gateway: config.gateway_subnet.parse().context("gateway-subnet")?,
             description: self.host_info.description(config, address),
@@ -143,6 +150,8 @@ impl Member {
         let worker =
             Worker::start(worker_config, dependencies.engine, Arc::new(WorkerConnector(Dialer::new(identity.clone()))));
         let tasks = TaskTracker::new();
+        let backups = backups::report_failures(worker.clone(), dependencies.failed_backups);
+        tasks.spawn(stop.clone().run_until_cancelled_owned(backups));
         let announced = Announced::default();
         let services = NodeServices {
             images: Arc::clone(dependencies.registries.store()),

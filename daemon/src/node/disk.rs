@@ -11,6 +11,9 @@ use crate::data_dir::swarm_record;
 use crate::identity::{Clock, Identity};
 use skep_api::facilities::{SwarmFacts, SwarmState};
 
+/// The file with the id of this installation.
+pub(super) const ENGINE_ID: &str = "engine-id";
+
 /// The settings of encrypted networks; `None` if this node has no TUN devices.
 pub(super) fn encryption(config: &Config) -> Result<Option<netdrv::Encryption>> {
     if std::fs::File::options().read(true).write(true).open("/dev/net/tun").is_err() {
@@ -39,7 +42,7 @@ pub(super) fn pending_swarm(data_dir: &Path) -> SwarmFacts {
 
 /// The id of this installation. Created at the first start.
 pub(super) fn engine_id(data_dir: &Path) -> Result<String> {
-    let path = data_dir.join("engine-id");
+    let path = data_dir.join(ENGINE_ID);
     match std::fs::read_to_string(&path) {
         Ok(id) if !id.trim().is_empty() => Ok(id.trim().to_owned()),
         _ => {

@@ -20,7 +20,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use skep_backup::Backups;
+use skep_backup::{Backups, FailedSchedule};
 use skep_common::Subnet;
 use skep_engine::Engine;
 use skep_image::Store;
@@ -60,6 +60,7 @@ pub(crate) struct Node {
     standing: RwLock<Standing>,
     /// Set when the swarm has removed this node.
     removed: watch::Sender<Option<Removal>>,
+    failed_backups: watch::Sender<Vec<FailedSchedule>>,
     changes: MembershipChanges,
     former_tasks: former_tasks::FormerTasks,
 }
@@ -133,6 +134,7 @@ impl Node {
             started_ns: unix_ns(SystemTime::now()),
             standing: RwLock::default(),
             removed: watch::Sender::new(None),
+            failed_backups: watch::Sender::default(),
             changes: MembershipChanges::default(),
             former_tasks: former_tasks::FormerTasks::default(),
         }))
@@ -143,6 +145,11 @@ impl Node {
         let directory = self.config.data_dir.join("engine/volume-backups");
         let backups = Backups::open(self.engine.clone(), &directory, &self.host_info.hostname);
         backups.with_context(|| format!("{} can't be read", directory.display()))
+    }
+
+    /// Takes the scheduled backups that fail. They are reported while this node is in a swarm.
+    pub(crate) fn failed_backups(&self) -> watch::Sender<Vec<FailedSchedule>> {
+        self.failed_backups.clone()
     }
 
     /// The id of this installation, and the host name.
@@ -178,7 +185,7 @@ impl Node {
     /// Keeps the swarm's networks as the last daemon had them, so that containers can start while the member can't.
     fn restore_network(&self) -> Option<()> {
         let address = swarm_record::load(&self.config.data_dir).ok()??.addresses.data_path;
-        let facts = skep_worker::network_config::Facts {
+        let facts = skep_worker::network_config::LocalNode {
             node_id: Identity::stored_node_id(&self.identity_dir())?,
             underlay: skep_net_plan::Underlay { address, port: crate::member::VXLAN_PORT, mtu: 0 },
             gateway: self.config.gateway_subnet.parse().ok()?,
@@ -234,6 +241,8 @@ impl Node {
             registries: Arc::clone(&self.registries),
             engine_server: self.engine_server.clone(),
             removed: self.removed.clone(),
+            failed_backups: self.failed_backups.subscribe(),
+            disk_probe: self.config.data_dir.join(disk::ENGINE_ID),
         };
         let member = Member::start(dependencies, identity, membership, listener, manager_start).await?;
         self.set_standing(Standing::Member(member));

@@ -6,3 +6,4 @@ pub(crate) mod image;
 pub(crate) mod introduction;
 pub(crate) mod manager_check;
 pub(crate) mod port;
+pub(crate) mod volume;

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
+use crate::layout::Layout;
 use crate::machine::Init;
 use crate::{Lab, output, until};
 
@@ -70,8 +71,29 @@ impl Lab {
         }
     }
 
+    /// Makes a node's data disk hang: each write waits until [`Lab::resume_disk`], or until the node is killed.
+    pub fn hang_disk(&self, node: &str) -> Result<()> {
+        let _lock = self.lock_disk(node)?;
+        skep_net_kernel::disk::freeze(File::open(self.disk(node)?)?.as_fd())
+            .with_context(|| format!("the disk of {node} can't be frozen"))
+    }
+
+    /// Undoes [`Lab::hang_disk`]. Does nothing if the node is off.
+    pub fn resume_disk(&self, node: &str) -> Result<()> {
+        self.known_node(node)?;
+        self.init(node).map_or(Ok(()), |machine| thaw(&self.layout, &machine))
+    }
+
+    /// Keeps a disk from being frozen while its machine is killed: nothing could reach the disk to thaw it. `None`: the machine has none.
+    pub(crate) fn lock_disk(&self, machine: &str) -> Result<Option<File>> {
+        let Ok(file) = File::open(self.layout.disk_file(machine)) else { return Ok(None) };
+        file.lock().with_context(|| format!("the disk of {machine} can't be locked"))?;
+        Ok(Some(file))
+    }
+
     /// Kills a node as a power failure does: its data disk loses everything that was not synced.
     pub fn cut_power(&self, node: &str) -> Result<()> {
+        self.resume_disk(node)?;
         // The disk stops first, because the end of the machine unmounts it, which would write its cache.
         skep_net_kernel::disk::shut_down(File::open(self.disk(node)?)?.as_fd())
             .with_context(|| format!("the disk of {node} can't be stopped"))?;
@@ -85,15 +107,30 @@ impl Lab {
         if self.record.disk.is_none() {
             bail!("lab {name} has no disks of limited size; make it with: skep lab up --name {name} --disk 1g");
         }
-        let dir = self.layout.node_data_dir(node);
-        let inside = PathBuf::from(format!("/proc/{}/root", self.init(node)?.pid));
-        let inside = inside.join(dir.strip_prefix("/").unwrap_or(&dir));
+        let inside = inside(&self.init(node)?, &self.layout.node_data_dir(node));
         // Otherwise the host's disk would be filled.
         if fs::metadata(&inside)?.dev() == fs::metadata(self.layout.state_dir())?.dev() {
             bail!("the disk of {node} is not mounted yet; try again");
         }
         Ok(inside)
     }
+}
+
+/// A path of a machine, as the host reaches it.
+fn inside(machine: &Init, path: &Path) -> PathBuf {
+    PathBuf::from(format!("/proc/{}/root", machine.pid)).join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// Thaws the data disk of a machine. Even SIGKILL does not end a process that waits for a frozen disk.
+pub(crate) fn thaw(layout: &Layout, machine: &Init) -> Result<()> {
+    let state = inside(machine, layout.state_dir());
+    let (Ok(host), Ok(entries)) = (fs::metadata(&state), fs::read_dir(&state)) else { return Ok(()) };
+    let is_disk =
+        |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| found.is_dir() && found.dev() != host.dev());
+    for disk in entries.flatten().filter(is_disk).filter_map(|entry| File::open(entry.path()).ok()) {
+        skep_net_kernel::disk::thaw(disk.as_fd()).context("a data disk can't be thawed")?;
+    }
+    Ok(())
 }
 
 pub(crate) fn format(file: &Path, size: u64) -> Result<()> {

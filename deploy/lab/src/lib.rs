@@ -358,7 +358,8 @@ impl Lab {
     pub fn kill(&self, machine: &str) -> Result<()> {
         self.known(machine)?;
         teardown::thaw(&self.layout.node_cgroup(machine));
-        self.init(machine).map_or(Ok(()), |init| init.kill())
+        let _lock = self.lock_disk(machine)?;
+        self.init(machine).map_or(Ok(()), |init| disk::thaw(&self.layout, &init).and(init.kill()))
     }
 
     /// Kills a node's daemon, if it runs, and nothing else, with SIGKILL.
@@ -408,6 +409,12 @@ impl Lab {
         let sides = layout::one_way(from, to, self.record.nodes)?;
         switch::drop_between(&self.init(SWITCH)?, &sides)?;
         Ok(sides)
+    }
+
+    /// Drops the packets of overlay networks from and to these nodes, as a firewall does that lets only the managers' ports pass.
+    pub fn block_overlay(&self, nodes: &[String]) -> Result<()> {
+        nodes.iter().try_for_each(|node| self.known_node(node))?;
+        switch::drop_overlay(&self.init(SWITCH)?, nodes)
     }
 
     /// Removes all partitions. Returns the machines that are connected again.

@@ -22,6 +22,10 @@ const MAIN_BRIDGE: &str = "sw0";
 /// The end of a machine's cable, on the machine.
 pub(crate) const INTERFACE: &str = "eth0";
 
+/// The UDP ports of VXLAN and of the tunnel for encrypted networks.
+const OVERLAY_PORTS: [u16; 2] = [4789, 4790];
+const UDP: u8 = 17;
+
 /// Makes the switch.
 pub(crate) fn make(switch: &Init) -> Result<()> {
     on(switch, async |handle| add_bridge(handle, MAIN_BRIDGE).await.map(|_| ()))
@@ -70,13 +74,26 @@ pub(crate) fn partition(switch: &Init, sides: &[BTreeSet<String>]) -> Result<()>
 pub(crate) fn drop_between(switch: &Init, [from, to]: &[BTreeSet<String>; 2]) -> Result<()> {
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (port(from), port(to))));
     let rules = pairs.map(|(from, to)| Rule::new().iif_name(&from).oif_name(&to).verdict(Verdict::Drop));
-    let chain = Chain::base(ChainType::Filter, Hook::Forward, 0, rules.collect());
+    drop_only(switch, rules.collect())
+}
+
+/// Drops the packets of overlay networks from and to these machines, and undoes what was dropped before.
+pub(crate) fn drop_overlay(switch: &Init, machines: &[String]) -> Result<()> {
+    let directions =
+        machines.iter().flat_map(|name| [Rule::new().iif_name(&port(name)), Rule::new().oif_name(&port(name))]);
+    let to_ports =
+        |rule: Rule| OVERLAY_PORTS.map(|to| rule.clone().l4proto(UDP).destination_port(to).verdict(Verdict::Drop));
+    drop_only(switch, directions.flat_map(to_ports).collect())
+}
+
+fn drop_only(switch: &Init, rules: Vec<Rule>) -> Result<()> {
+    let chain = Chain::base(ChainType::Filter, Hook::Forward, 0, rules);
     let mut batch = Batch::new();
     batch.reset_table(&dropped()).add_chain(&dropped(), "forward", &chain);
     Ok(batch.commit(&mut Socket::open(&network(switch)?)?)?)
 }
 
-/// Undoes [`drop_between`].
+/// Undoes [`drop_between`] and [`drop_overlay`].
 pub(crate) fn drop_nothing(switch: &Init) -> Result<()> {
     let mut batch = Batch::new();
     batch.remove_table(&dropped());

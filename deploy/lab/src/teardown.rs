@@ -23,7 +23,7 @@ pub(crate) fn remove(layout: &Layout, say: &mut dyn FnMut(&str)) -> Result<()> {
         say("stopping the machines");
     }
     for init in machines {
-        if let Err(error) = init.kill() {
+        if let Err(error) = crate::disk::thaw(layout, &init).and(init.kill()) {
             errors.push(format!("process {}: {error}", init.pid));
         }
     }

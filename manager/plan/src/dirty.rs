@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::id::{OwnedId, OwnedServiceId};
+use skep_proto::id::{NodeId, OwnedId, OwnedServiceId};
 use skep_proto::v1::{Node, Task};
 use skep_state::{Difference, State};
 
+use crate::facts::prevents_starts;
 use crate::slot_key::{OwnedSlotKey, SlotKey};
 
 /// Tracks objects of one kind.
@@ -95,6 +96,11 @@ impl DirtyServices {
         }
         for id in changed.filter_map(|(old, new)| Some(new.as_ref().or(old.as_ref())?.id())) {
             last.tasks_of_node(id).chain(view.tasks_of_node(id)).for_each(|task| add(&mut dirty, task));
+        }
+        for facts in
+            difference.node_facts.iter().filter_map(|(_, new)| new.as_deref()).filter(|new| prevents_starts(new))
+        {
+            view.tasks_of_node(NodeId::new(&facts.id)).for_each(|task| add(&mut dirty, task));
         }
         dirty.iter_mut().filter(|(id, _)| self.coupled.contains(*id)).for_each(|(_, part)| *part = Dirty::Service);
         dirty

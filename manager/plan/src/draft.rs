@@ -11,7 +11,7 @@ use skep_proto::v1::{
     Action, Cluster, Network, NodeChange, ObjectKind, ObjectRef, Service, Task, TaskChange, TaskState, TaskStatus,
     object,
 };
-use skep_state::State;
+use skep_state::{PlainRecord, State};
 
 /// Placeholder for the log index of this round's command, which is not known yet. Greater than all known indexes.
 pub(crate) const PROVISIONAL: u64 = u64::MAX;
@@ -48,6 +48,8 @@ pub(crate) struct Draft<'a> {
     nodes: BTreeMap<OwnedNodeId, NodeChange>,
     /// Renamed secrets and configs, in the order in which their names become free.
     renamed: Vec<Action>,
+    /// The last put of each record.
+    records: BTreeMap<(ObjectKind, String), Action>,
     created: Vec<OwnedTaskId>,
     tasks: BTreeMap<OwnedTaskId, TaskChange>,
     /// The ids of removed objects.
@@ -58,12 +60,18 @@ pub(crate) struct Draft<'a> {
 }
 
 /// The order of removals: an object is removed after those that refer to it.
-const REMOVAL_ORDER: [ObjectKind; 6] = [
+const REMOVAL_ORDER: [ObjectKind; 12] = [
     ObjectKind::Task,
     ObjectKind::Service,
     ObjectKind::Network,
     ObjectKind::Secret,
     ObjectKind::Config,
+    ObjectKind::StackRevision,
+    ObjectKind::Stack,
+    ObjectKind::Volume,
+    ObjectKind::ImageName,
+    ObjectKind::NodeFacts,
+    ObjectKind::ServiceFailures,
     ObjectKind::Node,
 ];
 
@@ -78,6 +86,7 @@ impl<'a> Draft<'a> {
             services: BTreeSet::new(),
             nodes: BTreeMap::new(),
             renamed: Vec::new(),
+            records: BTreeMap::new(),
             created: Vec::new(),
             tasks: BTreeMap::new(),
             removed: BTreeMap::new(),
@@ -91,6 +100,11 @@ impl<'a> Draft<'a> {
     /// left to do.
     pub(crate) fn activity(&self) -> u64 {
         self.activity
+    }
+
+    /// Lets the current step look at its object again in the next round, whatever causes that round.
+    pub(crate) fn look_again(&mut self) {
+        self.activity += 1;
     }
 
     /// Requests another round at this time.
@@ -130,6 +144,18 @@ impl<'a> Draft<'a> {
         if self.apply(&action) {
             self.renamed.push(action);
         }
+    }
+
+    /// Creates a record, or replaces one that was read from this draft. Returns whether the state accepts it.
+    pub(crate) fn put_record<T: PlainRecord>(&mut self, record: T) -> bool {
+        let id = record.key().to_string();
+        let accepted = self.apply(&Action::put(record.clone()));
+        if accepted {
+            self.removed.entry(T::KIND).or_default().remove(&id);
+            let action = Action::put(record.with_meta(self.base.record_meta(T::KIND, &id)));
+            self.records.insert((T::KIND, id), action);
+        }
+        accepted
     }
 
     /// Creates a task.
@@ -190,6 +216,8 @@ impl<'a> Draft<'a> {
         earlier.status = change.status.or(earlier.status.take());
         earlier.attachments.extend(change.attachments);
         earlier.detach_network_ids.extend(change.detach_network_ids);
+        earlier.drain |= change.drain;
+        earlier.drain_start_first |= change.drain_start_first;
     }
 
     /// Removes an object. If it is a node, this draft must not have changed it.
@@ -200,6 +228,7 @@ impl<'a> Draft<'a> {
             "task {id} is removed, but may still run: its addresses would get a second owner"
         );
         if self.apply(&Action::remove(id, 0)) {
+            self.records.remove(&(T::KIND, id.to_string()));
             self.removed.entry(T::KIND).or_default().insert(id.to_string());
         }
     }
@@ -229,6 +258,7 @@ impl<'a> Draft<'a> {
             }
         }
         actions.extend(self.renamed);
+        actions.extend(self.records.into_values());
         actions.extend(self.nodes.into_values().map(Action::new));
         let created = self.created.iter().filter_map(|id| state.task(id));
         actions.extend(created.map(|task| Action::put(Task { meta: None, ..task.as_ref().clone() })));
@@ -241,7 +271,8 @@ impl<'a> Draft<'a> {
                     ObjectKind::Task if !is_stored(Id::new(&id)) => continue,
                     // The node may connect at the same time: then it must not be removed.
                     ObjectKind::Node => base.node(Id::new(&id)).map_or(0, |node| node.meta().version),
-                    _ => 0,
+                    // A record that a user has changed meanwhile stays.
+                    _ => base.record_meta(kind, &id).map_or(0, |meta| meta.version),
                 };
                 actions.push(Action::new(ObjectRef { kind: kind.into(), id, version }));
             }

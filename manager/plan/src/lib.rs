@@ -11,12 +11,16 @@
 mod allocate;
 pub mod assignment;
 pub mod cluster;
+pub mod conditions;
 mod constraint;
 pub mod defaults;
 mod dirty;
 mod draft;
 mod drain;
+pub mod facts;
+pub mod images;
 mod inputs;
+pub mod moves;
 pub mod nodes;
 pub mod orchestrate;
 pub mod progress;
@@ -24,13 +28,14 @@ mod reap;
 pub mod rebalance;
 mod schedule;
 mod slot_key;
+pub mod stack;
 pub mod untrusted;
 pub mod validate;
 pub mod versions;
+pub mod volumes;
 
 pub use draft::{Plan, Reason};
 pub use inputs::{Heartbeat, Inputs, LeaderTime};
-pub use schedule::{UnreachableVolume, unreachable_volumes};
 
 use skep_proto::id::OwnedTaskId;
 use skep_proto::time::UnixTime;
@@ -57,7 +62,9 @@ pub struct Planner {
     services: dirty::DirtyServices,
     node_attachments: dirty::DirtyObjects<Node>,
     task_history: dirty::DirtyServices,
+    volumes: volumes::DirtyVolumes,
     spread: dirty::DirtyObjects<Service>,
+    versions: versions::DirtyVersions,
 }
 
 impl Planner {
@@ -75,6 +82,8 @@ impl Planner {
         let mut pools = allocate::Pools::default();
         nodes::run(&mut draft, &mut self.nodes, inputs);
         allocate::services(&mut draft, &mut self.service_endpoints, &mut pools);
+        moves::run(&mut draft);
+        volumes::run(&mut draft, &mut self.volumes);
         rebalance::run(&mut draft, &mut self.spread);
         orchestrate::run(&mut draft, &mut self.services, ids);
         drain::advance(&mut draft, inputs);
@@ -83,7 +92,7 @@ impl Planner {
         allocate::nodes(&mut draft, &mut self.node_attachments, &mut pools);
         pools.save(&mut draft);
         reap::run(&mut draft, &mut self.task_history);
-        versions::reap(&mut draft);
+        versions::reap(&mut draft, &mut self.versions);
         cluster::rotation::run(&mut draft);
         cluster::wire_version::run(&mut draft);
         draft.finish()

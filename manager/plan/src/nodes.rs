@@ -39,8 +39,12 @@ const TICK: Duration = Duration::from_nanos(1);
 /// Time between checks whether the host of a node that never connected has joined as another node.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Why a node with the answer [`PortAnswer::OtherSwarm`] is down.
-const OTHER_SWARM: &str =
+pub(crate) const OTHER_SWARM: &str =
     "it is still a manager of the swarm that this one has replaced; run \"skep swarm follow\" on it";
+/// Why a node that has announced its leave is down.
+pub(crate) const LEFT: &str = "left the swarm";
+/// The message with which the leader lists a node whose state is still the one that the last leader knew.
+pub const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 
 /// Tracks which nodes to check: nodes that changed, whose heartbeats returned, or whose deadline has passed.
 #[derive(Debug, Default)]
@@ -186,7 +190,7 @@ fn check(draft: &mut Draft<'_>, node: &Node, timeouts: Timeouts, inputs: &Inputs
     }
     let (state, message) = match node_state(node) {
         NodeState::Down if left => return None,
-        _ if left => (NodeState::Down, "left the swarm"),
+        _ if left => (NodeState::Down, LEFT),
         NodeState::Ready | NodeState::Disconnected => {
             let (condition, until) = match condition(silence, answer, timeouts) {
                 // A new leader without heartbeats does not replace what the last leader knew.
@@ -315,8 +319,7 @@ pub(crate) fn is_unreachable(node: &Node) -> bool {
 /// Whether the successor of a task can only run on the same node. Such a task is not replaced while its node is down: its
 /// successor could not start either.
 pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
-    let spec = state.spec_of(task);
-    task.slot == 0 || spec.is_some_and(|spec| spec.container().stays_on_node())
+    task.slot == 0 || crate::volumes::is_tied(state, task)
 }
 
 /// A message for users about a task whose node sends no heartbeats.
@@ -327,7 +330,7 @@ pub fn node_problem(state: &State, task: &Task) -> Option<String> {
         NodeState::Down if task.slot == 0 => Some(format!("node {name} is down: {message}")),
         NodeState::Down => Some(format!(
             "node {name} is down: {message}; the volumes of this task are there: bring the node back, or remove it from the \
-             swarm to start with empty volumes"
+             swarm if it is lost"
         )),
         NodeState::Disconnected => Some(format!("node {name} is disconnected: {message}")),
         NodeState::Ready | NodeState::Unknown => None,

@@ -10,6 +10,8 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
+use crate::constraint::Class;
+use crate::images::requests;
 use crate::nodes::node_state;
 use crate::orchestrate::{restart, runs, update, update_config};
 use crate::slot_key::SlotKey;
@@ -30,6 +32,8 @@ pub fn of(state: &State, service: &Service) -> ServiceProgress {
     let mut progress = current(state, service);
     if state.settings(service).schedule.is_some() {
         progress = of_runs(service, progress);
+    } else if service.has_run {
+        progress = ServiceProgress { converged: true, ..ServiceProgress::default() };
     }
     progress.revision = if service.failed_revision == 0 { service.revision } else { service.failed_revision };
     progress.converged &= !service.rebalancing;
@@ -56,7 +60,8 @@ fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
             };
         }
         JobRunState::Succeeded => {
-            return ServiceProgress { monitor_ns: 0, converged: true, next_run_ns: idle.next_run_ns, ..newest };
+            let unplaced = Vec::new();
+            return ServiceProgress { monitor_ns: 0, converged: true, next_run_ns, unplaced, ..newest };
         }
         JobRunState::Missed => return idle,
         JobRunState::Failed => format!("run {} failed: {}", run.number, run.message),
@@ -68,16 +73,28 @@ fn of_runs(service: &Service, newest: ServiceProgress) -> ServiceProgress {
 
 fn current(state: &State, service: &Service) -> ServiceProgress {
     let ingress = state.ingress().map(|network| network.id());
+    let class = Class::of(service.spec().task().placement());
     let is_current = |task: &&Arc<Task>| {
         if service.is_job() {
             return service.is_in_run(task);
         }
         let task_spec = state.spec_of(task);
         update::is_current(service, task, task_spec.as_deref(), ingress)
+            && !update::is_displaced(state, service, &class, task)
     };
     let tasks: Vec<&Task> = state.tasks_of_service(service.id()).filter(is_current).map(AsRef::as_ref).collect();
     let is_up = |id: &NodeId| state.node(id).is_none_or(|node| node_state(&node) != NodeState::Down);
-    summary(service, &tasks, is_up, state.nodes().next().is_some())
+    let mut progress = summary(service, &tasks, is_up, state.nodes().next().is_some());
+    for task in requests::waiting_tasks(state, service).take(MAX_TASKS.saturating_sub(progress.tasks.len())) {
+        let slot = if task.slot == 0 { progress.tasks.len() as u64 + 1 } else { task.slot };
+        progress.tasks.push(TaskProgress { slot, state: TaskState::Preparing.into(), ..TaskProgress::default() });
+    }
+    // A global service wants as many tasks as it has, so their numbers do not show that one is missing.
+    if progress.stopped.is_empty() && (!progress.converged || service.is_global()) {
+        progress.unplaced = update::unplaced_tasks(state, service, MAX_TASKS);
+        progress.converged &= progress.unplaced.is_empty();
+    }
+    progress
 }
 
 /// Says that an update or a rollback is paused, and why. The `message` of its status may begin with the same words.
@@ -90,9 +107,10 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let (state, message) = (service.update_status().state(), &service.update_status().message);
     let (finished, live) = (finished(service, tasks), live(tasks, is_up));
     let failed = finished.iter().find(|task| task.observed() != TaskState::Complete);
+    let waits = update::waits_for_nodes(service.update_status());
     let stopped = match (state, failed) {
-        (UpdateState::Paused, _) => paused("update", message),
-        (UpdateState::RollbackPaused, _) => paused("rollback", message),
+        (UpdateState::Paused, _) if !waits => paused("update", message),
+        (UpdateState::RollbackPaused, _) if !waits => paused("rollback", message),
         (_, Some(task)) => {
             format!("a task failed and the restart policy does not start it again: {}", error_of(task))
         }
@@ -107,7 +125,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         // A global service has not converged before its tasks are created.
         _ => (present, present > 0 || !has_nodes),
     };
-    let updating = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    let updating = waits || matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
     ServiceProgress {
@@ -163,6 +181,7 @@ fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
             slot: if task.slot == 0 { at as u64 + 1 } else { task.slot },
             state: shown_state(task).into(),
             error: if error_of(task).is_empty() { inherited } else { error_of(task) }.to_owned(),
+            name: String::new(),
         }
     };
     let mut tasks: Vec<TaskProgress> = live.iter().enumerate().map(progress).collect();

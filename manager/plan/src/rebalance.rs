@@ -1,15 +1,20 @@
 //! Spreads the tasks of a service over the nodes again, after nodes joined or came back: when a user asks for it, or by itself if the
 //! service has the setting [`Rebalance::Auto`].
 //!
+//! A request for all services also evens out the numbers of tasks on the nodes.
+//!
 //! Some tasks at a time get a successor on another node, and end when it runs. The next ones follow when all have moved.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
 use skep_common::labels::Rebalance;
 use skep_proto::id::TaskId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{NodeState, Service, Task, TaskMove, TaskState, UpdateState, service_spec::Mode};
+use skep_proto::v1::{
+    Action, NodeState, Service, ServiceMoves, Task, TaskMove, TaskState, UpdateState, service_spec::Mode,
+};
 use skep_state::State;
 
 use crate::defaults;
@@ -22,6 +27,11 @@ use crate::schedule;
 /// Without a request, tasks move only after this time without new tasks of the service and without changes of nodes. A node that
 /// comes and goes then gets no tasks.
 const NODE_STABLE_TIME: Duration = Duration::from_secs(60);
+
+/// Maximum size in bytes of the services that one request changes. They have to fit into one entry of the log.
+const MAX_CHANGED_BYTES: usize = 1 << 20;
+/// Maximum number of tasks in `Service.moving`. Further tasks are chosen when these have moved.
+const MAX_MOVING: usize = 1000;
 
 /// Why no task of a service can move now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +57,9 @@ pub enum Obstacle {
     /// A task is missing, not ready or outdated.
     #[error("not all of its tasks run")]
     NotConverged,
+    /// The request has reached its limit.
+    #[error("too many services move at once; repeat this when they have moved")]
+    TooManyServices,
 }
 
 /// The tasks that should move, and where to.
@@ -54,6 +67,45 @@ pub enum Obstacle {
 /// # Errors
 /// No task of the service can move now.
 pub fn moves(state: &State, service: &Service, now: UnixTime) -> Result<Vec<TaskMove>, Obstacle> {
+    Ok(schedule::moves(state, &movable_tasks(state, service)?, now))
+}
+
+/// The actions that spread all services again and even out the numbers of tasks on the nodes, and the moves of each service.
+///
+/// The tasks are chosen together and stored. If each service chose its own, all would fill the same empty node.
+pub fn all(state: &State, now: UnixTime) -> (Vec<Action>, Vec<ServiceMoves>) {
+    let is_listed = |service: &&Arc<Service>| !service.removing && service.attached_container().is_none();
+    let mut services: Vec<&Arc<Service>> = state.services().filter(is_listed).collect();
+    services.sort_by(|a, b| a.name().cmp(b.name()));
+    let (tasks, obstacles): (Vec<_>, Vec<_>) = services
+        .iter()
+        .map(|service| match movable_tasks(state, service) {
+            Ok(tasks) => (tasks, None),
+            Err(obstacle) => (Vec::new(), Some(obstacle)),
+        })
+        .unzip();
+    let planned = services.into_iter().zip(schedule::moves_of_all(state, &tasks, now)).zip(obstacles);
+    let (mut actions, mut results, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for ((service, mut moves), mut obstacle) in planned {
+        if !moves.is_empty() {
+            moves.truncate(MAX_MOVING);
+            let moving = moves.iter().map(|task| task.task_id.clone()).collect();
+            let next = Service { rebalancing: true, moving, ..service.as_ref().clone() };
+            bytes += next.encoded_len() + moves.iter().map(Message::encoded_len).sum::<usize>();
+            if actions.is_empty() || bytes <= MAX_CHANGED_BYTES {
+                actions.push(Action::put(next));
+            } else {
+                (moves, obstacle) = (Vec::new(), Some(Obstacle::TooManyServices));
+            }
+        }
+        let reason = obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default();
+        results.push(ServiceMoves { service_id: service.id.clone(), name: service.name().to_owned(), moves, reason });
+    }
+    (actions, results)
+}
+
+/// The tasks of a service, one for each slot, if they can move now.
+fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<Task>>, Obstacle> {
     let replicas = match service.spec().mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas,
         _ => return Err(Obstacle::NotReplicated),
@@ -84,7 +136,7 @@ pub fn moves(state: &State, service: &Service, now: UnixTime) -> Result<Vec<Task
     if tasks.len() as u64 != replicas || !tasks.iter().all(is_steady) {
         return Err(Obstacle::NotConverged);
     }
-    Ok(schedule::moves(state, service, &tasks, now))
+    Ok(tasks)
 }
 
 /// Continues the moves of all services that may need some.

@@ -1,18 +1,19 @@
 //! Replaces the data of secrets and configs. The new version gets the name, and the services that use the object change
-//! to it by their update policy. The former version stays as long as a task or a rollback may need it. It gets the name
-//! back if all services return to it.
+//! to it by their update policy. The former version stays as long as a task, a rollback or a kept revision
+//! of a stack may need it. It gets the name back if all services return to it.
 
+use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, Config, ConfigSpec, Secret, SecretSpec, Service, ServiceSpec};
+use skep_proto::v1::{Action, Annotations, Config, ConfigSpec, Meta, Secret, SecretSpec, Service, ServiceSpec};
 use skep_state::State;
 
 use crate::draft::Draft;
+use crate::stack;
 use crate::validate::{self, Error};
 
 macro_rules! versions {
     ($($replace:ident, $restore:ident, $object:ident, $spec:ident, $references:ident, $id:ident, $name:ident, $word:literal;)*) => {$(
         #[doc = concat!("The actions that replace a ", $word, ". `id`: that of the new version.")]
-        /// Replaces an object by a new version. `except`: names of services that the client updates itself.
         ///
         /// # Errors
         /// A service can't use the new version.
@@ -22,7 +23,6 @@ macro_rules! versions {
             spec: $spec,
             id: &str,
             changed_by: &str,
-            except: &[String],
         ) -> Result<Vec<Action>, Error> {
             let mut former = old.clone();
             former.spec.get_or_insert_default().annotations.get_or_insert_default().mark_former(&old.id);
@@ -33,7 +33,7 @@ macro_rules! versions {
                 // The log refuses the same action, with the same error for the client.
                 let _ = next.apply_action(0, UnixTime::EPOCH, action);
             }
-            for service in state.services().filter(|service| !service.removing && !except.iter().any(|name| name == service.name())) {
+            for service in state.services().filter(|service| !service.removing) {
                 let (mut spec, mut is_used) = (service.spec().clone(), false);
                 let containers = spec.task.iter_mut().flat_map(|task| &mut task.container);
                 let references = containers.flat_map(|container| &mut container.$references);
@@ -77,21 +77,60 @@ versions! {
     replace_config, restore_config, Config, ConfigSpec, configs, config_id, config_name, "config";
 }
 
-/// Removes former versions that no service and no task uses, and restores those to which services have returned.
-pub(crate) fn reap(draft: &mut Draft<'_>) {
-    let view = draft.state.clone();
-    for secret in view.secrets().filter(|secret| secret.spec().annotations().is_former_version()) {
-        if validate::is_secret_used(&view, secret.id()) {
-            restore_secret(draft, secret);
-        } else {
-            draft.remove(secret.id());
+/// Tracks whether the users of former versions may have changed. Stacks keep many versions, and looking for their users is expensive.
+#[derive(Debug, Default)]
+pub(crate) struct DirtyVersions {
+    /// The state of the last round, unless that round has decided something or waits for a point in time.
+    last: Option<State>,
+}
+
+/// What becomes of a former version.
+enum Fate {
+    Stays,
+    /// It stays, and gets its name back if the services have returned to it.
+    MayReturn,
+    Ends,
+}
+
+/// Removes former versions that nothing needs, and restores those to which services have returned.
+pub(crate) fn reap(draft: &mut Draft<'_>, dirty: &mut DirtyVersions) {
+    let (view, before) = (draft.state.clone(), draft.activity());
+    let difference = dirty.last.take().map(|last| view.since(&last));
+    let of_objects = difference.as_ref().is_none_or(|it| it.files || !it.services.is_empty() || !it.stacks.is_empty());
+    let of_tasks = difference.is_some_and(|it| !it.tasks.is_empty());
+    let fate = |draft: &mut Draft<'_>, annotations: &Annotations, id: &str, meta: &Meta, is_used: &dyn Fn() -> bool| {
+        if !annotations.is_former_version() || !(of_objects || of_tasks) {
+            return Fate::Stays;
+        }
+        if stack::keeps_version(&view, annotations, id) || is_used() {
+            // A deployment decides itself which version has the name.
+            let stack = annotations.stack().and_then(|name| view.stack(StackId::new(name)));
+            let is_deploying = stack.is_some_and(|stack| stack.deploying().is_some());
+            return if of_objects && !is_deploying { Fate::MayReturn } else { Fate::Stays };
+        }
+        // A version that has never had the name is a part of a request whose revision may still follow.
+        let staged_until = meta.created_at() + stack::STAGING_TIME;
+        if annotations.stack().is_some() && meta.created_ns == meta.updated_ns && draft.now < staged_until {
+            draft.wake_at(staged_until);
+            return Fate::Stays;
+        }
+        Fate::Ends
+    };
+    for secret in view.secrets() {
+        let is_used = || validate::is_secret_used(&view, secret.id());
+        match fate(draft, secret.spec().annotations(), &secret.id, secret.meta(), &is_used) {
+            Fate::Stays => {}
+            Fate::MayReturn => restore_secret(draft, secret),
+            Fate::Ends => draft.remove(secret.id()),
         }
     }
-    for config in view.configs().filter(|config| config.spec().annotations().is_former_version()) {
-        if validate::is_config_used(&view, config.id()) {
-            restore_config(draft, config);
-        } else {
-            draft.remove(config.id());
+    for config in view.configs() {
+        let is_used = || validate::is_config_used(&view, config.id());
+        match fate(draft, config.spec().annotations(), &config.id, config.meta(), &is_used) {
+            Fate::Stays => {}
+            Fate::MayReturn => restore_config(draft, config),
+            Fate::Ends => draft.remove(config.id()),
         }
     }
+    dirty.last = (draft.activity() == before).then_some(view);
 }

@@ -111,3 +111,49 @@ fn an_automatic_move_waits_until_nodes_have_stayed_for_a_minute() {
     let counts = on_nodes(&w);
     assert!(counts.values().all(|count| (1..=2).contains(count)), "{counts:?}");
 }
+
+#[test]
+fn all_services_together_even_out_the_load_of_nodes() {
+    // The replicas of the services, which start on three of four nodes; the number of moves.
+    for (replicas, expected) in
+        [(&[2, 2, 1, 1, 1][..], 1), (&[1; 12], 3), (&[3, 3, 3, 3], 3), (&[9, 1, 1, 1], 3), (&[1, 1, 1], 0)]
+    {
+        let mut w = World::new(4);
+        w.node("node1", |node| node.availability = Availability::Drain.into());
+        let names: Vec<String> = (0..replicas.len()).map(|number| format!("s{number}")).collect();
+        names.iter().zip(replicas).for_each(|(name, replicas)| w.start(name, spec(name, *replicas)));
+        w.node("node1", |node| node.availability = Availability::Active.into());
+        let ready = |w: &World| names.iter().flat_map(|name| w.ready(name)).collect::<Vec<Task>>();
+        let before = ready(&w);
+        let (actions, services) = rebalance::all(&w.state, UnixTime::from_ns(w.now));
+        let moves: Vec<&TaskMove> = services.iter().flat_map(|service| &service.moves).collect();
+        assert_eq!(moves.len(), expected, "{replicas:?}: {moves:?}");
+        w.must(actions);
+        for _ in 0..40 {
+            w.turn(500, 1);
+            w.change_leader();
+            assert!(ready(&w).len() >= before.len(), "{replicas:?}");
+        }
+        let after = ready(&w);
+        let loads: Vec<usize> = w.state.nodes().map(|n| after.iter().filter(|t| t.node_id == n.id).count()).collect();
+        assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{replicas:?}: {loads:?}");
+        let new: Vec<&str> =
+            after.iter().filter(|task| !before.contains(task)).map(|task| task.node_id.as_str()).collect();
+        assert_eq!(new, moves.iter().map(|task| task.to_node_id.as_str()).collect::<Vec<_>>(), "{replicas:?}");
+        assert!(w.state.services().all(|service| !service.rebalancing));
+        assert_eq!(rebalance::all(&w.state, UnixTime::from_ns(w.now)).0, [], "{replicas:?}: a second request");
+    }
+}
+
+#[test]
+fn tasks_that_cannot_move_count_as_load() {
+    let mut w = World::new(1);
+    let mut database = spec("db", 1);
+    container(&mut database).mounts = vec![volume("v")];
+    w.start("db", database);
+    w.start("web", spec("web", 1));
+    w.add_node("node1");
+    let (_, services) = rebalance::all(&w.state, UnixTime::from_ns(w.now));
+    let found: Vec<_> = services.iter().map(|s| (s.name.as_str(), s.moves.len(), s.reason.is_empty())).collect();
+    assert_eq!(found, [("db", 0, false), ("web", 1, true)]);
+}

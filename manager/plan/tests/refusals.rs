@@ -347,6 +347,16 @@ fn an_unknown_label_is_refused_unless_the_service_has_or_had_it() {
 }
 
 #[test]
+fn foreign_braces_in_a_variable_need_upgraded_workers() {
+    let mut w = world();
+    for (cluster, node, is_upgraded) in [(2, 3, false), (3, 2, false), (3, 3, true)] {
+        w.set_wire_versions(cluster, node);
+        let change: Change = |s| container(s).env = vec!["T=Hello {{name}}".into()];
+        assert_eq!(validate::service(&w.state, changed(&change), None).is_ok(), is_upgraded, "{cluster}, {node}");
+    }
+}
+
+#[test]
 fn a_template_that_an_older_node_would_reject_is_refused() {
     const CONDITION: &str = "{{if .Task.Slot}}a{{end}}";
     let table: &[(&str, Change)] = &[

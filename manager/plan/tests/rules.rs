@@ -265,25 +265,25 @@ fn a_secret_with_other_data_replaces_the_former_one() {
     };
     for (former, next) in [("first", "second"), ("second", "third")] {
         let old = w.state.secret(SecretId::new(former)).unwrap();
-        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "", &[]).unwrap());
+        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(2), next, "").unwrap());
         assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         w.rest(2);
         assert!(w.state.secret(SecretId::new(former)).is_some(), "a rollback would need it");
     }
     assert!(w.state.secret(SecretId::new("first")).is_none(), "nobody can use it any more");
 
-    // Both clients change the secret and then the service. One rollback undoes both.
+    // `docker stack deploy` changes the secret and then the service. One rollback undoes both.
     let deploy = |w: &mut World, spec| {
         let service = w.service("web");
         let next = validate::service(&w.state, spec, Some(&service)).unwrap().update(&service, "");
         w.must(vec![Action::put(next)]);
     };
-    for (next, except, meanwhile) in [("docker", vec![], "docker"), ("skep", vec!["web".to_owned()], "third")] {
+    for next in ["fourth", "fifth"] {
         w.rest(30);
         let (old, before) = (w.state.secret(SecretId::new("third")).unwrap(), w.service("web").spec().clone());
-        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "", &except).unwrap());
+        w.must(skep_plan::versions::replace_secret(&w.state, &old, data(3), next, "").unwrap());
         w.settle();
-        assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (meanwhile, next));
+        assert_eq!((used(&w).as_str(), w.state.find_secret("key").unwrap().id.as_str()), (next, next));
         let mut changed = before.clone();
         let container = container(&mut changed);
         container.secrets[0].secret_id = next.to_owned();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_proto::formats;
 use skep_proto::id::NodeId;
-use skep_proto::v1::{Action, Cluster, Command, Node, Role};
+use skep_proto::v1::{Action, Cluster, Command, Node, Role, Volume};
 use skep_state::State;
 
 use crate::force_new_cluster::sole_manager;
@@ -169,6 +169,8 @@ impl Backup {
     /// # Errors
     /// The state refuses the change.
     pub fn move_volumes(&mut self, from: &NodeId, to: &NodeId) -> Result<(), ChangeError> {
+        let volumes = self.state.volumes_of_node(from);
+        let moved = volumes.map(|volume| Action::put(Volume { node_id: to.to_string(), ..volume.as_ref().clone() }));
         let (from, to) = (from.as_str(), to.as_str());
         let services = self.state.services().filter(|service| service.volume_nodes.values().any(|id| id == from));
         let actions = services.map(|service| {
@@ -176,7 +178,7 @@ impl Backup {
             service.volume_nodes.values_mut().filter(|id| *id == from).for_each(|id| to.clone_into(id));
             Action::put(service)
         });
-        let actions = actions.collect();
+        let actions = actions.chain(moved).collect();
         self.apply(actions)
     }
 

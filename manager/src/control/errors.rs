@@ -65,12 +65,23 @@ pub(crate) fn store(error: store::Error) -> Status {
 }
 
 /// The most characters of a refusal. It is sent in a header, where a character takes up to 12 bytes of the 16 kB that fit.
-const MAX_REFUSAL: usize = 1000;
+pub(super) const MAX_REFUSAL: usize = 1000;
 
 /// Converts an error of validation.
 pub(crate) fn invalid(error: validate::Error) -> Status {
     let mut status = Status::new(code(error.reason()), skep_common::shortened(&error.to_string(), MAX_REFUSAL));
     if matches!(error, validate::Error::Draining(_)) {
+        status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
+    }
+    status
+}
+
+/// Converts the refusal of a request for a stack.
+pub(super) fn stack(error: skep_plan::stack::Error) -> Status {
+    let is_missing = matches!(error, skep_plan::stack::Error::NotFound(_));
+    let code = if is_missing { Code::NotFound } else { Code::FailedPrecondition };
+    let mut status = Status::new(code, skep_common::shortened(&error.to_string(), MAX_REFUSAL));
+    if error.is_temporary() {
         status.metadata_mut().insert(skep_proto::DRAINING, tonic::metadata::MetadataValue::from_static("1"));
     }
     status

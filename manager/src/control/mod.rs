@@ -9,12 +9,17 @@
 mod cluster;
 mod errors;
 mod events;
+mod health;
+mod images;
+mod moves;
 mod networks;
 mod nodes;
 mod route;
 mod secrets;
 mod services;
+mod stacks;
 mod tasks;
+mod volumes;
 
 pub(crate) use errors::{invalid, is_leaderless, leaderless, raft as raft_error, store as store_error};
 pub(crate) use nodes::removal as node_removal;
@@ -33,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::clocks::Clocks;
+use crate::dispatch::facts::ReportedFacts;
 use crate::leader::channel::LeaderChannel;
 use crate::nodes::liveness::Liveness;
 use crate::peer::{Peer, require_manager};
@@ -55,11 +61,14 @@ pub struct Control {
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) dialer: Arc<dyn Dialer>,
     pub(crate) clocks: Clocks,
+    pub(crate) reported_facts: ReportedFacts,
     /// The channel to the leader.
     pub(crate) leader: LeaderChannel,
     /// Held while the leader creates a network. Each creation reserves the first free subnet, so several at the same time would
     /// refuse each other.
     creating_network: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the leader stores a revision of a stack. Two requests would store their parts under the same ids.
+    storing_revision: Arc<tokio::sync::Mutex<()>>,
     pub(crate) last_successor: Arc<LastSuccessor>,
     /// Cancelled when the manager stops. Ends event streams.
     pub(crate) stop: CancellationToken,
@@ -87,8 +96,10 @@ impl Control {
             liveness,
             dialer,
             clocks: Clocks::default(),
+            reported_facts: ReportedFacts::default(),
             leader,
             creating_network: Arc::default(),
+            storing_revision: Arc::default(),
             last_successor: Arc::default(),
             stop,
         }
@@ -335,17 +346,25 @@ macro_rules! control_calls {
 control_calls! {
     any_manager {
         get_cluster(GetClusterRequest) -> Cluster = cluster::get;
+        get_volume_move(GetRequest) -> VolumeMoveView = moves::get;
+        forecast_drain(DrainRequest) -> DrainForecast = moves::forecast;
         get_service(GetRequest) -> Service = services::get;
         list_services(ListServicesRequest) -> ListServicesResponse = services::list;
         get_service_progress(GetRequest) -> ServiceProgress = services::progress;
+        get_service_failures(GetRequest) -> ServiceFailures = health::failures;
+        get_health(HealthRequest) -> HealthReport = health::get;
         get_task(GetRequest) -> TaskView = tasks::get;
         list_tasks(ListTasksRequest) -> ListTasksResponse = tasks::list;
+        list_volumes(Empty) -> ListVolumesResponse = volumes::list;
         get_network(GetRequest) -> Network = networks::get;
         list_networks(ListNetworksRequest) -> ListNetworksResponse = networks::list;
         get_secret(GetRequest) -> Secret = secrets::get_secret;
         list_secrets(ListSecretsRequest) -> ListSecretsResponse = secrets::list_secrets;
         get_config(GetRequest) -> Config = secrets::get_config;
         list_configs(ListConfigsRequest) -> ListConfigsResponse = secrets::list_configs;
+        get_stack(GetRequest) -> StackView = stacks::get;
+        list_stacks(ListStacksRequest) -> ListStacksResponse = stacks::list;
+        get_image_name(GetRequest) -> ImageName = images::get_name;
     }
     leader {
         // Only the leader knows which managers are reachable.
@@ -356,11 +375,16 @@ control_calls! {
         update_cluster(UpdateClusterRequest) -> Cluster = cluster::update;
         update_node(UpdateNodeRequest) -> Node = nodes::update;
         remove_node(RemoveNodeRequest) -> Empty = nodes::remove;
+        move_volume(MoveVolumeRequest) -> VolumeMoveView = moves::start;
+        cancel_volume_move(GetRequest) -> VolumeMoveView = moves::cancel;
+        move_volumes_of_node(DrainRequest) -> DrainForecast = moves::start_drain;
         create_service(CreateServiceRequest) -> CreateServiceResponse = services::create, creates id;
         update_service(UpdateServiceRequest) -> UpdateServiceResponse = services::update;
         remove_service(GetRequest) -> Empty = services::remove;
         rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse = services::rebalance;
+        rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse = services::rebalance_all;
         create_network(CreateNetworkRequest) -> Network = networks::create, creates id;
+        remove_volume(GetRequest) -> Empty = volumes::remove;
         remove_network(GetRequest) -> Empty = networks::remove;
         create_secret(CreateSecretRequest) -> Secret = secrets::create_secret, creates id;
         update_secret(UpdateSecretRequest) -> Secret = secrets::update_secret;
@@ -368,6 +392,9 @@ control_calls! {
         create_config(CreateConfigRequest) -> Config = secrets::create_config, creates id;
         update_config(UpdateConfigRequest) -> Config = secrets::update_config;
         remove_config(GetRequest) -> Empty = secrets::remove_config;
+        deploy_stack(DeployStackRequest) -> DeployStackResponse = stacks::deploy;
+        remove_stack(GetRequest) -> RemoveStackResponse = stacks::remove;
+        change_image_names(ChangeImageNamesRequest) -> Empty = images::change_names;
     }
 }
 
@@ -440,7 +467,6 @@ mod tests {
             reference: "s".into(),
             version: version(state.find_secret("s").unwrap().meta),
             spec: Some(SecretSpec { annotations: labelled("s"), ..secret.clone() }),
-            except_services: Vec::new(),
         }));
         call_twice!(control.remove_secret(|_: &State| find("s")));
         let make = |_: &State| CreateConfigRequest { spec: Some(config.clone()), ..CreateConfigRequest::default() };
@@ -449,7 +475,6 @@ mod tests {
             reference: "c".into(),
             version: version(state.find_config("c").unwrap().meta),
             spec: Some(ConfigSpec { annotations: labelled("c"), ..config.clone() }),
-            except_services: Vec::new(),
         }));
         call_twice!(control.remove_config(|_: &State| find("c")));
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_common::Hinted;
+use skep_plan::nodes::NO_HEARTBEAT_YET;
 use skep_plan::validate;
 use skep_proto::id::NodeId;
 use skep_proto::v1::{
@@ -170,12 +171,9 @@ async fn check_demotion(control: &Control, state: &State, node: &Node) -> Result
     }
 }
 
-fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
+pub(super) fn find(state: &State, reference: &str) -> Result<Arc<Node>, Status> {
     state.find_node(reference).map_err(|e| errors::find(ObjectKind::Node, reference, &e))
 }
-
-/// The message of a node whose state is still the one that the last leader knew. `skep status` shows it.
-const NO_HEARTBEAT_YET: &str = "no heartbeat since the leader changed";
 
 /// The node, with the information that only the leader or Raft has: who leads, which managers are reachable, whose clock is
 /// wrong, and whether the leader still waits for the node's first heartbeat.

@@ -68,7 +68,7 @@ macro_rules! handlers {
                 errors::versioned(ObjectKind::$object, &request.reference, found.meta.as_ref(), request.version)?;
                 let spec = $validate_update(state, &found, given.clone()).map_err(errors::invalid)?;
                 if spec.data != found.spec().data {
-                    let actions = $replace(state, &found, spec, &call.id, &call.author, &request.except_services);
+                    let actions = $replace(state, &found, spec, &call.id, &call.author);
                     let actions = actions.map_err(errors::invalid)?;
                     return Ok((actions, $object { id: call.id.clone(), ..$object::default() }));
                 }

@@ -1,12 +1,12 @@
 //! Calls for services. They change only the service; the leader's plans then change its tasks.
 
-use skep_plan::nodes::is_lost;
+use skep_plan::conditions::{TaskCounts, count_tasks};
 use skep_plan::validate;
 use skep_proto::id::ServiceId;
 use skep_proto::v1::{
     Action, CreateServiceRequest, CreateServiceResponse, Empty, GetRequest, ListServicesRequest, ListServicesResponse,
-    ObjectKind, RebalanceServiceRequest, RebalanceServiceResponse, Service, ServiceProgress, ServiceSpec, ServiceView,
-    TaskState, UpdateServiceRequest, UpdateServiceResponse, service_spec,
+    ObjectKind, RebalanceAllRequest, RebalanceAllResponse, RebalanceServiceRequest, RebalanceServiceResponse, Service,
+    ServiceProgress, ServiceSpec, ServiceView, UpdateServiceRequest, UpdateServiceResponse,
 };
 use skep_state::State;
 use tonic::Status;
@@ -21,7 +21,7 @@ pub(super) async fn create(
 ) -> Result<CreateServiceResponse, Status> {
     let spec = request.spec.ok_or_else(|| Status::invalid_argument("a service needs a spec"))?;
     let spec = validate::service(&call.view.state, spec, None).map_err(errors::invalid)?;
-    let answer = CreateServiceResponse { id: request.id.clone(), warnings: validate::warnings(&spec) };
+    let answer = CreateServiceResponse { id: request.id.clone(), warnings: warnings(&call.view.state, &spec) };
     control.change(call, vec![Action::put(spec.into_service(ServiceId::new(&request.id), &call.author))], answer).await
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn update(
             request.spec.clone().ok_or_else(|| Status::invalid_argument("a service needs a spec"))?
         };
         let spec = validate::service(state, requested, Some(&service)).map_err(errors::invalid)?;
-        let mut warnings = validate::warnings(&spec);
+        let mut warnings = warnings(state, &spec);
         warnings.append(&mut replaced);
         // A job has no rolling updates, so a rollback status would never end.
         let next = if request.rollback && !spec.is_job() {
@@ -70,6 +70,13 @@ pub(super) async fn update(
         Ok((vec![Action::put(next)], answer))
     };
     control.change_current(call, plan).await
+}
+
+/// The settings without an effect, and why tasks would wait for their data.
+fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
+    let waits = skep_plan::volumes::check(state, &[&**spec]).refusals.into_iter();
+    let waits = waits.map(|refusal| format!("TaskTemplate.ContainerSpec.Mounts: the tasks wait: {}", refusal.text));
+    validate::warnings(spec).into_iter().chain(waits).collect()
 }
 
 /// Lets an earlier specification use the current version of secrets and configs whose former version was removed. Returns a warning for
@@ -129,6 +136,19 @@ pub(super) async fn rebalance(
     control.change_current(call, plan).await
 }
 
+/// Requests that the tasks of all services are spread again, and that the nodes get about equal numbers of tasks.
+pub(super) async fn rebalance_all(
+    control: &Control,
+    call: &Call,
+    request: RebalanceAllRequest,
+) -> Result<RebalanceAllResponse, Status> {
+    let plan = |state: &State| {
+        let (actions, services) = skep_plan::rebalance::all(state, super::now());
+        Ok((if request.dry_run { Vec::new() } else { actions }, RebalanceAllResponse { services }))
+    };
+    control.change_current(call, plan).await
+}
+
 /// One service by id, prefix or name.
 pub(super) async fn get(control: &Control, request: GetRequest) -> Result<Service, Status> {
     let view = control.current().await?;
@@ -154,26 +174,8 @@ pub(super) async fn list(control: &Control, _: ListServicesRequest) -> Result<Li
 }
 
 fn count(state: &State, service: &Service) -> ServiceView {
-    let mut shown = ServiceView { service: Some(service.clone()), ..ServiceView::default() };
-    for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
-        let in_service = task.in_service();
-        // A task that can't move, such as one of a global service, stays in service while its node is down.
-        shown.running += u64::from(in_service && task.counts_as_running() && !is_lost(state, task));
-        shown.completed += u64::from(task.observed() == TaskState::Complete);
-        shown.desired += u64::from(in_service);
-    }
-    match service.spec().mode {
-        Some(service_spec::Mode::Replicated(replicated)) => shown.desired = replicated.replicas,
-        // Between two runs, no task should run.
-        Some(service_spec::Mode::ReplicatedJob(_))
-            if service.runs.is_some() && service.runs().running().next().is_none() =>
-        {
-            shown.desired = 0;
-        }
-        Some(service_spec::Mode::ReplicatedJob(job)) => shown.desired = job.max_concurrent,
-        _ => {}
-    }
-    shown
+    let TaskCounts { running, desired, completed } = count_tasks(state, service);
+    ServiceView { service: Some(service.clone()), running, desired, completed }
 }
 
 fn find(state: &State, reference: &str) -> Result<std::sync::Arc<Service>, Status> {
@@ -202,7 +204,7 @@ mod tests {
         ServiceSpec {
             annotations: Some(Annotations::named("web")),
             task: Some(TaskSpec { container: Some(container), ..TaskSpec::default() }),
-            mode: Some(service_spec::Mode::Replicated(skep_proto::v1::Replicated { replicas })),
+            mode: Some(skep_proto::v1::service_spec::Mode::Replicated(skep_proto::v1::Replicated { replicas })),
             ..ServiceSpec::default()
         }
     }

@@ -6,6 +6,7 @@
 
 mod attachments;
 mod clones;
+pub(crate) mod facts;
 mod feed;
 pub(crate) mod generations;
 pub(crate) mod heartbeat;
@@ -33,6 +34,7 @@ use crate::nodes::liveness::Liveness;
 use crate::peer::require_node;
 use crate::raft::Raft;
 use crate::store::Store;
+use facts::ReportedFacts;
 use feed::Feed;
 use generations::GenerationTracker;
 use relay::Relay;
@@ -59,6 +61,7 @@ pub struct Dispatcher {
     sessions: Mutex<HashMap<OwnedNodeId, Arc<WorkerSession>>>,
     feed: Arc<Feed>,
     pub(crate) subscriptions: Subscriptions,
+    facts: ReportedFacts,
     quotas: Quotas,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -71,12 +74,13 @@ impl Dispatcher {
         store: Arc<Store>,
         liveness: Arc<Liveness>,
         relay: Relay,
+        facts: ReportedFacts,
         stop: CancellationToken,
     ) -> Self {
         let (feed, tasks) = (Arc::new(Feed::new(Arc::clone(&store))), TaskTracker::new());
         tasks.spawn(Arc::clone(&feed).run(liveness, stop.clone()));
         let (sessions, subscriptions) = (Mutex::default(), Subscriptions::default());
-        Self { raft, store, relay, sessions, feed, subscriptions, quotas: Quotas::default(), tasks, stop }
+        Self { raft, store, relay, sessions, feed, subscriptions, facts, quotas: Quotas::default(), tasks, stop }
     }
 
     /// Counts a call of a node while its message is read. Refuses it if the node has too many unfinished calls.
@@ -128,6 +132,7 @@ impl Dispatcher {
         });
         let mut sessions = self.sessions.lock();
         let older = sessions.insert(node_id.to_owned(), Arc::clone(&session));
+        self.facts.forget(node_id);
         drop(sessions);
         if let Some(older) = older {
             older.cancel.cancel();
@@ -142,6 +147,7 @@ impl Dispatcher {
         let mut sessions = self.sessions.lock();
         if sessions.get(node_id).is_some_and(|s| s.id == session.id) {
             sessions.remove(node_id);
+            self.facts.forget(node_id);
             drop(sessions);
             self.relay.heartbeats.forget(node_id);
             self.subscriptions.fail_node(node_id);

@@ -18,8 +18,15 @@ pub(super) const REGISTRATION: Duration = Duration::from_millis(500);
 /// What a message costs that changes nothing. Each new session repeats all statuses.
 pub(super) const KNOWN_STATUS: Duration = Duration::from_micros(100);
 pub(super) const KNOWN_REGISTRATION: Duration = Duration::from_millis(50);
+/// What it costs to ask which images are in use: the manager looks at all services.
+pub(super) const USED_IMAGES: Duration = Duration::from_millis(100);
 /// The cost of the changes that a node can make at once: 10,000 statuses.
 const BURST: Duration = Duration::from_secs(20);
+
+/// What storing facts of this size costs: a node can sustain 4 changes or 64 KiB per second.
+pub(super) fn facts(bytes: usize) -> Duration {
+    Duration::from_millis(250) + Duration::from_secs(1) * u32::try_from(bytes).unwrap_or(u32::MAX) / (64 << 10)
+}
 
 /// The usage of each node. Clones share it.
 #[derive(Debug, Clone, Default)]

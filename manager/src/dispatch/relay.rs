@@ -1,5 +1,5 @@
-//! Forwards the reports of this manager's nodes to the leader, in batches: task statuses, registrations, and acknowledged
-//! generations. Heartbeats are sent separately ([`super::heartbeat`]).
+//! Forwards the reports of this manager's nodes to the leader, in batches: task statuses, registrations, facts, and
+//! acknowledged generations. Heartbeats are sent separately ([`super::heartbeat`]).
 //!
 //! The queue is limited: workers wait for the answer to their report while it is full. A batch is repeated until a leader
 //! accepts it. Reports are lost only if this manager fails, and then its workers open new sessions and report all statuses
@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
 use skep_common::debounce::Debounce;
 use skep_proto::v1::peers_client::PeersClient;
-use skep_proto::v1::{NodeBeat, NodeChange, RelayRequest, TaskStatusReport};
+use skep_proto::v1::{NodeBeat, NodeChange, NodeFacts, RelayRequest, TaskStatusReport};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
@@ -25,6 +26,8 @@ use crate::raft::Raft;
 const QUEUE_SIZE: usize = 8192;
 /// Size limit of a batch, in items.
 const BATCH_SIZE: usize = 1024;
+/// Size limit for the facts in a batch, in bytes. Later heartbeats of their nodes forward the others.
+const BATCH_FACTS_BYTES: usize = 4 * skep_proto::MAX_FACTS_BYTES;
 /// Deadline for one batch. Long, because the leader's machine may be busy.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// How long an item may wait for space in the queue. Less than workers wait for the answer to their report.
@@ -41,6 +44,8 @@ pub(crate) enum Item {
     Status(TaskStatusReport),
     /// A node has opened a session.
     Registration(Box<NodeChange>),
+    /// The facts of a node.
+    Facts(Arc<NodeFacts>),
 }
 
 /// The sending end of the queue.
@@ -121,11 +126,12 @@ pub(crate) async fn run(
     }
 }
 
-/// One request for all items of a batch. It has only one heartbeat for each node.
+/// One request for all items of a batch. It has only one heartbeat and the newest facts of each node.
 fn request_of(batch: Vec<Item>) -> RelayRequest {
     debug_assert!(batch.len() <= BATCH_SIZE, "the leader would get a batch of {} items", batch.len());
     let mut request = RelayRequest::default();
     let mut beats: BTreeMap<String, NodeBeat> = BTreeMap::new();
+    let mut facts: BTreeMap<String, Arc<NodeFacts>> = BTreeMap::new();
     for item in batch {
         match item {
             Item::Beat(mut beat) => {
@@ -136,9 +142,17 @@ fn request_of(batch: Vec<Item>) -> RelayRequest {
             }
             Item::Status(report) => request.reports.push(report),
             Item::Registration(change) => request.registrations.push(*change),
+            Item::Facts(new) => drop(facts.insert(new.id.clone(), new)),
         }
     }
     request.beats.extend(beats.into_values());
+    let mut room = BATCH_FACTS_BYTES;
+    for facts in facts.into_values() {
+        if let Some(left) = room.checked_sub(facts.encoded_len()) {
+            room = left;
+            request.facts.push(Arc::unwrap_or_clone(facts));
+        }
+    }
     request
 }
 

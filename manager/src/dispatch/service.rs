@@ -8,8 +8,8 @@ use skep_plan::untrusted::{self, Registration};
 use skep_proto::id::{NodeId, ServiceId};
 use skep_proto::v1::{
     AttachContainerRequest, AttachContainerResponse, AuthorizeImageRequest, AuthorizeImageResponse,
-    DetachContainerRequest, DetachContainerResponse, LocateImageRequest, LocateImageResponse, Node, NodeBeat,
-    NodeChange, NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest,
+    DetachContainerRequest, DetachContainerResponse, ImageReferences, LocateImageRequest, LocateImageResponse, Node,
+    NodeBeat, NodeChange, NodeState, NodeStatus, PublishLogsRequest, PublishLogsResponse, ReportImageRequest,
     ReportImageResponse, ReportRequest, ReportResponse, SessionMessage, SessionRequest, TaskStatus, TaskStatusReport,
     dispatcher_server,
 };
@@ -106,7 +106,7 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         let this = &self.dispatcher;
         let (node_id, message) = this.receive(request)?;
-        let message = message.into_inner();
+        let mut message = message.into_inner();
         let session = this
             .session_of(&node_id)
             .filter(|s| s.id == message.session_id)
@@ -118,6 +118,13 @@ impl dispatcher_server::Dispatcher for DispatcherService {
         if !message.leaving {
             // A report counts as a heartbeat, even if it can't be forwarded.
             this.relay.heartbeats.record(&node_id);
+        }
+        if let Some(facts) = message.facts.take() {
+            this.facts.receive(&node_id, facts);
+        }
+        if let Some(facts) = this.facts.take_due(&node_id, &this.store.view().state, Instant::now()) {
+            // If the queue is full, a later heartbeat forwards them.
+            this.relay.try_send(Item::Facts(facts));
         }
         this.quotas.spend(&node_id, cost_of(&this.store.view().state, &message), Instant::now())?;
         // The statuses first, because decisions that depend on the acknowledgement need them.
@@ -132,7 +139,11 @@ impl dispatcher_server::Dispatcher for DispatcherService {
             let beat = NodeBeat { node_id: node_id.to_string(), applied_generation: acknowledged, heard: !left, left };
             this.relay.send(Item::Beat(beat)).await?;
         }
-        Ok(Response::new(ReportResponse {}))
+        let facts_pending = this.facts.is_pending(&node_id, &this.store.view().state);
+        Ok(Response::new(ReportResponse {
+            now_ns: skep_proto::time::unix_ns(self.control.clocks.now()),
+            facts_pending,
+        }))
     }
 
     async fn locate_image(
@@ -160,6 +171,12 @@ impl dispatcher_server::Dispatcher for DispatcherService {
     ) -> Result<Response<AuthorizeImageResponse>, Status> {
         let (_, request) = self.dispatcher.receive(request)?;
         self.images.authorize(&request).await.map(|()| Response::new(AuthorizeImageResponse {}))
+    }
+
+    async fn find_used_images(&self, request: Request<ImageReferences>) -> Result<Response<ImageReferences>, Status> {
+        let (node_id, request) = self.dispatcher.receive(request)?;
+        self.dispatcher.quotas.spend(&node_id, quota::USED_IMAGES, Instant::now())?;
+        self.images.used(request.into_inner()).await.map(Response::new)
     }
 
     async fn attach_container(

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_plan::images::may_get;
+use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::peers_client::PeersClient;
 use skep_proto::v1::{
-    AuthorizeImageRequest, ImageHolder, LocateImageRequest, LocateImageResponse, MountType, Node, NodeState,
+    AuthorizeImageRequest, ImageHolder, ImageReferences, LocateImageRequest, LocateImageResponse, Node, NodeState,
     ReportImageRequest, WantImageRequest,
 };
 use skep_state::State;
@@ -26,6 +27,8 @@ use locator::{ImageLocator, LocatorReply};
 const DEADLINE: Duration = Duration::from_secs(20);
 /// How long to wait for a task that another manager has assigned and this one has not applied yet.
 const TASK_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for a quorum before a node is told that it is not known which images are in use.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers the nodes' questions about images.
 pub(crate) struct Images {
@@ -64,11 +67,11 @@ impl Images {
         answer.map_err(|_| Status::unavailable("the leader did not answer"))?.map(drop)
     }
 
-    /// Allows a node to get an image if one of its tasks uses the image, or if the node is a manager.
+    /// Allows a node to get an image if it needs the image, or if it is a manager.
     pub(crate) async fn authorize(&self, request: &AuthorizeImageRequest) -> Result<(), Status> {
         let mut applied = self.control.store.applied();
         let assigned = async {
-            while !is_authorized(&self.control.store.view().state, request.node_id(), &request.digest) {
+            while !may_get(&self.control.store.view().state, request.node_id(), &request.digest) {
                 if applied.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -78,6 +81,14 @@ impl Images {
             let (node, digest) = (&request.node_id, &request.digest);
             Status::permission_denied(format!("no task of node {node} uses the image {digest}"))
         })
+    }
+
+    /// Selects the images that the swarm uses. The answer includes each deployment that was acknowledged before.
+    pub(crate) async fn used(&self, mut images: ImageReferences) -> Result<ImageReferences, Status> {
+        self.control.raft.read_barrier(QUORUM_TIMEOUT).await.map_err(crate::control::raft_error)?;
+        let used = skep_plan::images::used(&self.control.store.view().state);
+        images.references.retain(|reference| used.contains(reference));
+        Ok(images)
     }
 
     /// Asks the nodes that are connected to this manager whether they have an image.
@@ -151,17 +162,4 @@ impl Images {
             });
         }
     }
-}
-
-fn is_authorized(state: &State, node_id: &NodeId, digest: &str) -> bool {
-    if state.managers().any(|node| node.id() == node_id) {
-        return true;
-    }
-    state.tasks_of_node(node_id).any(|task| {
-        let spec = state.spec_of(task);
-        spec.as_ref().and_then(|spec| spec.container.as_ref()).is_some_and(|container| {
-            let mut mounted = container.mounts.iter().filter(|mount| mount.r#type() == MountType::Image);
-            skep_proto::image::digest(container) == Some(digest) || mounted.any(|mount| mount.source.ends_with(digest))
-        })
-    })
 }

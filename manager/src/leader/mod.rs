@@ -5,6 +5,7 @@
 //! The loops run while this manager leads. The first plan of a new leader also completes what the former leader started.
 
 pub(crate) mod channel;
+mod stacks;
 mod task_log;
 
 use std::collections::BTreeMap;
@@ -159,6 +160,7 @@ async fn plan_loop(control: &Control) {
     let (mut planner, mut last_resync) = (Planner::default(), Instant::now());
     let mut silent_nodes = SilentNodes::default();
     let mut events = control.store.events();
+    let elected = Instant::now();
     loop {
         let started = Instant::now();
         applied.borrow_and_update();
@@ -168,7 +170,12 @@ async fn plan_loop(control: &Control) {
         }
         silent_nodes.update(control);
         let mut reasons = BTreeMap::new();
-        let next_plan = match plan_once(control, &mut planner, &mut reasons).await {
+        let round = async {
+            let next_plan = plan_once(control, &mut planner, &mut reasons).await?;
+            let next_step = stacks::advance(control, elected.elapsed()).await?;
+            Ok::<_, store::Error>(next_step.map_or(next_plan, |next_step| next_step.min(next_plan)))
+        };
+        let next_plan = match round.await {
             Ok(next_plan) => next_plan,
             Err(error) => {
                 // There is no quorum, or leadership is about to end; both are logged elsewhere.

@@ -1,11 +1,13 @@
-//! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task statuses
-//! and registrations are proposed to the Raft log if they change something.
+//! The leader's handling of reports from nodes, which all managers relay to it. Heartbeats are kept in memory; task statuses,
+//! registrations and facts are proposed to the Raft log if they change something.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_plan::conditions::failures;
+use skep_plan::facts;
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{Action, NodeBeat, NodeChange, RelayRequest, TaskChange, TaskState, TaskStatusReport};
 use skep_state::State;
@@ -27,6 +29,8 @@ pub(crate) struct ReportHandler {
     pub(crate) liveness: Arc<Liveness>,
     /// The term in which this leader has applied all entries of its predecessors.
     pub(crate) caught_up_term: AtomicU64,
+    /// Held while failures are recorded. Batches of several managers would replace the same list, and only one would succeed.
+    pub(crate) recording_failures: tokio::sync::Mutex<()>,
 }
 
 impl ReportHandler {
@@ -43,7 +47,8 @@ impl ReportHandler {
         // Record the heartbeats first, because committing log entries may take long.
         self.liveness.record(now, &without_acknowledgements(&request.beats));
         let only_heartbeats = request.beats.iter().all(|b| b.applied_generation == 0);
-        if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() {
+        if only_heartbeats && request.reports.is_empty() && request.registrations.is_empty() && request.facts.is_empty()
+        {
             return Ok(leadership);
         }
         // A new leader may not have applied the latest tasks yet. It would drop their reports, because it does not know them.
@@ -53,9 +58,17 @@ impl ReportHandler {
             self.caught_up_term.store(term, Ordering::Release);
         }
         let registered: Vec<OwnedNodeId> = request.registrations.iter().map(|node| node.id().to_owned()).collect();
-        let actions = changes(&self.store.view().state, request.reports, request.registrations);
+        let failures = || failures::record(&self.store.view().state, &request.reports, control::now());
+        let recording = if failures().is_empty() { None } else { Some(self.recording_failures.lock().await) };
+        // Before the statuses: a batch that is repeated finds no failure in a task that has ended already.
+        let failures = if recording.is_some() { failures() } else { Vec::new() };
+        let (state, at) = (self.store.view().state, control::now());
+        let outdated = request.registrations.iter().filter_map(|change| facts::outdated_by(&state, change));
+        let stored = request.facts.iter().filter_map(|reported| facts::change(&state, reported, at));
+        let facts: Vec<Action> = stored.chain(outdated).collect();
+        let actions = [facts, failures, changes(&state, request.reports, request.registrations)].concat();
         if !actions.is_empty() {
-            store::propose_plan(&self.raft, control::now(), actions, DEADLINE).await.map_err(control::store_error)?;
+            store::propose_plan(&self.raft, at, actions, DEADLINE).await.map_err(control::store_error)?;
         }
         self.liveness.registered(registered.iter().map(|id| &**id));
         // Record the acknowledged generations after the statuses, in the order in which the node reported them.

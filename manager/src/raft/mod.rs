@@ -498,6 +498,23 @@ impl Raft {
         leads || votes && self.inner.is_reachable(&metrics, id)
     }
 
+    /// Whether the port of another voter did not accept this node's last connection. A follower with a leader does not check that.
+    pub fn is_down(&self, id: u64) -> bool {
+        self.inner.is_down(id)
+    }
+
+    /// Whether this node's log waits for free space.
+    pub fn is_disk_full(&self) -> bool {
+        self.inner.log.is_full()
+    }
+
+    /// Whether the entries that this node's log has now are committed and applied within a time. A leader confirms reads also
+    /// while no disk takes its entries.
+    pub async fn stores_entries(&self, within: Duration) -> bool {
+        let last = self.inner.metrics().last_log_index;
+        self.inner.core.wait(Some(within)).applied_index_at_least(last, "stored entries").await.is_ok()
+    }
+
     /// Checks whether there is a quorum without manager `id` and without `others`, which are being removed. Only on the
     /// leader, which knows the reachable managers.
     ///

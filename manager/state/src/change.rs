@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::v1::{
-    Availability, Cluster, ClusterEvent, Config, EventAction, Network, Node, NodeState, ObjectKind, Secret, Service,
-    Task, UpdateState, service_spec,
+    Availability, Cluster, ClusterEvent, Config, EventAction, ImageName, Network, Node, NodeFacts, NodeState,
+    ObjectKind, Secret, Service, ServiceFailures, Stack, StackRevision, Task, UpdateState, Volume, service_spec,
 };
 
 /// An object of any kind, shared with the tables.
@@ -19,6 +19,12 @@ pub enum Value {
     Network(Arc<Network>),
     Secret(Arc<Secret>),
     Config(Arc<Config>),
+    Stack(Arc<Stack>),
+    StackRevision(Arc<StackRevision>),
+    Volume(Arc<Volume>),
+    ImageName(Arc<ImageName>),
+    NodeFacts(Arc<NodeFacts>),
+    ServiceFailures(Arc<ServiceFailures>),
 }
 
 impl Value {
@@ -46,7 +52,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// The event for clients. Tasks and the cluster have none. The caller sets `at_ns` and `index`.
+    /// The event for clients. Tasks, records and the cluster have none. The caller sets `at_ns` and `index`.
     pub fn event(&self) -> Option<ClusterEvent> {
         let visible = |value: &Option<Value>| value.as_ref().is_some_and(|value| !value.is_removing());
         let action = match (visible(&self.old), visible(&self.new)) {
@@ -61,9 +67,24 @@ impl Change {
         {
             return None;
         }
+        // Clients do not see the nodes that an update chooses for its next tasks.
+        if let (Some(Value::Service(old)), Some(Value::Service(new))) = (&self.old, &self.new)
+            && action == EventAction::Update
+            && old.preparation != new.preparation
+            && (&old.spec, &old.update_status) == (&new.spec, &new.update_status)
+        {
+            return None;
+        }
         let shown = self.new.as_ref().or(self.old.as_ref())?;
         let name = match shown {
-            Value::Cluster(_) | Value::Task(_) => return None,
+            Value::Cluster(_)
+            | Value::Task(_)
+            | Value::Stack(_)
+            | Value::StackRevision(_)
+            | Value::Volume(_)
+            | Value::ImageName(_)
+            | Value::NodeFacts(_)
+            | Value::ServiceFailures(_) => return None,
             Value::Node(node) => node.description().hostname.as_str(),
             Value::Service(service) if service.attached_container().is_some() => return None,
             Value::Service(service) => service.name(),

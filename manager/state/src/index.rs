@@ -179,6 +179,9 @@ impl State {
             self.remove_unused_spec(&id, old.spec_version);
             self.remove_unused_spec(&id, old.previous_spec_version);
         }
+        if service.preparation.is_some() {
+            self.index.preparing.insert(id.clone(), Arc::clone(&service));
+        }
         // Another service can use the name and the ports of a service that is being removed.
         if !service.removing {
             self.index.service_names.insert(service.name().into(), id.clone());
@@ -202,6 +205,7 @@ impl State {
 
     fn release_service(&mut self, id: &OwnedServiceId, old: &Service) {
         release_name(&mut self.index.service_names, old.name(), id);
+        self.index.preparing.remove(id);
         for key in ingress_ports(old) {
             if self.index.ports.get(&key) == Some(id) {
                 self.index.ports.remove(&key);

@@ -26,6 +26,7 @@ mod apply;
 mod change;
 mod find;
 mod index;
+mod records;
 mod removed;
 mod since;
 mod snapshot;
@@ -35,6 +36,7 @@ mod workload;
 
 pub use change::{Change, Value};
 pub use find::FindError;
+pub use records::PlainRecord;
 pub use since::{Difference, Pair};
 pub use snapshot::SnapshotError;
 pub use tables::{Owner, State};

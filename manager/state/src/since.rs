@@ -5,7 +5,9 @@
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use skep_proto::v1::{Network, Node, Service, Task};
+use skep_proto::v1::{
+    ImageName, Network, Node, NodeFacts, Service, ServiceFailures, Stack, StackRevision, Task, Volume,
+};
 
 use crate::change::without_allocation;
 use crate::tables::{State, Table};
@@ -24,6 +26,18 @@ pub struct Difference {
     pub tasks: Vec<Pair<Task>>,
     /// Networks by id. A change of the last allocated address alone does not count, because each new task causes one.
     pub networks: Vec<Pair<Network>>,
+    /// Stacks by name.
+    pub stacks: Vec<Pair<Stack>>,
+    /// Revisions of stacks by key.
+    pub stack_revisions: Vec<Pair<StackRevision>>,
+    /// Volumes by name.
+    pub volumes: Vec<Pair<Volume>>,
+    /// Names of images, in their order.
+    pub image_names: Vec<Pair<ImageName>>,
+    /// The facts of nodes by id.
+    pub node_facts: Vec<Pair<NodeFacts>>,
+    /// The failures of services by name.
+    pub service_failures: Vec<Pair<ServiceFailures>>,
     /// The cluster object or the ingress network differs.
     pub cluster: bool,
     /// A secret or a config differs.
@@ -38,6 +52,12 @@ impl State {
             services: pairs(&old.services, &self.services),
             tasks: pairs(&old.tasks, &self.tasks),
             networks: pairs(&old.networks, &self.networks).into_iter().filter(|pair| !is_allocation(pair)).collect(),
+            stacks: pairs(&old.records.stacks, &self.records.stacks),
+            stack_revisions: pairs(&old.records.stack_revisions, &self.records.stack_revisions),
+            volumes: pairs(&old.records.volumes, &self.records.volumes),
+            image_names: pairs(&old.records.image_names, &self.records.image_names),
+            node_facts: pairs(&old.records.all_node_facts, &self.records.all_node_facts),
+            service_failures: pairs(&old.records.all_service_failures, &self.records.all_service_failures),
             cluster: old.cluster != self.cluster || old.index.ingress != self.index.ingress,
             files: differ(&old.secrets, &self.secrets) || differ(&old.configs, &self.configs),
         }

@@ -79,6 +79,9 @@ impl State {
         for config in self.configs.values() {
             write(object(object::Kind::Config(config.as_ref().clone())))?;
         }
+        for record in self.all_records() {
+            write(object(record))?;
+        }
         // Specifications come before the tasks that use them, because the state counts these tasks.
         for ((service_id, version), shared) in &self.specs {
             let spec = Some(shared.spec.as_ref().clone());
@@ -134,6 +137,12 @@ impl State {
             Some(object::Kind::Network(network)) => self.insert_network(Arc::new(network)),
             Some(object::Kind::Secret(secret)) => self.insert_secret(Arc::new(secret)),
             Some(object::Kind::Config(config)) => self.insert_config(Arc::new(config)),
+            Some(object::Kind::Stack(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::StackRevision(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::Volume(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::ImageName(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::NodeFacts(record)) => drop(self.insert_record(Arc::new(record))),
+            Some(object::Kind::ServiceFailures(record)) => drop(self.insert_record(Arc::new(record))),
         }
     }
 }

@@ -12,6 +12,7 @@ use skep_proto::id::{
 use skep_proto::v1::{Cluster, Config, Network, Node, RemovedNode, Secret, Service, Task, TaskSpec};
 
 use crate::answered::Answered;
+use crate::records::RecordTables;
 use crate::removed::RemovedNodes;
 use crate::workload::{Usage, Workload};
 
@@ -66,6 +67,7 @@ pub struct State {
     pub(crate) networks: Table<Network>,
     pub(crate) secrets: Table<Secret>,
     pub(crate) configs: Table<Config>,
+    pub(crate) records: RecordTables,
     /// (service id, version of the task specification)
     pub(crate) specs: OrdMap<(OwnedServiceId, u64), SharedSpec>,
     pub(crate) answered: Answered,
@@ -90,6 +92,8 @@ pub(crate) struct Indexes {
     pub(crate) used_addresses: OrdMap<OwnedNetworkId, u32>,
     /// Nodes that are in the managers' group.
     pub(crate) managers: Table<Node>,
+    /// Services whose update has chosen nodes for its next tasks.
+    pub(crate) preparing: Table<Service>,
     /// What the labels of each service stand for.
     pub(crate) settings: OrdMap<OwnedServiceId, Arc<ServiceSettings>>,
     /// The ingress network.
@@ -156,6 +160,11 @@ impl State {
     /// All services by id, including those that are being removed.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values()
+    }
+
+    /// The services whose update has chosen nodes for its next tasks, by id.
+    pub fn preparing_services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.index.preparing.values()
     }
 
     /// The services that represent network attachments of a node's containers.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -21,6 +22,8 @@ const ICMP: u8 = 1;
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 /// Maximum size of an IP packet.
 const MAX_PACKET: usize = 65_535;
+/// The most packets that are read after the timeout, so that a flood does not prolong the wait.
+const MAX_LATE_READS: usize = 256;
 
 /// For each address, the largest of `sizes` (complete IP packets, in bytes) that it answers within `timeout`. Addresses
 /// without an answer are left out. Blocks the calling thread.
@@ -39,8 +42,10 @@ pub fn largest_answered(
         Ok::<_, Errno>((raw(ipproto::RAW)?, raw(ipproto::ICMP)?))
     };
     let (sender, receiver) = namespace.run(open)?.map_err(os_errno("open sockets for ICMP"))?;
-    // Distinguishes these requests from those of other programs.
-    let id = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
+    // Distinguishes these requests from those of other programs, and of other calls at the same time.
+    static CALLS: AtomicU16 = AtomicU16::new(0);
+    let process = u16::try_from(std::process::id() & 0xffff).unwrap_or_default();
+    let id = process.wrapping_add(CALLS.fetch_add(1, Ordering::Relaxed));
     for address in addresses {
         for size in sizes {
             // Fails if the packet is too large for the link. Then there is no answer, which is the correct result.
@@ -48,13 +53,18 @@ pub fn largest_answered(
         }
     }
     let (mut found, until) = (BTreeMap::new(), Instant::now() + timeout);
-    let (mut buffer, mut missing) = (vec![0; MAX_PACKET], addresses.len() * sizes.len());
-    while missing > 0 {
+    let (mut buffer, mut missing, mut late_reads) = (vec![0; MAX_PACKET], addresses.len() * sizes.len(), 0);
+    while missing > 0 && late_reads < MAX_LATE_READS {
+        // Answers that have arrived count also after the timeout: this thread may have waited for a processor.
         let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() || set_socket_timeout(&receiver, Timeout::Recv, Some(left)).is_err() {
-            break;
-        }
-        let Ok((length, _)) = recv(&receiver, buffer.as_mut_slice(), RecvFlags::empty()) else { break };
+        let waits = !left.is_zero() && set_socket_timeout(&receiver, Timeout::Recv, Some(left)).is_ok();
+        late_reads += usize::from(!waits);
+        let flags = if waits { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
+        let length = match recv(&receiver, buffer.as_mut_slice(), flags) {
+            Ok((length, _)) => length,
+            Err(Errno::INTR) => continue,
+            Err(_) => break,
+        };
         let answer = buffer.get(..length).and_then(|packet| parse_answer(packet, id));
         if let Some((address, size)) = answer.filter(|(address, _)| addresses.contains(address)) {
             let largest: &mut u16 = found.entry(address).or_default();

@@ -2,6 +2,7 @@
 //! module.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, clippy::print_stderr)]
 
+mod applications;
 mod data;
 mod documentation;
 mod engine;

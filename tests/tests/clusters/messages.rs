@@ -22,7 +22,7 @@ const FILTERS: [(&str, &str); 13] = [
     (r"([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+) ago", "<age> ago"),
     (r"\bUp ([Ll]ess than a second|[Aa]bout an? \w+|\d+ \w+)", "Up <age>"),
     // How many steps are seen depends on the machine's speed.
-    (r"(verify: Waiting|\w+_\w+: \d+ out of|\d+/\d+: ).*\n", ""),
+    (r"(verify: Waiting|rollback: manually|\w+_\w+: \d+ out of|\d+/\d+: ).*\n", ""),
     (r"(overall progress: .*\n)+(overall progress: )", "$2"),
     (r"\bskepn[0-9a-f]{10}\b", "<bridge>"),
     (r"[ \t]+\n", "\n"),
@@ -294,7 +294,7 @@ fn services(terminal: &mut Terminal<'_>) -> Result<()> {
 
 /// A Compose file, its changes, and what the cluster says about them.
 fn stacks(terminal: &mut Terminal<'_>) -> Result<()> {
-    let file = "services:\n  web:\n    image: whoami\n    container_name: web\n    environment: { MODE: \"${MODE}\" }\n    configs: \
+    let file = "services:\n  web:\n    image: whoami\n    expose: [80]\n    environment: { MODE: \"${MODE}\" }\n    configs: \
                 [settings]\nconfigs: { settings: { content: \"${MODE}\" } }\n";
     std::fs::write(terminal.directory.path().join("compose.yaml"), file)?;
     terminal.run(
@@ -303,7 +303,12 @@ fn stacks(terminal: &mut Terminal<'_>) -> Result<()> {
         MODE=one skep stack deploy shop
         MODE=one skep stack diff shop
         MODE=two skep stack diff shop
+        MODE=two skep stack deploy --note 'second mode' shop
         MODE=two skep stack deploy shop
+        MODE=one skep stack deploy --expect-revision 1 shop
+        skep stack wait shop
+        skep stack rollback --plan shop
+        skep stack history shop
         skep stack ls
         skep stack services shop
         skep stack rollback nosuch

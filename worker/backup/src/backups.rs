@@ -9,20 +9,24 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_common::Hinted;
 use skep_common::labels::BackupPlan;
-use skep_engine::{Engine, Error, NewVolume, Result};
+use skep_engine::{Engine, Error, LastBackup, NewVolume, Result};
+use skep_proto::time::UnixTime;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::command;
+use crate::failures::FailedSchedule;
 use crate::history::{Histories, History, PendingCommand, Run};
 use crate::machine::Machine;
 use crate::plan::{self, parse_env};
 use crate::repository::{BackupProgress, Context, Location, Repository, Snapshot, Summary, read_file};
 
-/// Maximum time between two checks of the schedules. New volumes are found within this time.
+/// Maximum time between two checks of the schedules.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// Time from a change of the volumes to the next check. Each container that starts or ends is such a change.
+const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
 /// containers start one after the other.
 const SETTLE_TIME: Duration = Duration::from_secs(300);
@@ -51,7 +55,7 @@ struct Inner {
     opened: Instant,
     /// Volumes that are being backed up or restored.
     busy: Mutex<BTreeSet<String>>,
-    /// A schedule has changed.
+    /// A schedule or a history has changed.
     changed: Notify,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -111,6 +115,13 @@ impl Drop for Busy {
     }
 }
 
+/// Why a backup is made. `save`: see [`Backups::back_up`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    Schedule,
+    Request { save: bool },
+}
+
 /// The repository for a backup.
 struct Destination {
     location: Location,
@@ -130,7 +141,7 @@ impl Backups {
     /// # Errors
     /// The directory can't be created or read.
     pub fn open(engine: Engine, directory: &Path, hostname: &str) -> std::io::Result<Self> {
-        Ok(Self(Arc::new(Inner {
+        let this = Self(Arc::new(Inner {
             engine,
             hostname: hostname.to_owned(),
             id_file: directory.with_extension("id"),
@@ -140,7 +151,17 @@ impl Backups {
             changed: Notify::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
-        })))
+        }));
+        this.0.engine.volumes().list().iter().for_each(|volume| this.publish(&volume.name));
+        Ok(this)
+    }
+
+    /// Passes the results of a volume's backups on, for the node's reports.
+    fn publish(&self, volume: &str) {
+        let Some(History { last_good, runs, .. }) = self.history(volume) else { return };
+        let good = last_good.map(|run| UnixTime::from_ns(run.started_ns));
+        let has_failed = runs.last().is_some_and(|run| run.snapshot.is_empty());
+        self.0.engine.volumes().set_last_backup(volume, LastBackup { good, has_failed });
     }
 
     /// The results of the last backups of a volume. `None`: there were none.
@@ -154,6 +175,17 @@ impl Backups {
     /// # Errors
     /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
     pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
+        self.start_backup(volume, plan, secrets, Occasion::Request { save })
+    }
+
+    fn start_backup(
+        &self,
+        volume: &str,
+        plan: BackupPlan,
+        secrets: Option<Secrets>,
+        occasion: Occasion,
+    ) -> Result<Work<Run>> {
+        let save = occasion == Occasion::Request { save: true };
         self.0.engine.volumes().find(volume)?;
         let location = location(&plan, secrets)?;
         // The directory of a disk that is not mounted looks like the place for a new repository.
@@ -162,7 +194,9 @@ impl Backups {
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let run = this.record(volume, &plan, Destination { location, create }, context).await?;
+            let started_ns = now_ns();
+            let result = this.run_with_commands(volume, &plan, Destination { location, create }, context).await;
+            let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
             if save {
                 let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
                 plan.write(&mut labels);
@@ -194,13 +228,9 @@ impl Backups {
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;
-            let is_new = this.0.engine.volumes().find(volume).is_err();
-            let restored = this.restore_snapshot(volume, location, choice, force, context).await;
-            if restored.is_err() && is_new {
-                // A container may have written to the new volume in the meantime.
-                let _ = this.0.engine.volumes().remove_if_empty(volume).await;
-            }
-            restored
+            let restored = this.restore_snapshot(volume, location, choice, force, context).await?;
+            this.0.engine.volumes().wait_until_reported().await;
+            Ok(restored)
         }))
     }
 
@@ -217,15 +247,22 @@ impl Backups {
         Ok(found)
     }
 
-    /// Backs up volumes when their schedules say so, until [`Backups::shutdown`].
-    pub async fn follow_schedules(self) {
+    /// Backs up volumes when their schedules say so, until [`Backups::shutdown`]. Publishes the schedules that fail in `failed`.
+    pub async fn follow_schedules(self, failed: watch::Sender<Vec<FailedSchedule>>) {
         let stop = self.0.stop.clone();
-        let mut refused = BTreeSet::new();
+        let (mut refused, mut changes) = (BTreeSet::new(), self.0.engine.volumes().changes());
         while !stop.is_cancelled() {
+            changes.mark_unchanged();
             let pause = self.run_due(&mut refused).await;
+            let listed = self.0.engine.volumes().list().into_iter();
+            let now = listed
+                .filter_map(|it| FailedSchedule::of(&it.name, &it.labels, self.history(&it.name).as_ref()))
+                .collect();
+            failed.send_if_modified(|before| std::mem::replace(before, now) != *before);
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = self.0.changed.notified() => {}
+                _ = changes.changed() => tokio::time::sleep(CHANGE_DELAY).await,
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -277,7 +314,7 @@ impl Backups {
                 pause = Duration::ZERO;
                 continue;
             }
-            match self.back_up(&volume.name, plan.clone(), None, false) {
+            match self.start_backup(&volume.name, plan.clone(), None, Occasion::Schedule) {
                 Ok(work) => {
                     let this = self.clone();
                     self.0.tasks.spawn(async move {
@@ -288,7 +325,7 @@ impl Backups {
                 Err(Error::Conflict(_)) => {}
                 Err(error) => {
                     if let Ok(_busy) = self.start(&volume.name) {
-                        drop(self.note(&volume.name, &plan.target, now, Err(error)).await);
+                        drop(self.note(&volume.name, &plan.target, now, Occasion::Schedule, Err(error)).await);
                     }
                 }
             }
@@ -322,7 +359,7 @@ impl Backups {
         let started_ns = now_ns();
         if let Err(error) = self.run_after(volume, &container, &pending.command).await {
             let error = Error::Failed(format!("the backup was interrupted; {error}"));
-            drop(self.note(volume, &pending.target, started_ns, Err(error)).await);
+            drop(self.note(volume, &pending.target, started_ns, Occasion::Schedule, Err(error)).await);
         }
     }
 
@@ -359,17 +396,18 @@ impl Backups {
         Work { progress, result: self.0.tasks.spawn(work(context)), _cancel: stop.drop_guard() }
     }
 
-    /// Makes a backup, and notes its result.
-    async fn record(&self, volume: &str, plan: &BackupPlan, to: Destination, context: Context) -> Result<Run> {
-        let started_ns = now_ns();
-        let result = self.run_with_commands(volume, plan, to, context).await;
-        self.note(volume, &plan.target, started_ns, result).await
-    }
-
     /// Notes the result of a backup in the volume's history and in the log.
-    async fn note(&self, volume: &str, target: &str, started_ns: i64, result: Result<Run>) -> Result<Run> {
+    async fn note(
+        &self,
+        volume: &str,
+        target: &str,
+        started_ns: i64,
+        occasion: Occasion,
+        result: Result<Run>,
+    ) -> Result<Run> {
         let run = result.unwrap_or_else(|error| Run { error: error.to_string(), ..Run::default() });
-        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), ..run };
+        let on_request = occasion != Occasion::Schedule;
+        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), on_request, ..run };
         let Run { snapshot, size, added, error, .. } = &run;
         match (snapshot.is_empty(), error.is_empty()) {
             (true, _) => tracing::error!(volume, error, "the backup of the volume failed"),
@@ -382,7 +420,9 @@ impl Backups {
             if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
                 tracing::warn!(volume, %error, "the result of the backup is not stored");
             }
+            self.publish(volume);
         }
+        self.0.changed.notify_one();
         if run.snapshot.is_empty() { Err(Error::Failed(run.error)) } else { Ok(run) }
     }
 
@@ -453,12 +493,13 @@ impl Backups {
     ) -> Result<(Repository, Snapshot, Summary)> {
         let content = self.0.engine.volumes().content(volume).await?;
         let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
+        let created = self.created(volume);
         let work = move || {
             if is_within(Path::new(&location.target), content.path()) {
                 let message = format!("the repository {} is in volume {name} itself", location.target);
                 return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
             }
-            let repository = Repository::open(&location, inner.machine()?, create, context).map_err(|error| {
+            let mut repository = Repository::open(&location, inner.machine()?, create, context).map_err(|error| {
                 if error.kind() != std::io::ErrorKind::NotFound || create {
                     return error;
                 }
@@ -468,12 +509,19 @@ impl Backups {
                     "mount its disk, or give --schedule again to begin a new one",
                 ))
             })?;
+            repository.volume_created = created;
             let time = rustic_core::jiff::Timestamp::now();
             let (snapshot, summary) = repository.back_up(content.path(), &name, time)?;
             Ok((repository, snapshot, summary))
         };
         let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
         spawn_blocking(work).await?.map_err(failed)
+    }
+
+    /// When a volume of this node was created.
+    fn created(&self, volume: &str) -> Option<rustic_core::jiff::Timestamp> {
+        let created_ns = self.0.engine.volumes().find(volume).ok()?.created_ns;
+        rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).ok()
     }
 
     async fn restore_snapshot(
@@ -485,19 +533,26 @@ impl Backups {
         context: Context,
     ) -> Result<Restored> {
         let inner = Arc::clone(&self.0);
-        let existing =
-            self.0.engine.volumes().find(volume).ok().filter(|_| choice.volume == volume && choice.id.is_empty());
-        let created =
-            existing.and_then(|known| rustic_core::jiff::Timestamp::from_nanosecond(known.created_ns.into()).ok());
+        let created = self.created(&choice.volume);
         let open = move || -> std::io::Result<_> {
             let repository = Repository::open(&location, inner.machine()?, false, context)?;
             let snapshot = repository.find(&choice.volume, &choice.id)?;
-            if let Some(created) = created {
+            if choice.id.is_empty() {
                 repository.require_one_volume(&choice.volume, &snapshot, created)?;
             }
             Ok((repository, snapshot))
         };
         let (repository, snapshot) = spawn_blocking(open).await?.map_err(|error| failed(&error))?;
+        let (volumes, name) = (self.0.engine.volumes().clone(), volume.to_owned());
+        // Managers must not learn of an empty volume: a task that waits for the data would start.
+        if !volumes.mountpoint(volume).exists() && !volumes.is_present(volume) {
+            let fill = move || -> Result<Restored> {
+                let summary = volumes
+                    .create_with(&name, |path| repository.restore(&snapshot, path).map_err(|error| failed(&error)))?;
+                Ok(Restored { snapshot, summary })
+            };
+            return spawn_blocking(fill).await?;
+        }
         self.0.engine.volumes().create(NewVolume { name: volume.to_owned(), ..NewVolume::default() }).await?;
         let content = self.0.engine.volumes().content(volume).await?;
         let (engine, volume) = (self.0.engine.clone(), volume.to_owned());

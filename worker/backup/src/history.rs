@@ -31,6 +31,8 @@ pub struct Run {
     pub size: u64,
     /// Bytes that were added to the repository.
     pub added: u64,
+    /// Whether a user has started it, and not the schedule.
+    pub on_request: bool,
 }
 
 /// The last backups of a volume.
@@ -59,6 +61,13 @@ pub(crate) struct PendingCommand {
 }
 
 impl History {
+    /// The last scheduled backup to a target, if it has an error and no backup to that target has succeeded since. A user who requests a
+    /// backup sees its error, so that is no failure of the schedule.
+    pub(crate) fn scheduled_failure(&self, target: &str) -> Option<&Run> {
+        let counts = |run: &&Run| run.target == target && (!run.on_request || run.error.is_empty());
+        self.runs.iter().rfind(counts).filter(|run| !run.error.is_empty())
+    }
+
     pub(crate) fn add(&mut self, mut run: Run) {
         run.error = run.error.chars().take(MAX_ERROR).collect();
         if !run.snapshot.is_empty() {
@@ -123,6 +132,21 @@ impl Histories {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_scheduled_failure_lasts_until_a_backup_to_its_target_succeeds() {
+        let mut history = History::default();
+        for (on_request, target, error, expected) in [
+            (true, "a", "wrong password", None),
+            (false, "a", "full", Some("full")),
+            (true, "b", "", Some("full")),
+            (true, "a", "interrupted", Some("full")),
+            (true, "a", "", None),
+        ] {
+            history.add(Run { on_request, target: target.into(), error: error.into(), ..Run::default() });
+            assert_eq!(history.scheduled_failure("a").map(|run| run.error.as_str()), expected, "{target}: {error}");
+        }
+    }
 
     #[test]
     fn the_last_good_backup_is_remembered() {

@@ -6,12 +6,14 @@
 
 mod backups;
 mod command;
+mod failures;
 mod history;
 mod machine;
 mod plan;
 mod repository;
 
 pub use backups::{Backups, Choice, Restored, Secrets, Work};
+pub use failures::FailedSchedule;
 pub use history::{History, Run};
 pub use plan::due;
 pub use repository::{BackupProgress, Snapshot, Summary};

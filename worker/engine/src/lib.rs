@@ -40,7 +40,10 @@ pub use network::record::{DEFAULT_NETWORK, NewAddresses, NewNetwork};
 pub use network::settings::{NetworkSettings, Pool};
 pub use skep_lifecycle::{Exit, Health, HealthStatus, Owner, Phase};
 pub use tasks::{Agent, TaskContainer, Tasks, task_container_id};
-pub use volumes::{ANONYMOUS_LABEL, DRIVER as VOLUME_DRIVER, NewVolume, VOLUMES_LABEL, VolumeContent, Volumes};
+pub use volumes::{
+    ANONYMOUS_LABEL, ContentUsage, DRIVER as VOLUME_DRIVER, IncomingVolume, LastBackup, NewVolume, PresentVolume,
+    VOLUMES_LABEL, VolumeClaims, VolumeContent, VolumeInventory, VolumePlace, Volumes,
+};
 
 /// Whether an id belongs to a user's container or a network of this node. Ids that managers assign are shorter.
 pub fn is_local(sandbox: &str) -> bool {

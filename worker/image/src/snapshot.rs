@@ -255,13 +255,16 @@ impl Workspace {
         }
         let mut references = self.store.references()?;
         let mut loaded = Loaded { id: id.to_string(), references: Vec::new() };
+        self.store.claim(&id)?;
+        let mut replaced = Vec::new();
         for name in names {
             let name = name.clone().without_digest().or_latest();
-            references.insert(name.to_string(), id.clone());
+            replaced.extend(references.insert(name.to_string(), id.clone()));
             loaded.references.push(name.familiar());
         }
         if !names.is_empty() {
             self.store.write_references(&references)?;
+            self.store.release(replaced, &references);
         }
         Ok(loaded)
     }

@@ -53,6 +53,13 @@ impl RemoteImage {
     pub fn elsewhere(origin: Arc<dyn Origin>, image: Fetched, digest: Digest) -> Self {
         Self { origin, image, digest }
     }
+
+    /// The same image, for a task and not for a user: see [`Fetched::for_task`].
+    #[must_use]
+    pub fn for_task(mut self) -> Self {
+        self.image.for_task = true;
+        self
+    }
 }
 
 /// Result of a pull.
@@ -118,6 +125,7 @@ impl Registries {
             references: tagged.into_iter().collect(),
             pinned,
             in_registry: true,
+            for_task: false,
         };
         Ok(RemoteImage { origin: session, image, digest })
     }

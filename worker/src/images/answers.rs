@@ -74,6 +74,7 @@ pub(super) async fn documents(channel: Channel, digest: &Digest, name: Reference
         references: Vec::new(),
         pinned: vec![name],
         in_registry,
+        for_task: true,
     })
 }
 

@@ -3,8 +3,9 @@
 
 mod answers;
 mod error;
+pub(crate) mod requests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use skep_proto::v1::dispatcher_client::DispatcherClient;
 use skep_proto::v1::images_client::ImagesClient;
 use skep_proto::v1::{
     AuthorizeImageRequest, ContainerSpec, FindImageRequest, FindImageResponse, GetBlobRequest, ImageHolder,
-    LocateImageRequest, ReportImageRequest,
+    ImageReferences, LocateImageRequest, ReportImageRequest,
 };
 use skep_registry::{Chunks, Credentials, Error, KeyedLocks, Origin, Progress, Registries, RemoteImage};
 use tokio::sync::watch;
@@ -45,6 +46,8 @@ const NODES_TIMEOUT: Duration = Duration::from_secs(600);
 const FETCH_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many requests without an answer from a manager, the node uses the registry.
 const MAX_UNANSWERED: u32 = 10;
+/// The most digests and names in one question to a manager, which accepts twice as many.
+const REFERENCES_PER_CALL: usize = 1000;
 
 /// Provides the images of this node's tasks.
 pub(crate) struct Images {
@@ -101,7 +104,9 @@ impl Images {
                 tokio::time::sleep(MANAGER_RETRY_DELAY).await;
             }
             for holder in answer.holders {
-                let Err(error) = self.fetch_from_node(&holder, &name, &digest).await else { return Ok(()) };
+                let Some(error) = holder_failure(self.fetch_from_node(&holder, &name, &digest).await)? else {
+                    return Ok(());
+                };
                 tracing::info!(node.id = holder.node_id, %digest, %error, "the node didn't provide the image");
                 failed.push(holder.node_id);
             }
@@ -110,6 +115,32 @@ impl Images {
             Ok(()) => Ok(()),
             Err(why) => self.fetch_from_nodes(pinned, &name, &digest, why).await,
         }
+    }
+
+    /// Copies an image that no registry has from another node, unless this node has it. `pinned`: `NAME@DIGEST`.
+    async fn keep_copy(&self, pinned: &str) -> Result<(), FetchError> {
+        let name = Reference::parse(pinned)?;
+        match name.digest() {
+            Some(digest) if !self.has(pinned).await => {
+                self.fetch_from_nodes(pinned.to_owned(), &name, digest, FetchError::NotInRegistry).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Asks a manager which of these digests and names of images the swarm uses.
+    pub(crate) async fn used(&self, references: &[String]) -> Result<BTreeSet<String>, Status> {
+        let mut manager =
+            self.manager().ok_or_else(|| Status::unavailable("this node has no session with a manager"))?;
+        let mut used = BTreeSet::new();
+        for part in references.chunks(REFERENCES_PER_CALL) {
+            let answer = manager.find_used_images(ImageReferences { references: part.to_vec() });
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
+            used.extend(
+                answer.map_err(|_| Status::unavailable("the manager does not answer"))??.into_inner().references,
+            );
+        }
+        Ok(used)
     }
 
     /// Copies an image from another node after the registry failed for the reason `why`. Waits as long as a node may
@@ -121,6 +152,9 @@ impl Images {
         digest: &Digest,
         why: FetchError,
     ) -> Result<(), FetchError> {
+        if why.full_disk().is_some() {
+            return Err(why);
+        }
         let until = Instant::now() + NODES_TIMEOUT;
         let shown = WaitGuard { images: self, pinned };
         let (mut failed, mut waits) = (Vec::new(), "the managers to report which node has the image".to_owned());
@@ -128,7 +162,10 @@ impl Images {
             self.waits.lock().insert(shown.pinned.clone(), format!("{waits} ({why})"));
             let answer = self.locate(digest, &failed, true).await;
             for holder in answer.iter().flat_map(|answer| &answer.holders) {
-                let Err(error) = self.fetch_from_node(holder, name, digest).await else { return Ok(()) };
+                self.waits.lock().insert(shown.pinned.clone(), "copying the image from another node".to_owned());
+                let Some(error) = holder_failure(self.fetch_from_node(holder, name, digest).await)? else {
+                    return Ok(());
+                };
                 waits = format!("node {} to provide the image: {error}", holder.node_id);
                 failed.push(holder.node_id.clone());
             }
@@ -249,7 +286,7 @@ impl Images {
     async fn fetch_from_registry(&self, name: &Reference, credentials: &Credentials) -> Result<(), FetchError> {
         tracing::info!(image = %name, "pulling the image from its registry");
         let pulled = async {
-            let found = self.registries.find(name, None, credentials).await?;
+            let found = self.registries.find(name, None, credentials).await?.for_task();
             self.registries.pull(found, &Progress::default()).await
         };
         pulled.await.map(drop).map_err(|error| match error {
@@ -285,6 +322,14 @@ struct WaitGuard<'a> {
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.images.waits.lock().remove(&self.pinned);
+    }
+}
+
+/// Separates the failure of another node, after which the next source is tried, from a full disk on this node.
+fn holder_failure(copied: Result<(), FetchError>) -> Result<Option<FetchError>, FetchError> {
+    match copied {
+        Err(error) if error.full_disk().is_some() => Err(error),
+        copied => Ok(copied.err()),
     }
 }
 

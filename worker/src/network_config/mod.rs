@@ -29,7 +29,7 @@ use groups::{ById, Groups, ServiceGroup};
 
 /// The settings of the node itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct LocalNode {
     /// The node's id in its swarm.
     pub node_id: OwnedNodeId,
     /// The data-path address, port and MTU for VXLAN.
@@ -52,7 +52,7 @@ struct ChosenAddress {
 /// Computes the desired network configuration for successive sets of assignments.
 #[derive(Debug)]
 pub struct ConfigBuilder {
-    facts: Facts,
+    facts: LocalNode,
     groups: Groups,
     /// `None`: the network's assignment is invalid.
     networks: BTreeMap<OwnedNetworkId, Option<Arc<Network>>>,
@@ -66,7 +66,7 @@ pub struct ConfigBuilder {
 
 impl ConfigBuilder {
     /// A builder without assignments.
-    pub fn new(facts: Facts) -> Self {
+    pub fn new(facts: LocalNode) -> Self {
         Self {
             facts,
             groups: Groups::default(),
@@ -235,7 +235,7 @@ fn underlay_address(reported: &str, own: IpAddr) -> Option<IpAddr> {
 }
 
 /// Returns `None` if the subnet or this node's own address on it is invalid.
-fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &Facts) -> Option<Network> {
+fn network(assigned: &NetworkAssignment, peers: &ById<v1::Node>, facts: &LocalNode) -> Option<Network> {
     let peers = peers.values().filter_map(|item| match &item.kind {
         Some(Kind::Peer(peer)) => Some(peer),
         _ => None,
@@ -466,7 +466,7 @@ mod tests {
     }
 
     fn builder() -> ConfigBuilder {
-        ConfigBuilder::new(Facts {
+        ConfigBuilder::new(LocalNode {
             node_id: "n".into(),
             underlay: Underlay { address: Ipv4Addr::LOCALHOST.into(), port: 4789, mtu: 0 },
             gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),

@@ -6,6 +6,7 @@ pub(crate) mod permissions;
 mod readiness;
 mod secret_templates;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -219,22 +220,6 @@ pub(crate) fn files(
     files.into_iter().map(|file| expand_file(file, task, assigned, node, &value)).collect()
 }
 
-/// Replaces the placeholders in a text. `what`: describes the text in an error.
-fn expand(
-    what: &str,
-    text: &str,
-    task: &Task,
-    assignment: &TaskAssignment,
-    node: &NodeDescription,
-) -> Result<String, InvalidTask> {
-    let service = (assignment.service_name.as_str(), &assignment.service_labels);
-    let value = |field: &Field| skep_proto::placeholder(field, task, service, node);
-    match template::expand(text, value) {
-        Ok(expanded) => Ok(expanded.into_owned()),
-        Err(error) => Err(InvalidTask::Placeholder { place: what.to_owned(), error }),
-    }
-}
-
 /// The file of a secret or config. If it is a template, its placeholders are replaced.
 fn expand_file(
     container::File { mut file, template }: container::File,
@@ -261,9 +246,17 @@ fn template(
     assignment: &TaskAssignment,
     node: &NodeDescription,
 ) -> Result<v1::ContainerSpec, InvalidTask> {
-    let expand = |what: &str, text: &str| expand(&format!("{what} {text:?}"), text, task, assignment, node);
+    let service = (assignment.service_name.as_str(), &assignment.service_labels);
+    let value = |field: &Field| skep_proto::placeholder(field, task, service, node);
+    let invalid = |what: &str, text: &str, error| InvalidTask::Placeholder { place: format!("{what} {text:?}"), error };
+    let expand = |what: &str, text: &str| {
+        template::expand(text, value).map(Cow::into_owned).map_err(|error| invalid(what, text, error))
+    };
+    let variable = |text: &String| {
+        template::expand_variable(text, value).map(Cow::into_owned).map_err(|error| invalid("variable", text, error))
+    };
     Ok(v1::ContainerSpec {
-        env: spec.env.iter().map(|entry| expand("variable", entry)).collect::<Result<_, _>>()?,
+        env: spec.env.iter().map(variable).collect::<Result<_, _>>()?,
         hostname: expand("host name", &spec.hostname)?,
         mounts: spec
             .mounts

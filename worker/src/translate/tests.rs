@@ -111,7 +111,8 @@ fn placeholders_in_specifications() {
     assert_eq!(expanded, Ok(("web-host-1-front".to_owned(), env)));
     let global = Task { slot: 0, ..task.clone() };
     assert_eq!(expand("s-{{.Task.Slot}}", &[], &global).map(|e| e.0), Ok("s-n1".to_owned()));
-    assert!(expand("", &["A={{.Nonsense}}"], &task).is_err());
+    assert!(expand("", &["A={{.Task.Nonsense}}"], &task).is_err());
+    assert_eq!(expand("", &["A={{name}} {{.Task.Slot}}"], &task).map(|e| e.1), Ok(vec!["A={{name}} 3".to_owned()]));
 }
 
 #[test]

@@ -16,11 +16,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-manager", &["skep-proto", "skep-state", "skep-plan"]),
     ("skep-lifecycle", &["skep-proto"]),
     ("skep-tree", &[]),
+    ("skep-transfer", &["skep-proto", "skep-tree"]),
     ("skep-image", &["skep-tree"]),
     ("skep-registry", &["skep-image"]),
     ("skep-build", &["skep-image", "skep-tree"]),
     ("skep-runtime", &["skep-tree"]),
-    ("skep-backup", &["skep-engine", "skep-runtime", "skep-tree"]),
+    ("skep-backup", &["skep-proto", "skep-engine", "skep-runtime", "skep-tree"]),
     (
         "skep-engine",
         &["skep-proto", "skep-lifecycle", "skep-image", "skep-runtime", "skep-tree", "skep-netdrv", "skep-net-plan"],
@@ -30,6 +31,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "skep-proto",
             "skep-lifecycle",
+            "skep-transfer",
             "skep-engine",
             "skep-image",
             "skep-registry",
@@ -85,7 +87,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     // The runtime for `skep shim`, which is the supervisor of one container; the tunnel and the resolver for their
     // processes; the builder for `.dockerignore` files.
-    ("skep-compose", &[]),
+    ("skep-compose", &["skep-model"]),
     (
         "skep",
         &[

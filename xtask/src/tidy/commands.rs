@@ -9,7 +9,7 @@ const COMMANDS: &str = "cli/src/commands/";
 const SHARED: [&str; 2] = ["cli/src/ui/", "cli/src/flags/"];
 
 /// These nouns are views of the objects of other nouns, and may use them.
-const EXEMPT: [&str; 2] = ["stack", "status"];
+const EXEMPT: [&str; 1] = ["stack"];
 
 pub(super) fn check(world: &World) -> Vec<String> {
     let mut wrong = Vec::new();

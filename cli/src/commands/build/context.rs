@@ -21,17 +21,23 @@ pub(super) struct Dockerfile {
     pub(super) text: Option<Vec<u8>>,
 }
 
+impl Dockerfile {
+    /// A Dockerfile from outside the build context.
+    pub(super) fn external(text: Vec<u8>) -> Self {
+        Self { name: EXTERNAL_DOCKERFILE.to_owned(), text: Some(text) }
+    }
+}
+
 /// Path that a Dockerfile from outside the build context gets in it.
 const EXTERNAL_DOCKERFILE: &str = ".dockerfile.skep";
 
 /// Finds the Dockerfile of the build context at `path`. `file`: the one that the user has named.
 pub(super) fn dockerfile(path: &str, file: Option<&Path>) -> Result<Dockerfile> {
     let inside = |name: &Path| Dockerfile { name: name.to_string_lossy().into_owned(), text: None };
-    let outside = |text| Dockerfile { name: EXTERNAL_DOCKERFILE.to_owned(), text: Some(text) };
     let Some(file) = file else { return Ok(inside(Path::new("Dockerfile"))) };
     if file.as_os_str() == "-" {
         ensure!(path != "-", "the Dockerfile and the build context can't both come from STDIN");
-        return input::read_all(io::stdin().lock()).map(outside).context("the Dockerfile can't be read");
+        return input::read_all(io::stdin().lock()).map(Dockerfile::external).context("the Dockerfile can't be read");
     }
     if path == "-" {
         return Ok(inside(file));
@@ -40,7 +46,9 @@ pub(super) fn dockerfile(path: &str, file: Option<&Path>) -> Result<Dockerfile> 
     let (file, context) = (real(file)?, real(Path::new(path))?);
     match file.strip_prefix(&context) {
         Ok(inner) => Ok(inside(inner)),
-        Err(_) => input::read(&file).map(outside).with_context(|| format!("{} can't be read", file.display())),
+        Err(_) => {
+            input::read(&file).map(Dockerfile::external).with_context(|| format!("{} can't be read", file.display()))
+        }
     }
 }
 

@@ -31,6 +31,9 @@ pub(crate) struct Args {
     /// Name of the Dockerfile (default: "PATH/Dockerfile"); - reads it from STDIN
     #[arg(short, long)]
     file: Option<PathBuf>,
+    /// The Dockerfile that a Compose file contains.
+    #[arg(skip)]
+    dockerfile_text: Option<String>,
     #[command(flatten)]
     offer: session::SessionArgs,
     #[command(flatten)]
@@ -66,18 +69,25 @@ pub(crate) struct Args {
 
 impl Args {
     /// The flags that build the image of a service in a Compose file.
-    pub(crate) fn of_service(image: &str, build: &skep_compose::Build) -> Result<Self> {
-        let mut flags = vec!["build".to_owned(), "--tag".to_owned(), image.to_owned()];
-        let mut add = |flag: &str, value: &str| flags.extend([flag.to_owned(), value.to_owned()]);
-        if let Some(dockerfile) = &build.dockerfile {
-            add("--file", &Path::new(&build.context).join(dockerfile).to_string_lossy());
+    pub(crate) fn of_service(build: &skep_compose::Build) -> Self {
+        let build = build.clone();
+        Self {
+            image: ImageArgs { build_args: build.args, labels: build.labels, target: build.target },
+            tags: [build.image].into_iter().chain(build.tags).collect(),
+            file: build.dockerfile,
+            dockerfile_text: build.dockerfile_text,
+            offer: session::SessionArgs::of_service(build.secrets, build.ssh),
+            cache: CacheArgs { cache_from: Vec::new(), no_cache: build.no_cache },
+            pull: build.pull,
+            network: build.network,
+            allow: build.entitlements,
+            hosts: build.hosts,
+            platform: build.platform,
+            iidfile: None,
+            quiet: false,
+            progress: ProgressMode::Auto,
+            path: build.context,
         }
-        build.target.iter().for_each(|target| add("--target", target));
-        build.args.iter().for_each(|pair| add("--build-arg", pair));
-        build.labels.iter().for_each(|pair| add("--label", pair));
-        flags.extend(["--".to_owned(), build.context.clone()]);
-        let command = <Self as clap::Args>::augment_args(clap::Command::new("build"));
-        Ok(<Self as clap::FromArgMatches>::from_arg_matches(&command.try_get_matches_from(flags)?)?)
     }
 }
 
@@ -122,7 +132,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         bail!(Hinted::new(format!("{}: this command takes no URL", args.path), "clone it, or use `docker build`"));
     }
     ensure!(args.path == "-" || Path::new(&args.path).is_dir(), "the build context {} is not a directory", args.path);
-    let dockerfile = context::dockerfile(&args.path, args.file.as_deref())?;
+    let dockerfile = match &args.dockerfile_text {
+        Some(text) => context::Dockerfile::external(text.clone().into_bytes()),
+        None => context::dockerfile(&args.path, args.file.as_deref())?,
+    };
     let session = SessionServices::read(&args.offer)?.open(client).await?;
     let bars = Bars::stdout();
     let is_live = !args.quiet && args.progress == ProgressMode::Auto && !bars.is_hidden();

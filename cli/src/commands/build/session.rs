@@ -44,6 +44,25 @@ pub(super) struct SessionArgs {
     /// SSH agent socket to expose to the build (format: "default|<id>[=<socket>]")
     #[arg(long = "ssh")]
     agents: Vec<String>,
+    /// The secrets of a Compose file, which may come from its `.env`.
+    #[arg(skip)]
+    given: GivenSecrets,
+}
+
+impl SessionArgs {
+    /// `secrets`: their contents by their ids.
+    pub(super) fn of_service(secrets: BTreeMap<String, Vec<u8>>, agents: Vec<String>) -> Self {
+        Self { secrets: Vec::new(), agents, given: GivenSecrets(secrets) }
+    }
+}
+
+#[derive(Default)]
+struct GivenSecrets(BTreeMap<String, Vec<u8>>);
+
+impl std::fmt::Debug for GivenSecrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
 }
 
 /// The secrets and SSH agents that the node may request.
@@ -63,7 +82,8 @@ pub(super) struct BuildSession {
 impl SessionServices {
     /// Reads the secrets and checks the agents, so that errors appear before the build starts.
     pub(super) fn read(args: &SessionArgs) -> Result<Self> {
-        let secrets = args.secrets.iter().map(|text| secret(text)).collect::<Result<_>>()?;
+        let given = args.given.0.clone().into_iter().map(Ok);
+        let secrets = args.secrets.iter().map(|text| secret(text)).chain(given).collect::<Result<_>>()?;
         let agents = args.agents.iter().map(|text| agent(text)).collect::<Result<_>>()?;
         Ok(Self { secrets, agents })
     }

@@ -1,56 +1,147 @@
-//! `skep node drain`: moves the tasks of nodes to others, and waits for that.
+//! `skep node drain`: says which tasks can't leave some nodes, moves the others and their volumes away, and waits for that.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use skep_client::nodes::NodeExt as _;
-use skep_client::tasks::TaskExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
-use skep_model::docker::{NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
+use skep_model::docker::{Node, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
+use skep_model::moves::DrainOutlook;
+use skep_model::swarm::DrainQuery;
 
-use crate::ui::names::NameCache;
-use crate::ui::output::{line, warning};
+use crate::ui::moves::{named, persistently, wait_for_services, watch};
+use crate::ui::output::{error_text, join_errors, line, note};
+use crate::ui::prompt;
 
 /// Interval between two requests for the tasks of a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long no task may leave a node. A successor may have to fetch a large image.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The states of a task that has a container, or is about to get one.
-const ACTIVE: [TaskState; 4] = [TaskState::PREPARING, TaskState::READY, TaskState::STARTING, TaskState::RUNNING];
+const ACTIVE: [TaskState; 6] = [
+    TaskState::ASSIGNED,
+    TaskState::ACCEPTED,
+    TaskState::PREPARING,
+    TaskState::READY,
+    TaskState::STARTING,
+    TaskState::RUNNING,
+];
 
-/// Takes nodes out of service. With `wait`, returns when their last task has ended.
-pub(super) async fn run(client: &Client, nodes: &[String], wait: bool) -> Result<()> {
-    let unplaced_before = if wait { unplaced_tasks(client).await? } else { BTreeMap::new() };
-    for node in nodes {
-        client.nodes().drain(&client.nodes().get(node).await?, wait).await?;
-        line(node)?;
+/// Flags of `drain`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Stop each task after its successor runs, and wait until all run elsewhere
+    #[arg(long)]
+    wait: bool,
+    /// Move the volumes that keep tasks on the nodes without asking; waits if there are any
+    #[arg(long)]
+    move_volumes: bool,
+    /// Also stop tasks that can run on no other node; the command then ends with an error
+    #[arg(short, long)]
+    force: bool,
+    /// Nodes; "skep node update --availability active NODE" undoes a drain
+    #[arg(required = true)]
+    nodes: Vec<String>,
+}
+
+/// A node, by the name that the user gave.
+struct DrainedNode<'a> {
+    name: &'a str,
+    node: Node,
+    outlook: DrainOutlook,
+}
+
+/// Takes nodes out of service. Succeeds only if no service is left without its tasks.
+pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
+    let mut nodes = Vec::new();
+    for name in &args.nodes {
+        nodes.push(DrainedNode { name, node: client.nodes().get(name).await?, outlook: DrainOutlook::default() });
     }
-    if !wait {
+    let with: Vec<String> = nodes.iter().map(|drained| drained.node.id().to_owned()).collect();
+    for drained in &mut nodes {
+        drained.outlook = client.nodes().forecast_drain(&drained.node, &with).await?;
+    }
+    let (move_volumes, left_down) = consent(args, &nodes)?;
+    let query = DrainQuery { start_first: args.wait || move_volumes, move_volumes, with };
+    let mut moves = Vec::new();
+    for drained in &nodes {
+        let started = client.nodes().drain(&drained.node, &query).await?;
+        moves.extend(started.into_iter().map(|needed| (drained.name, needed)));
+        line(drained.name)?;
+    }
+    if !query.start_first {
+        ensure!(left_down.is_empty(), "these tasks can run on no other node: {}", left_down.join(", "));
         return Ok(());
     }
-    for node in nodes {
-        wait_until_empty(client, node).await?;
-        client.nodes().reset_drain_order(node).await?;
-    }
-    for (task, reason) in unplaced_tasks(client).await? {
-        if !unplaced_before.contains_key(&task) {
-            warning(&format!("task {task} does not run any more: {reason}"));
+    let mut failed = Vec::new();
+    for (node, needed) in &moves {
+        let Some(volume) = needed.volumes.first() else { continue };
+        if let Err(error) = watch(client, volume, &needed.id).await {
+            failed.push(format!("the drain of node {node} is not complete: {}", error_text(&error)));
         }
     }
+    join_errors(failed)?;
+    for drained in &nodes {
+        wait_until_empty(client, drained.name).await?;
+        client.nodes().reset_drain_order(drained.name).await?;
+    }
+    let services: BTreeSet<&String> = nodes.iter().flat_map(|drained| &drained.outlook.services).collect();
+    let Some(first) = nodes.first().filter(|_| !services.is_empty()) else { return Ok(()) };
+    let lacking = async || {
+        let mut all = persistently(|| client.nodes().forecast_drain(&first.node, &query.with)).await?.shortfalls;
+        all.retain(|one| services.contains(&one.service));
+        Ok(all)
+    };
+    wait_for_services(lacking).await?;
+    // Jobs have no replicas that could be missing.
+    ensure!(left_down.is_empty(), "these tasks could run on no other node: {}", left_down.join(", "));
     Ok(())
 }
 
+/// Shows what keeps tasks on the nodes, and asks if the flags do not decide. Returns whether volumes move, and the tasks that stay
+/// down.
+fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)> {
+    let (mut with_volumes, mut left_down) = (Vec::new(), Vec::new());
+    for DrainedNode { name, outlook, .. } in nodes {
+        for needed in &outlook.moves {
+            let (tasks, volumes, target) = (needed.tasks.join(", "), named(&needed.volumes), &needed.target);
+            note(format!("{name}: {tasks} can leave only with {volumes}, which node {target} can take"));
+            with_volumes.extend(needed.tasks.iter().cloned());
+        }
+        for stranded in &outlook.stranded {
+            note(format!("{name}: {} can't leave: {}", stranded.task, stranded.reason));
+            left_down.push(stranded.task.clone());
+        }
+    }
+    let may_ask = !args.force && prompt::is_interactive();
+    let question = "The volumes are copied while the tasks run, and the tasks stop for the last changes.";
+    let move_volumes = !with_volumes.is_empty() && (args.move_volumes || (may_ask && prompt::confirmed(question)?));
+    if !move_volumes && !with_volumes.is_empty() && !args.force {
+        let hint = "--move-volumes moves them; with --force, their tasks stay down until the node is active again";
+        bail!(Hinted::new("nothing was changed: volumes keep tasks on their node", hint));
+    }
+    let question = "WARNING! The tasks that can't leave stay down until their node is active again.";
+    if !(left_down.is_empty() || args.force || (may_ask && prompt::confirmed(question)?)) {
+        let hint = "make room for them on another node; with --force, they stay down until the node is active again";
+        bail!(Hinted::new("nothing was changed: some tasks can run on no other node", hint));
+    }
+    if !move_volumes {
+        left_down.append(&mut with_volumes);
+    }
+    Ok((move_volumes, left_down))
+}
+
 async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
-    let (mut shown, mut since) = (None, Instant::now());
+    let (mut shown, mut since, of_node) = (None, Instant::now(), Filters::by("node", node));
     loop {
-        let current = client.nodes().get(node).await?;
+        let current = persistently(|| client.nodes().get(node)).await?;
         let availability = current.availability();
         if availability != Availability::DRAIN {
             bail!("the drain of node {node} was cancelled: its availability is {availability} now");
         }
-        let tasks = client.tasks().list(&Filters::by("node", node)).await?;
+        let tasks = persistently(|| client.tasks().list(&of_node)).await?;
         let active = tasks.iter().filter(|task| ACTIVE.contains(&task.status.state)).count();
         if shown != Some(active) {
             line(match active {
@@ -73,17 +164,4 @@ async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Why tasks wait for a suitable node, by their names.
-async fn unplaced_tasks(client: &Client) -> Result<BTreeMap<String, String>> {
-    let mut names = NameCache::new(client, true);
-    let mut found = BTreeMap::new();
-    for task in client.tasks().list(&Filters::by("desired-state", "running")).await? {
-        if task.status.state == TaskState::PENDING && !task.status.err.is_empty() {
-            let service = names.service(&task.service_id).await;
-            found.insert(task.slot_name(&service), task.status.err);
-        }
-    }
-    Ok(found)
 }

@@ -5,12 +5,13 @@ use skep_client::nodes::NodeExt as _;
 use skep_client::swarm::MembershipExt as _;
 use skep_client::{Client, Filters};
 use skep_common::phrases::NodeProblem;
+use skep_model::conditions::SubjectKind;
 use skep_model::docker::{Node, SwarmInfo};
 
 use crate::ui::human::title;
 use crate::ui::output::{ListArgs, note};
 use crate::ui::style::Tone;
-use crate::ui::table::Table;
+use crate::ui::table::{HealthColumn, Table};
 
 /// Lists the nodes, and explains below the table why some can't connect.
 pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
@@ -24,6 +25,8 @@ pub(super) async fn run(client: &Client, args: &ListArgs) -> Result<()> {
         (true, true) => format!("{} *", node.id()),
         (true, false) => format!("{}  ", node.id()),
     };
+    let health = HealthColumn::read(client, args).await;
+    let status = |node: &Node| health.as_ref().map_or_else(|| status(node), |health| status_with(node, health));
     let mut table = Table::new(&nodes);
     table.column("ID", "ID", id);
     table.column("Hostname", "HOSTNAME", Node::hostname).essential().shortens_to(16);
@@ -49,6 +52,18 @@ fn status(node: &Node) -> String {
         Some(NodeProblem::Slow) => format!("{state} (slow)"),
         Some(NodeProblem::CertificateExpired) => format!("{state} (certificate expired)"),
         Some(NodeProblem::ClockDiffers) => format!("{state} (clock differs)"),
+    }
+}
+
+/// The state of a node, and its worst condition that no other cell shows.
+fn status_with(node: &Node, health: &HealthColumn) -> String {
+    let (state, is_shown) = (node.state().to_string(), ["drained", "paused", "unreachable"]);
+    let conditions = health.conditions(SubjectKind::Node, node.id());
+    match HealthColumn::worst(
+        conditions.filter(|found| found.kind != state && !is_shown.contains(&found.kind.as_str())),
+    ) {
+        Some(worst) => format!("{} ({worst})", title(state)),
+        None => title(state),
     }
 }
 

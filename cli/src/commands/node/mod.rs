@@ -38,14 +38,7 @@ pub(crate) enum Command {
     /// Update a node
     Update(update::Args),
     /// Move the tasks of one or more nodes to others
-    Drain {
-        /// Stop each task after its successor runs, and wait until no task runs there
-        #[arg(long)]
-        wait: bool,
-        /// Nodes; "skep node update --availability active NODE" undoes a drain
-        #[arg(required = true)]
-        nodes: Vec<String>,
-    },
+    Drain(drain::Args),
     /// Promote one or more nodes to manager in the swarm
     Promote {
         /// Nodes
@@ -92,7 +85,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Inspect(args) => inspect(client, &args).await,
         Command::Ps { args, nodes } => ps(client, &args, nodes).await,
         Command::Update(args) => update::run(client, &args).await,
-        Command::Drain { wait, nodes } => drain::run(client, &nodes, wait).await,
+        Command::Drain(args) => drain::run(client, &args).await,
         Command::Promote { nodes } => update::set_role(client, &nodes, Role::MANAGER).await,
         Command::Demote { nodes } => update::set_role(client, &nodes, Role::WORKER).await,
         Command::Rm { force, nodes } => batch::change(&nodes, |node| client.nodes().remove(node, force)).await,

@@ -209,7 +209,7 @@ impl ReachLists {
         let preferences = parse::each(&self.preferences, parse::preference)?;
         let ports = parse::each(&self.ports, parse::publish)?.concat();
         let key = |port: &EndpointPortConfig| (port.target_port, port.protocol, port.publish_mode);
-        replace_ports(spec, |old| ports.iter().any(|new| key(old) == key(&new.config)), &ports)?;
+        replace_ports(spec, |old| ports.iter().any(|new| key(old) == key(&new.config)), &ports);
         let task = spec.task_template.get_or_insert_default();
         edit(&mut task.placement, |placement| {
             append(&mut placement.constraints, self.constraints.clone());

@@ -4,12 +4,12 @@ use anyhow::Result;
 use serde_json::Value;
 use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
-use skep_common::phrases::DUE_TO_FAILED_TASK;
-use skep_compose::{Difference, differences};
+use skep_common::phrases::{DUE_TO_FAILED_TASK, DUE_TO_MISSING_IMAGE};
 use skep_model::docker::ServiceUpdateStatusStateEnum as State;
 use skep_model::service::Revision;
 
 use super::spec::{self, MountedFile};
+use crate::ui::changes::{Difference, differences};
 use crate::ui::style::Tone;
 use crate::ui::{changes, human, output};
 
@@ -40,7 +40,7 @@ fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, wid
         "" => String::new(),
         author => format!(" by {author}"),
     };
-    let digest = changes::short_digest(spec::text(&revision.image_digest));
+    let digest = listed_image(revision);
     let head = format!("{}  {age}{by}  {image}  {digest}", Tone::Heading.paint(revision.revision));
     let mut text = format!("{}\n", changes::wrap(head.trim_end(), width, "    "));
     let (tone, result) = result(revision, is_newest);
@@ -55,10 +55,18 @@ fn describe(revision: &Revision, before: Option<&Revision>, is_newest: bool, wid
     text
 }
 
+/// The image as `docker images` shows it: its id, or else the digest of `--digests`.
+fn listed_image(revision: &Revision) -> &str {
+    match &revision.image_id {
+        Some(id) => changes::short_digest(id).trim_start_matches("sha256:"),
+        None => changes::short_digest(spec::text(&revision.image_digest)),
+    }
+}
+
 /// How the rolling update to a revision has ended.
 fn result(revision: &Revision, is_newest: bool) -> (Tone, &str) {
     let message = revision.result.as_ref().map_or("", |status| spec::text(&status.message));
-    let has_failed = DUE_TO_FAILED_TASK.is_in(message);
+    let has_failed = DUE_TO_FAILED_TASK.is_in(message) || DUE_TO_MISSING_IMAGE.is_in(message);
     match revision.result.as_ref().and_then(|status| status.state) {
         None | Some(State::EMPTY) if revision.revision == 1 => (Tone::Good, "created"),
         // The change needed no rolling update.
@@ -95,6 +103,12 @@ fn compare(before: &Revision, after: &Revision) -> Vec<Difference> {
 /// The spec of a revision with the member names that `inspect` shows. Each config and secret is a text with its name and path.
 fn comparable(revision: &Revision) -> Value {
     let mut spec = serde_json::to_value(revision).map(|mut revision| revision["Spec"].take()).unwrap_or_default();
+    if let Some(image) = spec.pointer_mut("/TaskTemplate/ContainerSpec/Image")
+        && let Some((name, _)) = image.as_str().and_then(|image| image.split_once('@'))
+        && revision.image_id.is_some()
+    {
+        *image = format!("{name}@{}", listed_image(revision)).into();
+    }
     for (list, files) in files(revision) {
         if let Some(list) = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}")) {
             *list = files.iter().map(|file| format!("{} at {}", file.name, file.target)).collect();

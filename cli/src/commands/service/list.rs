@@ -4,23 +4,28 @@ use anyhow::Result;
 use itertools::Itertools as _;
 use skep_client::services::{ContainerSpecExt, Mode, ServiceSpecExt};
 use skep_client::{Client, Filters};
+use skep_model::conditions::SubjectKind;
 use skep_model::docker::EndpointPortConfigPublishModeEnum as PublishMode;
 use skep_model::service::{Port, Service};
 
 use crate::ui::human;
 use crate::ui::output::ListArgs;
 use crate::ui::style::Tone;
-use crate::ui::table::Table;
+use crate::ui::table::{HealthColumn, Table};
 
 pub(crate) async fn ls(client: &Client, args: ListArgs) -> Result<()> {
     let mut services = client.services().list(&Filters::parse(&args.filters)?).await?;
     services.sort_by(|a, b| a.spec.name().cmp(b.spec.name()));
     let with_host_mode = args.is_for_terminal();
+    let health = HealthColumn::read(client, &args).await;
     let mut table = Table::new(&services);
     table.column("ID", "ID", |service| if args.quiet { &service.id } else { args.id(&service.id) }).low_priority();
     table.column("Name", "NAME", |service| service.spec.name()).essential().shortens_to(24).keeps_end();
     table.column("Mode", "MODE", mode).low_priority();
     table.column("Replicas", "REPLICAS", replicas).essential().tone(Tone::of_state);
+    if let Some(health) = health {
+        health.add_to(&mut table, SubjectKind::Service, |service| &service.id);
+    }
     table.column("Image", "IMAGE", |service| service.spec.image_name()).shortens_to(20).keeps_end();
     table.column("Ports", "PORTS", |service| ports(&service.endpoint.ports, with_host_mode)).shortens_to(16);
     table.print(&args)

@@ -2,6 +2,7 @@
 
 mod change;
 mod create;
+mod failures;
 mod flags;
 mod history;
 mod list;
@@ -68,6 +69,8 @@ pub(crate) enum Command {
         /// Service
         service: String,
     },
+    /// Show the last failures of a service, with the end of their logs
+    Failures(failures::Args),
     /// Show the schedule of a job and its last runs
     Runs(runs::Args),
     /// Spread the tasks of services over the nodes again, for example after nodes joined
@@ -140,6 +143,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::PortForward(args) => port_forward::run(client, &args).await,
         Command::Scale(args) => scale(client, args).await,
         Command::Update(args) => update::run(client, *args).await,
+        Command::Failures(args) => failures::print(client, &args).await,
         Command::Runs(args) => runs::print(client, &args).await,
         Command::Rebalance(args) => rebalance::run(client, &args).await,
         Command::History { format, service } => history::print(client, &service, format.as_deref()).await,
@@ -150,7 +154,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
 
 /// Applies a change to a service, and prints the node's warnings. If the managers have modified the service in the meantime,
 /// reads it again and retries.
-pub(crate) async fn update_with_retry(
+async fn update_with_retry(
     client: &Client,
     reference: &str,
     change: impl AsyncFn(&Service) -> Result<Updated>,
@@ -173,7 +177,7 @@ pub(crate) async fn update_with_retry(
 }
 
 /// Prints the warnings of a response.
-pub(crate) fn warn(warnings: Option<Vec<String>>) {
+fn warn(warnings: Option<Vec<String>>) {
     for warning in warnings.unwrap_or_default() {
         output::warning(&warning);
     }
@@ -280,6 +284,6 @@ async fn rollback(client: &Client, waiting: WaitFlags, to: Option<u64>, referenc
 }
 
 /// Returns a service to a revision, or to its previous specification.
-pub(crate) async fn start_rollback(client: &Client, to: Option<u64>, reference: &str) -> Result<Changed> {
+async fn start_rollback(client: &Client, to: Option<u64>, reference: &str) -> Result<Changed> {
     update_with_retry(client, reference, async |service| Ok(client.services().rollback(service, to).await?)).await
 }

@@ -1,9 +1,9 @@
 //! `skep service rebalance`: spreads the tasks of services over the nodes again.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
-use skep_client::{Client, Filters};
-use skep_model::service::{Rebalance, RebalanceQuery};
+use skep_model::service::{Rebalance, RebalanceQuery, ServiceMoves};
 
 use super::{WaitFlags, wait};
 use crate::ui::names::NameCache;
@@ -15,7 +15,7 @@ use crate::ui::progress::{Changed, Operation};
 pub(crate) struct Args {
     #[command(flatten)]
     waiting: WaitFlags,
-    /// All services
+    /// All services; also evens out the numbers of tasks on the nodes
     #[arg(long, conflicts_with = "services")]
     all: bool,
     /// Only show which tasks would move
@@ -27,30 +27,32 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
-    let mut services = if args.all { client.services().list(&Filters::default()).await? } else { Vec::new() };
+    let query = RebalanceQuery { dry_run: args.dry_run };
+    let mut named = Vec::new();
     for service in &args.services {
-        services.push(client.services().get(service).await?);
+        named.push(client.services().get(service).await?);
+    }
+    let mut services = if args.all { client.services().rebalance_all(query).await? } else { Vec::new() };
+    for service in named {
+        let Rebalance { moves, reason } = client.services().rebalance(&service.id, query).await?;
+        services.push(ServiceMoves { name: service.spec.name().to_owned(), id: service.id, moves, reason });
     }
     let mut names = NameCache::new(client, true);
-    let mut moving = Vec::new();
-    for service in &services {
-        let name = service.spec.name();
-        let query = RebalanceQuery { dry_run: args.dry_run };
-        let Rebalance { moves, reason } = client.services().rebalance(&service.id, query).await?;
+    let (mut moving, mut failed) = (Vec::new(), Vec::new());
+    for ServiceMoves { id, name, moves, reason } in services {
         match moves.as_slice() {
             [] if reason.is_empty() => line(format!("{name}: its tasks are spread evenly"))?,
             [] if args.all => line(format!("{name}: no task moves: {reason}"))?,
-            [] => bail!("no task of service {name} moves: {reason}"),
+            [] => failed.push(format!("no task of service {name} moves: {reason}")),
             moves => {
                 for task in moves {
                     let (from, to) = (names.node(&task.from).await, names.node(&task.to).await);
                     line(format!("{name}.{}: {from} -> {to}", task.slot))?;
                 }
-                moving.push((service.id.clone(), name));
+                moving.push((id, name));
             }
         }
     }
-    let mut failed = Vec::new();
     for (id, name) in moving.into_iter().filter(|_| !args.dry_run) {
         if let Err(error) = wait(client, args.waiting, &Changed { id, revision: None }, Operation::Rebalance).await {
             failed.push(format!("{name}: {}", error_text(&error)));

@@ -1,7 +1,6 @@
 //! Changes and reads parts of a service's spec, in which every member is optional.
 
 use anyhow::{Result, bail};
-use serde::Deserialize;
 use skep_compose::NewPort;
 use skep_model::docker::{EndpointPortConfig, ServiceSpec, ServiceSpecMode, TaskSpecContainerSpec};
 
@@ -77,24 +76,14 @@ pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<()> 
     Ok(())
 }
 
-/// Removes the ports that match and adds others, with the labels for their addresses. Compose files follow the same rules,
-/// which work on JSON.
+/// Removes the ports that match and adds others, with the labels for their addresses. Compose files follow the same rules.
 pub(super) fn replace_ports(
     spec: &mut ServiceSpec,
     matches: impl Fn(&EndpointPortConfig) -> bool,
     added: &[ServicePort],
-) -> Result<()> {
-    let new_port =
-        |port: &ServicePort| Ok(NewPort { entry: serde_json::to_value(&port.config)?, address: port.address });
-    let added = added.iter().map(new_port).collect::<Result<_>>()?;
-    let mut json = serde_json::to_value(&*spec)?;
-    skep_compose::replace_ports(
-        &mut json,
-        |port| EndpointPortConfig::deserialize(port).is_ok_and(|port| matches(&port)),
-        added,
-    );
-    *spec = serde_json::from_value(json)?;
-    Ok(())
+) {
+    let added = added.iter().map(|port| NewPort { config: port.config.clone(), address: port.address });
+    skep_compose::replace_ports(spec, matches, added.collect());
 }
 
 /// A secret or config of a container.

@@ -144,7 +144,7 @@ impl Remove {
             self.publish_rm.contains(&target)
                 || port.protocol.is_some_and(|protocol| self.publish_rm.contains(&format!("{target}/{protocol}")))
         };
-        replace_ports(spec, is_removed, &[])?;
+        replace_ports(spec, is_removed, &[]);
         let task = spec.task_template.get_or_insert_default();
         if let Some(placement) = &mut task.placement {
             remove(&mut placement.constraints, |constraint| self.constraint_rm.contains(constraint));

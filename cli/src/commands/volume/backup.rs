@@ -7,11 +7,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use skep_client::backups::Backups;
 use skep_client::{Client, Messages};
-use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
+use skep_common::Hinted;
+use skep_model::volume::{
+    BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot, SwarmVolume, VolumeState,
+};
 
 use crate::flags::input;
 use crate::ui::bars::{Bars, Layout};
-use crate::ui::output::line;
+use crate::ui::output::{line, note};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
 use crate::ui::{human, prompt};
@@ -130,6 +133,12 @@ impl Repository {
         client.backups(&self.volume, Some(self.node.as_str()).filter(|node| !node.is_empty()))
     }
 
+    /// The node that the user has named, and the name of the volume there.
+    fn place(&self) -> (Option<&str>, &str) {
+        let flag = Some(self.node.as_str()).filter(|node| !node.is_empty());
+        self.volume.split_once('/').map_or((flag, self.volume.as_str()), |(node, name)| (Some(node), name))
+    }
+
     /// The part of a request that names the repository.
     fn request(&self, purpose: Purpose) -> Result<BackupRequest> {
         let Some(target) = self.target.clone() else { return Ok(BackupRequest::default()) };
@@ -192,11 +201,38 @@ pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
 pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { repository, snapshot, from, force } = args;
     let (api, volume) = (repository.api(client), &repository.volume);
+    let owner = other_owner(&super::of_swarm(client).await, &repository);
+    if let Some(owner) = owner.as_ref().filter(|owner| owner.state != VolumeState::Missing)
+        && repository.node.is_empty()
+        && !volume.contains('/')
+    {
+        let message =
+            format!("volume {volume} is on node {}, and its services would not see a restore here", owner.node);
+        bail!(Hinted::new(message, format!("add --node {}, or name the node that is to get a copy", owner.node)));
+    }
     let request = BackupRequest { snapshot, from, force, ..repository.request(Purpose::Read)? };
     let restored: RestoredVolume = follow("Restoring", volume, api.restore(&request).await?).await?;
     let Snapshot { id, time, host: node } = &restored.snapshot;
     let (snapshot, created) = (short(id), human::ago(time));
-    line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))
+    line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))?;
+    if let Some(SwarmVolume { name, node, .. }) = owner {
+        let adopt = format!("skep volume move --adopt {name} {}", repository.place().0.unwrap_or("NODE"));
+        note(format!(
+            "No service uses this copy yet, because volume {name} belongs to node {node}. To use it: {adopt}"
+        ));
+    }
+    Ok(())
+}
+
+/// The volume that services follow, if it is on another node than the one that a command is about.
+fn other_owner(known: &[SwarmVolume], repository: &Repository) -> Option<SwarmVolume> {
+    let (node, name) = repository.place();
+    let is_followed = |volume: &&SwarmVolume| {
+        volume.name == name && matches!(volume.state, VolumeState::Ready | VolumeState::Moving | VolumeState::Missing)
+    };
+    let is_meant =
+        |volume: &SwarmVolume| node.map_or(volume.is_here, |node| volume.node == node || volume.node_id == node);
+    known.iter().find(is_followed).filter(|volume| !is_meant(volume)).cloned()
 }
 
 /// Runs `skep volume backups`.
@@ -212,8 +248,13 @@ pub(super) async fn list(client: &Client, ListArgs { repository, format }: &List
 
 /// The age of the last good backup of a volume, for `skep volume ls`.
 pub(super) fn summary(status: &BackupStatus) -> String {
-    let age = status.last_good.as_ref().map_or_else(|| NEVER.to_owned(), |run| human::ago(&run.time));
     let has_failed = status.runs.last().is_some_and(|run| run.snapshot.is_empty()) || status.error.is_some();
+    age(status.last_good.as_ref().map(|run| run.time.as_str()), has_failed)
+}
+
+/// A [`summary`] from the time of the last good backup.
+pub(super) fn age(last_good: Option<&str>, has_failed: bool) -> String {
+    let age = last_good.map_or_else(|| NEVER.to_owned(), human::ago);
     if has_failed { age + THEN_FAILED } else { age }
 }
 

@@ -1,18 +1,24 @@
 //! `skep volume`: manages volumes.
 
 mod backup;
+mod list;
+mod moves;
+
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
 use skep_model::docker::VolumeCreateRequest;
-use skep_model::volume::Volume;
+use skep_model::volume::SwarmVolume;
 
 use crate::flags::parse;
 use crate::ui::output::{ListArgs, line};
-use crate::ui::table::Table;
 use crate::ui::{batch, human, prompt};
+
+/// How long to wait for a manager that may have no quorum.
+const SWARM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Manage volumes
 #[derive(Debug, Subcommand)]
@@ -38,12 +44,14 @@ pub(crate) enum Command {
     Backups(backup::ListArgs),
     /// Restore a backup into a new or empty volume
     Restore(backup::RestoreArgs),
+    /// Move a volume to another node; its services stop only for the last changes
+    Move(moves::Args),
     /// List volumes
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         list: ListArgs,
-        /// On a manager: list the volumes of all nodes, such as n2/data (default: those of this node)
+        /// On a manager: list the volumes of all nodes, such as n2/data, with their nodes, sizes and users
         #[arg(short, long)]
         all: bool,
     },
@@ -62,13 +70,13 @@ pub(crate) enum Command {
         /// Do not error if the volume does not exist
         #[arg(short, long)]
         force: bool,
-        /// Volumes
+        /// Volumes; one of another node is called n2/data. For a missing one, its tasks start with an empty volume
         #[arg(required = true)]
         volumes: Vec<String>,
     },
     /// Remove unused volumes
     Prune {
-        /// Also remove volumes that have a name
+        /// Also remove volumes that have a name, except those of existing services and stacks
         #[arg(short, long)]
         all: bool,
         /// Do not prompt for confirmation
@@ -96,15 +104,19 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Backup(args) => backup::back_up(client, args).await,
         Command::Backups(args) => backup::list(client, &args).await,
+        Command::Move(args) => moves::run(client, args).await,
         Command::Restore(args) => backup::restore(client, args).await,
-        Command::Ls { list, all } => ls(client, &list, all).await,
+        Command::Ls { list, all } => list::run(client, &list, all).await,
         Command::Inspect { format, volumes } => {
             batch::inspect(client, ObjectKind::Volume, &volumes, format.as_deref()).await
         }
         Command::Rm { force, volumes } => batch::change(&volumes, |volume| api.remove(volume, force)).await,
         Command::Prune { all, filters, force } => {
-            let which = if all { "all volumes" } else { "anonymous volumes" };
-            if !force && !prompt::confirmed(&format!("WARNING! This will remove {which} that no container uses."))? {
+            let which = match all {
+                true => "all volumes that no container or service uses, also the data of removed stacks",
+                false => "anonymous volumes that no container uses",
+            };
+            if !force && !prompt::confirmed(&format!("WARNING! This will remove {which}."))? {
                 return Ok(());
             }
             let filters = Filters::parse(&filters)?;
@@ -115,18 +127,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-async fn ls(client: &Client, args: &ListArgs, all: bool) -> Result<()> {
-    let filters = Filters::parse(&args.filters)?;
-    let list = client.volumes().list(&if all { filters.with("scope", "swarm") } else { filters }).await?;
-    // Docker has no such column, so it is shown only if it has a value.
-    let has_backups = list.volumes.iter().any(|volume| volume.status.is_some());
-    let last_backup = |volume: &Volume| volume.status.as_ref().map(|status| backup::summary(&status.backup));
-    let mut table = Table::new(&list.volumes);
-    table.column("Driver", "DRIVER", |volume| &volume.driver).low_priority();
-    table.column("Name", "VOLUME NAME", |volume| &volume.name).key().essential().shortens_to(32);
-    table.column("Mountpoint", "MOUNTPOINT", |volume| &volume.mountpoint).hidden();
-    table.column("Scope", "SCOPE", |volume| &volume.scope).hidden();
-    table.labels(|volume| volume.labels.as_ref());
-    table.column("Backup", "LAST BACKUP", last_backup).shown_if(has_backups).tone(backup::summary_tone);
-    table.print(args)
+/// What the managers know about volumes. Empty if the node is no manager, or gets no answer from the others: the commands work
+/// without a swarm.
+async fn of_swarm(client: &Client) -> Vec<SwarmVolume> {
+    let answer = tokio::time::timeout(SWARM_TIMEOUT, client.volumes().of_swarm()).await;
+    answer.ok().and_then(Result::ok).unwrap_or_default()
 }

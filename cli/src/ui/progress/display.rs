@@ -26,12 +26,12 @@ pub(crate) enum ProgressOutput {
 
 /// The state of a service at one moment.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Status<'a> {
-    pub(super) running: u64,
-    pub(super) desired: u64,
-    pub(super) tasks: &'a [TaskProgress],
+pub(crate) struct Status<'a> {
+    pub(crate) running: u64,
+    pub(crate) desired: u64,
+    pub(crate) tasks: &'a [TaskProgress],
     /// What happens after all tasks run.
-    pub(super) verify: Option<&'a str>,
+    pub(crate) verify: Option<&'a str>,
 }
 
 impl Status<'_> {
@@ -49,7 +49,7 @@ impl Status<'_> {
 }
 
 /// The progress of one service. Its methods draw the bars, and return the lines that the caller has to print above them.
-pub(super) struct Display {
+pub(crate) struct Display {
     output: ProgressOutput,
     bars: Bars,
     /// The width to which names are padded, so that the bars of several services are aligned.
@@ -66,7 +66,7 @@ pub(super) struct Display {
 }
 
 impl Display {
-    pub(super) fn new(output: ProgressOutput, bars: Bars, name_width: usize) -> Self {
+    pub(crate) fn new(output: ProgressOutput, bars: Bars, name_width: usize) -> Self {
         let (details, summary, errors, rollback) = Default::default();
         Self { output, bars, name_width, overall: None, details, summary, errors, rollback }
     }
@@ -94,7 +94,7 @@ impl Display {
     }
 
     /// Shows the current state of the service.
-    pub(super) fn show(&mut self, status: Status<'_>) -> Vec<String> {
+    pub(crate) fn show(&mut self, status: Status<'_>) -> Vec<String> {
         let (title, tasks, verify) = match &self.output {
             ProgressOutput::Progress => ("overall progress:".to_owned(), status.tasks, status.verify),
             ProgressOutput::Named(service) => (format!("{service}:"), &[][..], None),

@@ -1,18 +1,16 @@
 //! Waits until a service has converged and shows its progress. The node computes the progress; this module polls and prints
 //! it.
 
-mod display;
+pub(crate) mod display;
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use futures::future::join_all;
 use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
 use skep_common::labels::TIME_ZONE;
-use skep_common::phrases::NON_ZERO_EXIT;
 use skep_model::docker::{
     ServiceSpec, ServiceSpecRollbackConfigFailureActionEnum as RollbackAction,
     ServiceSpecUpdateConfigFailureActionEnum as UpdateAction, ServiceUpdateStatusStateEnum as UpdateState, TaskState,
@@ -32,11 +30,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the tasks of a service with errors are checked for repeated failures.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long tasks may wait for a suitable node before the command ends.
+/// How long tasks may wait for something that the managers expect soon, such as the end of other tasks, before the command ends.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the node may be unreachable, for example while its daemon restarts.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service after a change.
 #[derive(Debug, Clone)]
@@ -55,12 +53,6 @@ pub(crate) enum Operation {
     Rollback,
     /// Tasks move to other nodes. Earlier rollbacks and failures do not matter.
     Rebalance,
-    /// Another service waits until a container of this one has started.
-    Start,
-    /// Another service waits until the tasks of this one are healthy. They are not monitored after that.
-    Health,
-    /// Another service waits until the tasks of this one have completed.
-    Completion,
 }
 
 /// The outcome of a change that was not completed, with the program's exit status. The worst outcome comes first.
@@ -76,20 +68,12 @@ impl Outcome {
     pub(crate) fn of(error: &anyhow::Error) -> Self {
         error.downcast_ref::<NotCompleted>().map_or(Self::Failed, |error| error.0)
     }
-
-    fn text(self) -> String {
-        match self {
-            Self::Failed => Tone::Bad.paint("failed"),
-            Self::RolledBack => Tone::Bad.paint("rolled back"),
-            Self::Replaced => Tone::Warning.paint("replaced by a newer change"),
-        }
-    }
 }
 
 /// An outcome with its reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{1}")]
-struct NotCompleted(Outcome, String);
+pub(crate) struct NotCompleted(pub(crate) Outcome, pub(crate) String);
 
 /// The user has ended the wait for the service with this id.
 #[derive(Debug, thiserror::Error)]
@@ -103,50 +87,24 @@ pub(crate) fn join_errors(errors: &[(&str, anyhow::Error)]) -> Result<()> {
     bail!(NotCompleted(worst, texts.join("\n")))
 }
 
-/// Waits for several services at the same time, and prints the result of each after its name.
-pub(crate) async fn wait_for_all(client: &Client, services: &[(String, Changed)], operation: Operation) -> Result<()> {
-    let bars = Bars::stdout();
-    let name_width = services.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let results = services.iter().map(async |(name, service)| {
-        let display = Display::new(ProgressOutput::Named(name.clone()), bars.clone(), name_width);
-        let result = wait_on(client, service, &bars, display, operation).await;
-        let text = match &result {
-            Ok(()) => Tone::Good.paint("completed"),
-            Err(error) if error.is::<Interrupted>() => Tone::Warning.paint("continues in background"),
-            Err(error) => Outcome::of(error).text(),
-        };
-        result.and(print(&bars, [format!("{name}: {text}")])).err().map(|error| (name.as_str(), error))
-    });
-    join_errors(&join_all(results).await.into_iter().flatten().collect::<Vec<_>>())
-}
-
 /// Waits until the service has converged. Ctrl-C ends only the wait, not the operation.
 pub(crate) async fn wait(
     client: &Client,
-    service: &Changed,
+    changed: &Changed,
     output: ProgressOutput,
     operation: Operation,
 ) -> Result<()> {
     let bars = Bars::stdout();
-    wait_on(client, service, &bars, Display::new(output, bars.clone(), 0), operation).await
-}
-
-async fn wait_on(
-    client: &Client,
-    changed: &Changed,
-    bars: &Bars,
-    mut display: Display,
-    operation: Operation,
-) -> Result<()> {
+    let mut display = Display::new(output, bars.clone(), 0);
     let converge = async {
         let service = client.services().get(&changed.id).await?;
-        Wait::new(client, service, operation, bars, &mut display).run(changed.revision).await
+        Wait::new(client, service, operation, &bars, &mut display).run(changed.revision).await
     };
     let result = tokio::select! {
         done = Box::pin(converge) => done,
         _ = tokio::signal::ctrl_c() => Err(Interrupted(changed.id.clone()).into()),
     };
-    let printed = print(bars, display.end(result.is_ok()));
+    let printed = print(&bars, display.end(result.is_ok()));
     result.and(printed)
 }
 
@@ -171,6 +129,8 @@ struct Wait<'a> {
     has_converged: bool,
     converged_since: Option<Instant>,
     unplaced_since: Option<Instant>,
+    /// Since when all tasks run except those without a node.
+    incomplete_since: Option<Instant>,
 }
 
 impl<'a> Wait<'a> {
@@ -198,6 +158,7 @@ impl<'a> Wait<'a> {
             has_converged: false,
             converged_since: None,
             unplaced_since: None,
+            incomplete_since: None,
         }
     }
 
@@ -219,6 +180,11 @@ impl<'a> Wait<'a> {
             }
             if let Some(why) = stop_reason(&progress) {
                 bail!(failure::explain(self.client, &self.service.id, why).await);
+            }
+            if !progress.unplaced.is_empty() {
+                self.incomplete(&progress).await?;
+            } else {
+                self.incomplete_since = None;
             }
             let step =
                 if progress.converged { self.converged(&progress).await } else { self.converging(&progress).await };
@@ -247,12 +213,25 @@ impl<'a> Wait<'a> {
         }
     }
 
+    /// Fails with the names of the tasks without a node, once the other tasks were monitored.
+    async fn incomplete(&mut self, progress: &Progress) -> Result<()> {
+        let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
+        if self.incomplete_since.get_or_insert_with(Instant::now).elapsed() < monitor && !self.is_monitored {
+            return Ok(());
+        }
+        let tasks = unplaced_text(self.service.spec.name(), progress);
+        let is_rolled_back =
+            matches!(update_state(progress), Some(UpdateState::ROLLBACK_COMPLETED | UpdateState::ROLLBACK_PAUSED));
+        if is_rolled_back && self.operation == Operation::Change {
+            let why = format!("service rolled back: {}", self.rollback.as_deref().unwrap_or("its update has failed"));
+            let why = failure::explain(self.client, &self.service.id, why).await;
+            bail!(NotCompleted(Outcome::RolledBack, format!("{why}\n{tasks}")));
+        }
+        bail!(tasks)
+    }
+
     async fn converging(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
         let Progress { running, wanted: desired, ref tasks, .. } = *progress;
-        let has_started = |task: &TaskProgress| task.state == TaskState::STARTING || NON_ZERO_EXIT.is_in(&task.err);
-        if self.operation == Operation::Start && (running > 0 || tasks.iter().any(has_started)) {
-            return Ok(ControlFlow::Break(()));
-        }
         self.converged_since = None;
         // The managers decide when an update has failed.
         if matches!(update_state(progress), Some(UpdateState::UPDATING | UpdateState::ROLLBACK_STARTED)) {
@@ -283,18 +262,29 @@ impl<'a> Wait<'a> {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Why the revision before the current one has failed. A rollback that replaces no task can end between two polls.
+    async fn cause_in_history(&self) -> Option<String> {
+        let revisions = self.client.services().history(&self.service.id).await.ok()?;
+        revisions
+            .into_iter()
+            .nth(1)?
+            .result
+            .filter(|result| result.state == Some(UpdateState::ROLLBACK_STARTED))?
+            .message
+    }
+
     async fn converged(&mut self, progress: &Progress) -> Result<ControlFlow<()>> {
-        use Operation::{Completion, Health, Rebalance, Rollback, Start};
+        use Operation::{Rebalance, Rollback};
         (self.has_converged, self.unplaced_since) = (true, None);
         if let Some(end) = rollback_reason(progress).filter(|_| !matches!(self.operation, Rollback | Rebalance)) {
-            let why = format!("service rolled back: {}", self.rollback.as_deref().unwrap_or(end));
+            let cause = match self.rollback.take() {
+                Some(cause) => Some(cause),
+                None => self.cause_in_history().await,
+            };
+            let why = format!("service rolled back: {}", cause.as_deref().unwrap_or(end));
             bail!(NotCompleted(Outcome::RolledBack, failure::explain(self.client, &self.service.id, why).await));
         }
         let has_ended = progress.completed > 0 && progress.completed == progress.wanted;
-        if self.operation == Health && has_ended {
-            let name = self.service.spec.name();
-            bail!("service {name} is not healthy: its tasks have ended, and its restart policy starts no others");
-        }
         let is_updated =
             matches!(update_state(progress), Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED));
         let monitor = Duration::from_nanos(u64::try_from(progress.monitor).unwrap_or(0));
@@ -302,10 +292,7 @@ impl<'a> Wait<'a> {
         let (verify, step) = if has_ended && !is_updated {
             // Completed tasks need no monitoring.
             (completion(progress.completed), ControlFlow::Break(()))
-        } else if (is_updated && self.is_monitored)
-            || stable >= monitor
-            || matches!(self.operation, Start | Health | Completion)
-        {
+        } else if (is_updated && self.is_monitored) || stable >= monitor {
             (Tone::Good.paint("Service converged"), ControlFlow::Break(()))
         } else {
             // A pipe gets one line instead of a countdown.
@@ -352,9 +339,19 @@ fn tolerates_failures(spec: &ServiceSpec, operation: Operation) -> bool {
     }
 }
 
+/// Names the tasks without a node.
+fn unplaced_text(service: &str, Progress { running, wanted, unplaced, .. }: &Progress) -> String {
+    let lines: String = unplaced.iter().map(|task| format!("\n  {}: {}", task.name, task.reason)).collect();
+    let wanted = (*wanted).max(running + unplaced.len() as u64);
+    let text = format!("service {service} is incomplete: {running} of {wanted} tasks run as specified{lines}");
+    let hint = "the cluster continues as soon as a node is suitable; change the nodes, or the replicas, constraints or reservations";
+    Hinted::new(text, hint).to_string()
+}
+
 /// Why tasks have no node, if nothing else is still in progress.
 fn placement_error(tasks: &[TaskProgress]) -> Option<&str> {
-    let is_unplaced = |task: &&TaskProgress| task.state == TaskState::PENDING && !task.err.is_empty();
+    let is_unplaced =
+        |task: &&TaskProgress| matches!(task.state, TaskState::NEW | TaskState::PENDING) && !task.err.is_empty();
     let is_settled =
         tasks.iter().all(|task| is_unplaced(&task) || matches!(task.state, TaskState::RUNNING | TaskState::COMPLETE));
     tasks.iter().find(is_unplaced).filter(|_| is_settled).map(|task| task.err.as_str())

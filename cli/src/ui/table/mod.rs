@@ -2,6 +2,7 @@
 //!
 //! Each [`Column`] is a field that `--format` offers, with the function that reads it from an object.
 
+mod health;
 mod layout;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use skep_common::template::Template;
 use crate::ui::output::{self, ListArgs, line};
 use crate::ui::style::Tone;
 
+pub(crate) use health::HealthColumn;
 pub(crate) use layout::{narrow, plain};
 
 /// Which columns remain if the terminal is too narrow for all. Among equals, those on the left remain.

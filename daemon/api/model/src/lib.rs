@@ -6,11 +6,14 @@
 #![forbid(unsafe_code)]
 
 pub mod build;
+pub mod conditions;
 pub mod container;
 pub mod import;
+pub mod moves;
 pub mod program;
 pub mod service;
 mod spec;
+pub mod stack;
 pub mod swarm;
 pub mod task;
 pub mod usage;

@@ -111,6 +111,18 @@ pub struct Progress {
     pub next_run: Option<String>,
     /// At most 20 tasks. For a larger service, one task for each different error.
     pub tasks: Vec<TaskProgress>,
+    /// At most 20 tasks for which no node is suitable. Empty until all other tasks match the spec.
+    pub unplaced: Vec<UnplacedTask>,
+}
+
+/// A task that can't run as specified, because no node is suitable.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UnplacedTask {
+    /// The service with the slot, such as `web.4`. In a global service, with the node.
+    pub name: String,
+    /// Why no node is suitable.
+    pub reason: String,
 }
 
 /// The state of the task in one slot.
@@ -138,6 +150,9 @@ pub struct Revision {
     pub changed_by: String,
     /// The digest to which the image was resolved.
     pub image_digest: Option<String>,
+    /// The id of that image, as lists of images show it. Only known if the image got its name on a manager.
+    #[serde(rename = "ImageID", skip_serializing_if = "Option::is_none")]
+    pub image_id: Option<String>,
     /// The spec, as `Spec` of a service.
     #[serde(with = "crate::spec")]
     #[schema(value_type = Option<Object>)]
@@ -211,7 +226,7 @@ impl fmt::Display for JobRunState {
     }
 }
 
-/// The query of `POST /services/{id}/rebalance`.
+/// The query of `POST /services/{id}/rebalance` and `POST /swarm/rebalance`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
@@ -230,6 +245,21 @@ pub struct Rebalance {
     pub reason: String,
 }
 
+/// The moves of one service when all services are spread again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceMoves {
+    /// The id of the service.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The name of the service.
+    pub name: String,
+    /// The tasks that move.
+    pub moves: Vec<TaskMove>,
+    /// Why no task of the service can move now.
+    pub reason: String,
+}
+
 /// A task that moves to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase", default)]
@@ -243,14 +273,4 @@ pub struct TaskMove {
     pub from: String,
     /// The id of the node that gets the new task.
     pub to: String,
-}
-
-/// A volume of a service on a node on which the tasks could not run with another spec.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UnreachableVolume {
-    /// The name as in the `Source` of a mount.
-    pub volume: String,
-    /// The node that has the volume.
-    pub node: String,
 }

@@ -58,12 +58,16 @@ pub struct UnlockKey {
 }
 
 /// The query of `POST /nodes/{id}/drain`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 pub struct DrainQuery {
     /// Stops tasks after their successors run, whatever their update order is.
     pub start_first: bool,
+    /// First moves the volumes that keep tasks on the node. The managers drain it when all these moves are done.
+    pub move_volumes: bool,
+    /// Nodes that are drained at the same time, and so get no volumes.
+    pub with: Vec<String>,
 }
 
 /// The settings of a swarm that Docker lacks. A missing one stays as it is.

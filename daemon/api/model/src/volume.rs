@@ -177,3 +177,53 @@ pub struct RestoredVolume {
     /// Their size in bytes.
     pub size: u64,
 }
+
+/// An element of `GET /swarm/volumes`: a volume of one node, as the managers know it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmVolume {
+    /// The name. `SERVICE:PATH` for a directory to which a service is tied.
+    pub name: String,
+    /// The host name of its node.
+    pub node: String,
+    /// The id of its node, which may have been removed.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// Its node is the one that answers.
+    pub is_here: bool,
+    /// What it means for tasks.
+    pub state: VolumeState,
+    /// The services that mount it, also those without tasks.
+    pub services: Vec<String>,
+    /// The stack that has used it last. Empty: none.
+    pub stack: String,
+    /// The size of its files in bytes, to about a tenth while it is in use.
+    pub size: Option<u64>,
+    /// The last change of its files, to about an hour while it is in use.
+    pub changed_at: Option<String>,
+    /// It has labels about backups.
+    pub has_backup_plan: bool,
+    /// When its newest snapshot was made, to the minute.
+    pub last_backup: Option<String>,
+    /// The last backup has made no snapshot.
+    pub last_backup_failed: bool,
+}
+
+/// What a volume means for tasks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VolumeState {
+    /// It is only its node's: no service follows it, or each node has its own.
+    #[default]
+    Local,
+    /// Tasks that mount the name run on its node.
+    Ready,
+    /// It is being moved to another node.
+    Moving,
+    /// Its node was removed, or does not have it any more. Tasks wait.
+    Missing,
+    /// Other nodes have this name, too, and the user has not chosen one of them.
+    Split,
+    /// Tasks use the volume of another node.
+    Copy,
+}

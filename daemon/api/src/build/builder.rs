@@ -11,7 +11,7 @@ use skep_build::{
 };
 use skep_engine::{BuildStep, StepLimits, spec};
 use skep_image::{Digest, Limits, Platform, Pruned, Reference, Store, Workspace};
-use skep_proto::v1::{self, LocalNetworkMode};
+use skep_proto::v1::{self, ImageNaming, LocalNetworkMode};
 use skep_registry::Progress as Transfer;
 use skep_runtime::{InjectedFile, Mount, Resources, Stream, Tree};
 use tokio::task::spawn_blocking;
@@ -116,6 +116,8 @@ impl Builder {
         let built = skep_build::build(plan, options, directory, workspace, facilities, progress).await?;
         let name = built.names.first().unwrap_or(&built.id);
         self.images.emit("tag", &built.id, name).await;
+        let published = self.images.publish_names(&built.id, &built.names, ImageNaming::Made).await;
+        published.map_err(|error| skep_build::Error::Invalid(error.message))?;
         Ok(built)
     }
 
@@ -269,7 +271,9 @@ impl Facilities for Sandbox {
                 let platform = platform.map_err(io::Error::other)?;
                 let found = registries.find(&reference, platform.as_ref(), &credentials).await;
                 let found = found.map_err(io::Error::other)?;
-                registries.pull(found, &Transfer::default()).await.map(drop).map_err(io::Error::other)
+                let pulled = registries.pull(found, &Transfer::default()).await.map_err(io::Error::other)?;
+                let names = [name.to_owned()];
+                self.images.publish_names(&pulled.id, &names, ImageNaming::Registry).await.map_err(io::Error::other)
             };
             match pulled.await {
                 // The user has requested the registry's version of the image.

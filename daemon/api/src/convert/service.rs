@@ -3,7 +3,7 @@
 use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use skep_model::service::{Progress, Revision, Service, TaskProgress};
+use skep_model::service::{Progress, Revision, Service, TaskProgress, UnplacedTask};
 use skep_plan::defaults;
 use skep_proto::time::duration_ns;
 use skep_proto::v1::{self, service_spec::Mode};
@@ -204,6 +204,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         state: task::state_out(task.state()),
         err: task.error.clone(),
     };
+    let unplaced = |task: &v1::TaskProgress| UnplacedTask { name: task.name.clone(), reason: task.error.clone() };
     Progress {
         wanted: progress.wanted,
         running: progress.running,
@@ -216,6 +217,7 @@ pub fn progress_out(progress: &v1::ServiceProgress) -> Progress {
         revision: progress.revision + 1,
         next_run: (progress.next_run_ns != 0).then(|| rfc3339(progress.next_run_ns)),
         tasks: progress.tasks.iter().map(task).collect(),
+        unplaced: progress.unplaced.iter().map(unplaced).collect(),
     }
 }
 
@@ -233,7 +235,8 @@ fn status_out(status: &v1::UpdateStatus) -> Option<models::ServiceUpdateStatus> 
     Some(models::ServiceUpdateStatus {
         state: Some(state),
         started_at: (status.started_ns != 0).then(|| rfc3339(status.started_ns)),
-        completed_at: (status.completed_ns != 0).then(|| rfc3339(status.completed_ns)),
+        completed_at: (status.completed_ns != 0 && !skep_plan::orchestrate::update::waits_for_nodes(status))
+            .then(|| rfc3339(status.completed_ns)),
         message: Some(status.message.clone()),
     })
 }
@@ -271,6 +274,7 @@ pub fn history_out(service: &v1::Service) -> Vec<Revision> {
             .as_ref()
             .and_then(|spec| skep_proto::image::digest(spec.task().container()))
             .map(str::to_owned),
+        image_id: None,
         spec: revision.spec.as_ref().map(spec_out),
         result: revision.result.as_ref().and_then(status_out),
     });

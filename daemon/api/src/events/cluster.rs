@@ -63,7 +63,14 @@ pub async fn follow_cluster(swarm: Swarm, hub: Arc<EventHub>) {
 /// Converts an event of the swarm to the Engine API's types and actions.
 fn from_cluster(event: ClusterEvent) -> Event {
     let kind = match event.kind() {
-        ObjectKind::Cluster => EventKind::Swarm,
+        // Records have no events of their own.
+        ObjectKind::Cluster
+        | ObjectKind::Stack
+        | ObjectKind::StackRevision
+        | ObjectKind::Volume
+        | ObjectKind::ImageName
+        | ObjectKind::NodeFacts
+        | ObjectKind::ServiceFailures => EventKind::Swarm,
         ObjectKind::Node => EventKind::Node,
         ObjectKind::Service => EventKind::Service,
         ObjectKind::Task => EventKind::Task,

@@ -8,6 +8,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use skep_engine::Engine;
 use skep_image::{Reference, Store};
+use skep_proto::v1::ImageNaming;
 use tokio::task::spawn_blocking;
 
 use crate::convert::inspect;
@@ -82,6 +83,7 @@ pub(crate) async fn commit(
     ];
     let attributes = spec.labels.into_iter().chain(more.map(|(name, value)| (name.to_owned(), value)));
     images.events.publish(Event::now(EventKind::Container, "commit", &container.id, attributes));
+    images.publish_names(&made.id, &made.references, ImageNaming::Made).await?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": made.id }))))
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod commit;
 pub(crate) mod disk_usage;
 pub(crate) mod registries;
 mod store;
+mod swarm;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -24,8 +25,9 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_build::Pattern;
 use skep_engine::ContainerInfo;
-use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed};
+use skep_image::{History, Image, ImageConfig, Layer, Limits, Platform, Removed, Store};
 use skep_proto::time::UnixTime;
+use skep_proto::v1::ImageNaming;
 
 use super::facilities::Upload;
 use super::{ApiError, ApiVersion, EventKind};
@@ -34,6 +36,7 @@ use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::error_line;
 use crate::protocol::{body, clock, pipe};
 pub use store::Images;
+pub use swarm::distribution;
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 
@@ -216,8 +219,9 @@ pub(crate) async fn create(
         };
         store.import(root, reference, (&changes, comment), &platform, &Limits::default())
     });
-    let id = body.drain_on_error(imported.await).await?.id;
+    let skep_image::Loaded { id, references } = body.drain_on_error(imported.await).await?;
     images.emit("import", &id, &id).await;
+    images.publish_names(&id, &references, ImageNaming::Made).await?;
     Ok(json_lines([json!({ "status": id })]))
 }
 
@@ -312,20 +316,25 @@ fn removed_out(removed: &Removed) -> Value {
     }
 }
 
-/// Removes unnamed images; with `dangling=false`, all images that no container uses.
+/// Removes unnamed images; with `dangling=false`, all images that no container uses. Keeps those that the swarm needs.
 pub(crate) async fn prune(State(images): State<Images>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["dangling", "label", "label!", "until"])?;
     let all = filters.flag("dangling")? == Some(false);
     let until = filters.until_ns()?;
     let containers = images.engine.containers().list();
     let layers = images.layers().await?;
+    let is_unwanted = |image: &Image| {
+        (all || image.references.is_empty())
+            && filters.prunes(&image.config.labels)
+            && created_ns(image) <= until
+            && !containers.iter().any(|c| c.record.image_id == image.id)
+    };
+    let unwanted: Vec<String> = images.list().await?.into_iter().filter(is_unwanted).map(|image| image.id).collect();
+    let mut candidates = images.blocking(Store::last_used).await?;
+    candidates.retain(|image| unwanted.contains(&image.id));
+    let needed = images.used_by_swarm(&candidates).await?;
     let mut all_removed = Vec::new();
-    for image in images.list().await? {
-        let used = containers.iter().any(|c| c.record.image_id == image.id);
-        let wanted = (all || image.references.is_empty()) && filters.prunes(&image.config.labels);
-        if used || !wanted || created_ns(&image) > until {
-            continue;
-        }
+    for image in candidates.iter().filter(|image| !needed.contains(&image.id)) {
         // If a container uses the image by now, the store refuses to remove it.
         all_removed.extend(images.remove(&image.id, true).await.unwrap_or_default());
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use skep_engine::Engine;
 use skep_engine::spec::{IMAGE_LABEL, MOUNTED_LABEL};
 use skep_image::{Image, Layer, Limits, Reference, Removed, Store};
+use skep_proto::v1::ImageNaming;
 use skep_registry::Registries;
 
 use crate::facilities::{OtherNodes, Upload};
@@ -87,6 +88,7 @@ impl Images {
         let loaded = self.blocking(move |store| store.load(reader, &Limits::default())).await?;
         for image in &loaded {
             self.emit("load", &image.id, &image.id).await;
+            self.publish_names(&image.id, &image.references, ImageNaming::Made).await?;
         }
         Ok(loaded
             .into_iter()
@@ -127,7 +129,7 @@ impl Images {
         let image = self.inspect(reference).await?;
         let name = Reference::parse(reference).map_or_else(|_| reference.to_owned(), |name| name.familiar());
         self.events.publish(event("tag", &image.id, &name, image.config.labels));
-        Ok(())
+        self.publish_names(&image.id, &[name], ImageNaming::Made).await
     }
 
     /// Removes a reference, and the image if it has no other one.
@@ -136,6 +138,7 @@ impl Images {
     /// An image that is unknown or in use.
     pub async fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>, ApiError> {
         let (image, stored, in_use) = (self.inspect(name).await?, self.stored(name).await?, self.in_use().await?);
+        let described = self.describe(&image.id).await?;
         let removed = self.blocking(move |store| store.remove(&stored, force, &in_use)).await?;
         for removed in &removed {
             self.events.publish(match removed {
@@ -145,6 +148,10 @@ impl Images {
                 Removed::Deleted(_) => continue,
             });
         }
+        let untagged =
+            |removed: &Removed| if let Removed::Untagged(name) = removed { Some(name.clone()) } else { None };
+        let names: Vec<String> = removed.iter().filter_map(untagged).collect();
+        self.withdraw_names(&described, &names).await;
         Ok(removed)
     }
 

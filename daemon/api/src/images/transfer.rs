@@ -7,12 +7,13 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use skep_image::reference::by_content;
 use skep_image::{Digest, Platform, Reference};
-use skep_registry::{Credentials, Distribution, Error, Progress, RemoteImage, Update};
+use skep_proto::v1::ImageNaming;
+use skep_registry::{Credentials, Distribution, Progress, RemoteImage, Update};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Images;
+use super::{Images, swarm};
 use crate::ApiError;
 use crate::facilities::{BoxStream, ImageResolver};
 
@@ -91,6 +92,7 @@ impl Images {
             for name in &names {
                 let source = this.stored(&name.familiar()).await?;
                 this.registries.push(&source, name, &credentials, &progress).await?;
+                this.publish_names(&source, &[name.familiar()], ImageNaming::Registry).await?;
                 this.emit("push", &name.familiar(), &name.familiar_repository()).await;
             }
             Ok(())
@@ -102,37 +104,63 @@ impl Images {
         self.local(by_content(name).to_owned()).await.map(|(found, _)| found.descriptor.digest.to_string())
     }
 
-    /// Returns the manifest descriptor of an image name.
+    /// Returns the manifest descriptor of an image name. On a manager, the image that last got the name on any manager counts. If
+    /// that one came from a registry, or if there is none, the registry is asked for a newer one.
     pub(crate) async fn distribution(&self, name: &str, credentials: &Credentials) -> Result<Distribution, ApiError> {
         let reference = parse(name)?;
-        let local = self.local(name.to_owned()).await;
-        if let Some((local, false)) = local {
-            return Ok(local);
-        }
-        if local.is_none()
-            && reference.digest().is_none()
-            && let Some(found) = self.nodes.find_image(name).await
-        {
-            return Ok(found);
-        }
+        let has_digest = reference.digest().is_some();
+        let named = if has_digest { None } else { self.nodes.named_image(name).await? };
+        let known = match named {
+            Some(named) if !named.in_registry => return swarm::distribution(named),
+            Some(named) => Some(swarm::distribution(named)?),
+            None => match self.local(name.to_owned()).await {
+                Some((local, true)) => Some(local),
+                Some((local, false)) => {
+                    if !has_digest {
+                        self.adopt(name, &local).await;
+                    }
+                    return Ok(local);
+                }
+                None if has_digest => None,
+                None => match self.nodes.find_image(name).await {
+                    Some(found) => return Ok(found),
+                    None => None,
+                },
+            },
+        };
         let asked = self.registries.distribution(&reference, credentials);
-        let Some((local, _)) = local else { return asked.await.map_err(ApiError::from) };
+        let Some(local) = known else { return asked.await.map_err(ApiError::from) };
         match tokio::time::timeout(REGISTRY_TIMEOUT, asked).await {
             Ok(Ok(found)) => Ok(found),
             Ok(Err(error)) => {
-                tracing::info!(image = name, %error, "the registry can't resolve the name; the image of this node is used");
+                tracing::info!(image = name, %error, "the registry can't resolve the name; the known image is used");
                 Ok(local)
             }
             Err(_) => Ok(local),
         }
     }
 
-    async fn pull_one(&self, name: &Reference, found: RemoteImage, progress: &Progress) -> Result<(), Error> {
+    /// Stores a name that this node has had since before it became a manager, so that the image gets a second copy. If another
+    /// manager has another image with the name, it is not known which one got it last.
+    async fn adopt(&self, name: &str, local: &Distribution) {
+        // Only the names that are stored count: `name` may also be the id of an image.
+        let tagged = skep_proto::image::tagged_name(name);
+        let is_unique =
+            self.nodes.find_image(name).await.is_none_or(|other| other.descriptor.digest == local.descriptor.digest);
+        if is_unique
+            && let Err(error) = self.publish_names(&tagged, std::slice::from_ref(&tagged), ImageNaming::Found).await
+        {
+            tracing::debug!(image = name, %error, "the name of an image is not stored in the swarm");
+        }
+    }
+
+    async fn pull_one(&self, name: &Reference, found: RemoteImage, progress: &Progress) -> Result<(), ApiError> {
         let tag = name.digest().map(skep_image::Digest::as_str).or(name.tag()).unwrap_or_default();
         progress.status(tag, format!("Pulling from {}", name.path())).await;
         let digest = found.digest.clone();
         let pulled = self.registries.pull(found, progress).await?;
         let (familiar, newer) = (name.familiar(), pulled.newer);
+        self.publish_names(&pulled.id, std::slice::from_ref(&familiar), ImageNaming::Registry).await?;
         progress.line(format!("Digest: {digest}")).await;
         let status = if newer { "Downloaded newer image for" } else { "Image is up to date for" };
         progress.line(format!("Status: {status} {familiar}")).await;

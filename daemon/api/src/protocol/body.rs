@@ -20,6 +20,9 @@ use crate::ApiError;
 /// Maximum size of a JSON body in bytes. Larger content, such as images, is streamed.
 pub(crate) const MAX_JSON: usize = 4 << 20;
 
+/// The same for the document of a stack, which contains its secrets and configs.
+const MAX_LARGE_JSON: usize = 32 << 20;
+
 /// Time limit for receiving a JSON body.
 const JSON_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,6 +48,9 @@ where
 /// A JSON body; an empty one is `None`.
 pub(crate) struct OptionalJson<T>(pub(crate) Option<T>);
 
+/// A required JSON body of up to [`MAX_LARGE_JSON`] bytes.
+pub(crate) struct LargeJson<T>(pub(crate) T);
+
 /// A required JSON body.
 pub(crate) struct JsonBody<T>(pub(crate) T);
 
@@ -52,42 +58,46 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for OptionalJson<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
-        let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
-        let ignored = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
-        let too_large = || {
-            let text = format!("the request's body is larger than the {} MiB that JSON may have", MAX_JSON >> 20);
-            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
-        };
-        let announced =
-            request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
-        if announced.is_some_and(|n| n > MAX_JSON as u64) {
-            discard(request.into_body()).await;
-            return Err(too_large());
-        }
-        let read = Limited::new(request.into_body(), MAX_JSON).collect();
-        let read = tokio::time::timeout(JSON_TIMEOUT, read).await.map_err(|_| {
-            let text = format!("the request's body did not arrive within {} s", JSON_TIMEOUT.as_secs());
-            ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
-        })?;
-        let bytes = read.map_err(|error| {
-            if error.is::<LengthLimitError>() || error.source().is_some_and(|e| e.is::<LengthLimitError>()) {
-                too_large()
-            } else {
-                ApiError::bad_request(format!("the request's body could not be read: {error}"))
-            }
-        })?;
-        let bytes = bytes.to_bytes();
-        if bytes.is_empty() {
-            return Ok(Self(None));
-        }
-        let given = content_type.as_ref().and_then(|v| v.to_str().ok()).unwrap_or_default();
-        let media = given.split(';').next().unwrap_or_default().trim();
-        if !media.is_empty() && !media.eq_ignore_ascii_case("application/json") {
-            let text = format!("unsupported Content-Type header ({given}): must be 'application/json'");
-            return Err(ApiError::bad_request(text));
-        }
-        convert(parse(bytes).await?, &ignored).map(|body| Self(Some(body)))
+        read(request, MAX_JSON).await.map(Self)
     }
+}
+
+/// Reads a JSON body; an empty one is `None`.
+async fn read<T: DeserializeOwned>(request: Request, max_bytes: usize) -> Result<Option<T>, ApiError> {
+    let content_type = request.headers().get(header::CONTENT_TYPE).cloned();
+    let ignored = request.extensions().get::<UnknownFields>().cloned().unwrap_or_default();
+    let too_large = || {
+        let text = format!("the request's body is larger than the {} MiB that JSON may have", max_bytes >> 20);
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+    };
+    let announced = request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
+    if announced.is_some_and(|n| n > max_bytes as u64) {
+        discard(request.into_body()).await;
+        return Err(too_large());
+    }
+    let read = Limited::new(request.into_body(), max_bytes).collect();
+    let read = tokio::time::timeout(JSON_TIMEOUT, read).await.map_err(|_| {
+        let text = format!("the request's body did not arrive within {} s", JSON_TIMEOUT.as_secs());
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, text)
+    })?;
+    let bytes = read.map_err(|error| {
+        if error.is::<LengthLimitError>() || error.source().is_some_and(|e| e.is::<LengthLimitError>()) {
+            too_large()
+        } else {
+            ApiError::bad_request(format!("the request's body could not be read: {error}"))
+        }
+    })?;
+    let bytes = bytes.to_bytes();
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let given = content_type.as_ref().and_then(|v| v.to_str().ok()).unwrap_or_default();
+    let media = given.split(';').next().unwrap_or_default().trim();
+    if !media.is_empty() && !media.eq_ignore_ascii_case("application/json") {
+        let text = format!("unsupported Content-Type header ({given}): must be 'application/json'");
+        return Err(ApiError::bad_request(text));
+    }
+    convert(parse(bytes).await?, &ignored).map(Some)
 }
 
 /// Converts a JSON body to the type that a request needs.
@@ -139,12 +149,21 @@ async fn parse(bytes: Bytes) -> Result<Value, ApiError> {
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        match OptionalJson::from_request(request, state).await? {
-            OptionalJson(Some(value)) => Ok(Self(value)),
-            OptionalJson(None) => Err(ApiError::bad_request("invalid JSON: the request has no body")),
-        }
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        read(request, MAX_JSON).await?.map(Self).ok_or_else(no_body)
     }
+}
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for LargeJson<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        read(request, MAX_LARGE_JSON).await?.map(Self).ok_or_else(no_body)
+    }
+}
+
+fn no_body() -> ApiError {
+    ApiError::bad_request("invalid JSON: the request has no body")
 }
 
 /// A JSON answer whose members are sorted by name, so that its text does not depend on the order of a hash map.

@@ -11,24 +11,32 @@ use utoipa::OpenApi;
 use super::route::{Access, Forwarding, Merged, Route};
 use super::table;
 use super::target::{PathPattern, pattern};
-use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, swarm, system, volumes};
+use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, stacks, swarm, system, volumes};
 
 /// The routes that Skep has in addition to those of the Docker Engine API.
 #[derive(OpenApi)]
 #[openapi(
     paths(
         containers::port_forward::connect,
+        nodes::forecast_drain,
         nodes::drain,
         nodes::reset_drain_order,
         services::progress,
         services::history,
         services::runs,
         services::rebalance,
-        services::unreachable_volumes,
+        services::rebalance_all,
+        stacks::list,
+        stacks::inspect,
+        stacks::remove,
+        stacks::deploy,
+        stacks::rollback,
         swarm::settings,
         swarm::backup::backup,
         swarm::backup::restore,
         swarm::backup::follow,
+        swarm::conditions::list,
+        swarm::conditions::failures,
         swarm::import::import,
         system::program::facts,
         system::program::replace,
@@ -37,6 +45,10 @@ use crate::{MAX_VERSION, MIN_VERSION, containers, nodes, services, swarm, system
         volumes::backups::remove_plan,
         volumes::backups::list,
         volumes::backups::restore,
+        volumes::moves::inspect,
+        volumes::moves::start,
+        volumes::moves::cancel,
+        volumes::swarm::list,
     ),
     components(schemas(ErrorBody))
 )]

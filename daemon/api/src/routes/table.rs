@@ -20,12 +20,12 @@ use crate::containers::{archive, attach, exec, lifecycle, logs, port_forward, st
 use crate::facilities::NodeInfo;
 use crate::images::{commit, registries};
 use crate::secrets_configs::{configs, secrets};
-use crate::swarm::{backup, import};
+use crate::swarm::{backup, conditions, import};
 use crate::system::{info, ping, program, unsupported, usage, version};
 use crate::volumes::backups;
 use crate::{
-    EventHub, Program, build, buildkit, containers, events, images, networks, nodes, services, swarm, system, tasks,
-    volumes,
+    EventHub, Program, build, buildkit, containers, events, images, networks, nodes, services, stacks, swarm, system,
+    tasks, volumes,
 };
 
 pub(super) fn node() -> Vec<Row<Arc<dyn NodeInfo>>> {
@@ -60,13 +60,21 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         skep(Post, "/swarm/backup", backup::backup, Administration, Never),
         skep(Post, "/swarm/restore", backup::restore, Administration, Never),
         skep(Post, "/swarm/follow", backup::follow, Administration, Never),
+        skep(Get, "/swarm/volumes", volumes::swarm::list, Read, Never),
+        skep(Get, "/conditions", conditions::list, Read, Never),
+        skep(Post, "/swarm/rebalance", services::rebalance_all, Change, Never),
 
         docker(Get, "/nodes", nodes::list, Read, Never),
         docker(Get, "/nodes/{id}", nodes::inspect, Read, Never),
         docker(Delete, "/nodes/{id}", nodes::remove, Administration, Never),
         docker(Post, "/nodes/{id}/update", nodes::update, Administration, Never),
+        skep(Get, "/nodes/{id}/drain", nodes::forecast_drain, Read, Never),
         skep(Post, "/nodes/{id}/drain", nodes::drain, Administration, Never),
         skep(Delete, "/nodes/{id}/drain-order", nodes::reset_drain_order, Administration, Never),
+
+        skep(Get, "/swarm/moves/{name}", volumes::moves::inspect, Read, Never),
+        skep(Post, "/swarm/moves/{name}", volumes::moves::start, Change, Never),
+        skep(Delete, "/swarm/moves/{name}", volumes::moves::cancel, Change, Never),
 
         docker(Get, "/services", services::list, Read, Never),
         docker(Post, "/services/create", services::create, Change, Never),
@@ -77,8 +85,15 @@ pub(super) fn swarm() -> Vec<Row<SwarmContext>> {
         skep(Get, "/services/{id}/progress", services::progress, Read, Never),
         skep(Get, "/services/{id}/history", services::history, Read, Never),
         skep(Get, "/services/{id}/runs", services::runs, Read, Never),
+        skep(Get, "/services/{id}/failures", conditions::failures, Logs, Never),
         skep(Post, "/services/{id}/rebalance", services::rebalance, Change, Never),
-        skep(Post, "/services/{id}/unreachable-volumes", services::unreachable_volumes, Read, Never),
+
+        skep(Get, "/stacks", stacks::list, Read, Never),
+        skep(Get, "/stacks/{name}", stacks::inspect, Logs, Never),
+        skep(Delete, "/stacks/{name}", stacks::remove, Change, Never),
+        // Also for a dry run, which tells whether a secret has some content.
+        skep(Post, "/stacks/{name}/deploy", stacks::deploy, Change, Never),
+        skep(Post, "/stacks/{name}/rollback", stacks::rollback, Change, Never),
 
         docker(Get, "/tasks", tasks::list, Read, Never),
         docker(Get, "/tasks/{id}", tasks::inspect, Read, Never),

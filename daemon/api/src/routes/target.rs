@@ -83,10 +83,11 @@ pub(crate) fn split_container(name: &str) -> (Option<&str>, &str) {
     name.split_once('/').map_or((None, name), |(node, container)| ((!node.is_empty()).then_some(node), container))
 }
 
-/// Splits `n2/data` and `n2%2Fdata` into the node and the volume.
+/// Splits `n2/data` and `n2%2Fdata` into the node and the volume. `db:/srv` is a directory of a service, and has no node.
 fn split_volume(name: &str) -> (Option<&str>, &str) {
+    let is_directory = |start: &str| [":", "%3A", "%3a"].iter().any(|colon| start.ends_with(colon));
     match ["%2F", "%2f", "/"].into_iter().find_map(|slash| name.split_once(slash)) {
-        Some((node, volume)) if !node.is_empty() && !volume.is_empty() => (Some(node), volume),
+        Some((node, volume)) if !node.is_empty() && !volume.is_empty() && !is_directory(node) => (Some(node), volume),
         _ => (None, name),
     }
 }

@@ -81,6 +81,7 @@ fn paths_name_a_volume_with_its_node() {
         (Method::DELETE, "/volumes/data/backups", None),
         (Method::POST, "/volumes/data/restore", None),
         (Method::GET, "/volumes/data", None),
+        (Method::DELETE, "/volumes/db%3A%2Fsrv%2Fdata", None),
         (Method::GET, "/volumes/", None),
         (Method::GET, "/volumes", None),
     ] {

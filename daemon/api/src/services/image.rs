@@ -1,8 +1,12 @@
 //! Resolves the image name of a service to a digest when the service is created or updated, so that all nodes run the same
 //! image.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use http::{HeaderMap, StatusCode};
 use skep_image::Reference;
+use skep_model::service::Revision;
 use skep_proto::v1;
 
 use crate::facilities::ImageResolver;
@@ -45,6 +49,8 @@ pub(crate) async fn resolve(
     match found {
         Ok(_) if named => {}
         Ok(digest) => container.image_digest = digest,
+        // The managers did not say what the name means. Any other digest could be that of older code.
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
         Err(error) => match (own.or(in_services(swarm, container).await?), error) {
             (Some(digest), _) if !named => container.image_digest = digest,
             // Refuse the update before any task is stopped.
@@ -65,6 +71,26 @@ pub(crate) async fn resolve(
     }
     keep_notation(container, before);
     Ok(warning)
+}
+
+/// Adds the ids of the images that were built or loaded in the swarm. `docker images` shows no digest for them.
+pub(crate) async fn add_ids(swarm: &Swarm, revisions: &mut [Revision]) -> Result<(), ApiError> {
+    let control = swarm.control().await?;
+    let mut names: BTreeMap<String, v1::ImageName> = BTreeMap::new();
+    for revision in revisions {
+        let container = revision.spec.as_ref().and_then(|spec| spec.task_template.as_ref()?.container_spec.as_ref());
+        let image = container.and_then(|container| container.image.as_deref());
+        let (Some(image), Some(digest)) = (image, &revision.image_digest) else { continue };
+        let name = match names.entry(skep_proto::image::tagged_name(image)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let request = swarm.call(v1::GetRequest { reference: unknown.key().clone() });
+                unknown.insert(control.get_image_name(request).await?.into_inner())
+            }
+        };
+        revision.image_id = name.id_of(digest).map(str::to_owned);
+    }
+    Ok(())
 }
 
 /// Keeps the current notation if the image is the same. Clients add the digest to the name only if they can resolve it, and

@@ -11,7 +11,7 @@ use bollard_stubs::models::ServiceSpec;
 use http::{HeaderMap, StatusCode};
 use skep_common::Hinted;
 use skep_model::service::{
-    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, TaskMove, UnreachableVolume, Updated,
+    Created, JobRuns, Progress, Rebalance, RebalanceQuery, Revision, Service, ServiceMoves, TaskMove, Updated,
 };
 use skep_proto::v1;
 
@@ -52,7 +52,7 @@ fn matches_filters(service: &v1::Service, filters: &Filters) -> bool {
 /// Refuses a spec that publishes a port which a process or container on some node already uses, because the service would
 /// receive its traffic. `before`: the current spec, whose ports are not checked again. Returns a warning if a port is for an
 /// address that no node has: it may be a floating one.
-async fn check_ports(
+pub(crate) async fn check_ports(
     swarm: &Swarm,
     spec: &v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
@@ -144,7 +144,9 @@ pub(crate) async fn history(
     Path(reference): Path,
 ) -> Result<SortedJson<Vec<Revision>>, ApiError> {
     let service = swarm.get_service(reference).await?;
-    Ok(SortedJson(convert::service::history_out(&service)))
+    let mut revisions = convert::service::history_out(&service);
+    service_image::add_ids(&swarm, &mut revisions).await?;
+    Ok(SortedJson(revisions))
 }
 
 /// Lists the runs of a job with a schedule.
@@ -171,33 +173,38 @@ pub(crate) async fn rebalance(
     let RebalanceQuery { dry_run } = params.read()?;
     let request = v1::RebalanceServiceRequest { reference, dry_run };
     let answer = swarm.control().await?.rebalance_service(swarm.call(request)).await?.into_inner();
-    let moves = answer.moves.into_iter().map(|task| TaskMove {
-        task_id: task.task_id,
-        slot: task.slot,
-        from: task.from_node_id,
-        to: task.to_node_id,
-    });
-    Ok(SortedJson(Rebalance { moves: moves.collect(), reason: answer.reason }))
+    Ok(SortedJson(Rebalance { moves: answer.moves.into_iter().map(move_out).collect(), reason: answer.reason }))
 }
 
-/// Lists the volumes of a service that its tasks could not reach with another spec.
+/// Spreads the tasks of all services again, so that the nodes also get about equal numbers of tasks.
 #[cfg_attr(test, utoipa::path(
-    post, path = "/services/{id}/unreachable-volumes", operation_id = "ServiceUnreachableVolumes",
-    request_body(content = Object, description = "The spec, as for an update of the service."),
-    responses((status = 200, description = "The volumes with their nodes.", body = Vec<UnreachableVolume>)),
+    post, path = "/swarm/rebalance", operation_id = "SwarmRebalance",
+    params(RebalanceQuery),
+    responses((status = 200, description = "The moves of each service.", body = Vec<ServiceMoves>)),
 ))]
-pub(crate) async fn unreachable_volumes(
+pub(crate) async fn rebalance_all(
     State(swarm): State<Swarm>,
-    Path(reference): Path,
-    JsonBody(body): JsonBody<ServiceSpec>,
-) -> Result<SortedJson<Vec<UnreachableVolume>>, ApiError> {
-    let (control, spec) = (swarm.control().await?, convert::service::spec_in(body)?);
-    let service = control.get_service(swarm.call(v1::GetRequest { reference })).await?.into_inner();
-    let nodes = control.list_nodes(swarm.call(v1::ListNodesRequest {})).await?.into_inner().nodes;
-    let found = skep_plan::unreachable_volumes(&service, &spec, &nodes);
-    Ok(SortedJson(
-        found.into_iter().map(|found| UnreachableVolume { volume: found.volume, node: found.hostname }).collect(),
-    ))
+    params: Params,
+) -> Result<SortedJson<Vec<ServiceMoves>>, ApiError> {
+    let RebalanceQuery { dry_run } = params.read()?;
+    let answer = match swarm.control().await?.rebalance_all(swarm.call(v1::RebalanceAllRequest { dry_run })).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            let why = "the leader runs an older version of Skep, which can't rebalance all services together";
+            return Err(ApiError::bad_request(Hinted::new(why, "complete the upgrade, or name the services")));
+        }
+        answer => answer?.into_inner(),
+    };
+    let services = answer.services.into_iter().map(|service| ServiceMoves {
+        id: service.service_id,
+        name: service.name,
+        moves: service.moves.into_iter().map(move_out).collect(),
+        reason: service.reason,
+    });
+    Ok(SortedJson(services.collect()))
+}
+
+fn move_out(task: v1::TaskMove) -> TaskMove {
+    TaskMove { task_id: task.task_id, slot: task.slot, from: task.from_node_id, to: task.to_node_id }
 }
 
 pub(crate) async fn update(

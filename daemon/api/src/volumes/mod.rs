@@ -1,6 +1,8 @@
 //! `/volumes`: directories that exist independently of the containers that use them.
 
 pub(crate) mod backups;
+pub(crate) mod moves;
+pub(crate) mod swarm;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,13 +13,14 @@ use bollard_stubs::models::{VolumeCreateRequest, VolumeUsageData};
 use http::StatusCode;
 use serde_json::{Value, json};
 use skep_backup::Backups;
-use skep_common::labels::{self, Object};
+use skep_common::Hinted;
+use skep_common::labels::{self, BackupPlan, Object};
 use skep_engine::{ANONYMOUS_LABEL, Engine, Error, NewVolume, VOLUME_DRIVER};
 use skep_model::volume::{self, VolumeList, VolumeStatus};
 use skep_proto::v1::LocalVolume;
 
 use super::convert::map_in;
-use super::{ApiError, ApiVersion, EventHub, EventKind};
+use super::{ApiError, ApiVersion, EventHub, EventKind, Swarm};
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
@@ -109,7 +112,16 @@ pub(crate) async fn create(
     let stored = engine.volumes().find(&volume.name).map(|stored| stored.labels.clone()).unwrap_or_default();
     let checked = labels::check(Object::Volume, &volume.labels, &[&stored]);
     checked.map_err(ApiError::bad_request)?;
-    let volume = Volume::new(&engine, &backups, engine.volumes().create(volume).await?);
+    let (plan, is_named) = (BackupPlan::labels(&volume.labels), !volume.name.is_empty());
+    let name = engine.volumes().create(volume).await?.name.clone();
+    // Docker ignores the labels for a volume that exists. These ones are an order.
+    if !plan.is_empty() {
+        engine.volumes().set_backup_labels(&name, plan).await?;
+    }
+    let volume = Volume::new(&engine, &backups, engine.volumes().find(&name)?);
+    if is_named {
+        engine.volumes().wait_until_reported().await;
+    }
     Ok((StatusCode::CREATED, SortedJson(describe(&volume))))
 }
 
@@ -127,40 +139,58 @@ pub(crate) async fn inspect(
 
 pub(crate) async fn remove(
     State(engine): State<Engine>,
+    State(cluster): State<Swarm>,
     Path(name): Path,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
+    let was_forgotten = swarm::forget(&cluster, &engine, &name).await?;
     match engine.volumes().remove(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
+        // Only the record of a missing volume is left, and ended tasks may still name it.
+        Err(Error::NoVolume(_) | Error::Conflict(_)) if was_forgotten => {}
         removed => removed?,
     }
+    engine.volumes().wait_until_reported().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Since this version, only anonymous volumes are pruned, unless the filter `all` is set.
 const ANONYMOUS_ONLY_SINCE: ApiVersion = ApiVersion(1, 42);
 
-/// Removes volumes that no container uses.
+/// Removes volumes that no container uses. Those of services and stacks stay, also while they have no tasks. What a removed service
+/// has left goes only with the filter `all`.
 pub(crate) async fn prune(
     State(engine): State<Engine>,
+    State(cluster): State<Swarm>,
     State(backups): State<Backups>,
     State(events): State<Arc<EventHub>>,
     Extension(version): Extension<ApiVersion>,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let filters = params.filters(&["label", "label!", "all"])?;
-    let all = version < ANONYMOUS_ONLY_SINCE
-        || (filters.has("all") && filters.any("all", |value| ["1", "true"].contains(&value)));
+    let is_explicit = filters.has("all") && filters.any("all", |value| ["1", "true"].contains(&value));
+    let all = is_explicit || version < ANONYMOUS_ONLY_SINCE;
+    let volumes = load(&engine, &backups, true).await;
+    let claims = swarm::claims(&cluster, &engine).await;
+    if is_explicit && claims.is_none() {
+        let message = "this node has not heard from a manager, so it does not know which volumes services need";
+        return Err(ApiError::unavailable(Hinted::new(message, "try again later, or remove volumes by their names")));
+    }
     let (mut deleted, mut freed) = (Vec::new(), 0);
-    for volume in load(&engine, &backups, true).await {
-        let labels = &volume.record.labels;
-        let wanted = (all || labels.contains_key(ANONYMOUS_LABEL)) && filters.prunes(labels);
-        if volume.users.is_empty() && wanted {
-            engine.volumes().remove(&volume.record.name).await?;
-            deleted.push(volume.record.name.clone());
+    for volume in volumes {
+        let (name, labels) = (&volume.record.name, &volume.record.labels);
+        let is_anonymous = labels.contains_key(ANONYMOUS_LABEL);
+        let is_free = match &claims {
+            Some(claims) => claims.get(name).is_none_or(|claim| is_explicit && !claim.needed),
+            None => is_anonymous,
+        };
+        if volume.users.is_empty() && (all || is_anonymous) && is_free && filters.prunes(labels) {
+            engine.volumes().remove(name).await?;
+            deleted.push(name.clone());
             freed += volume.size.unwrap_or(0);
         }
     }
+    engine.volumes().wait_until_reported().await;
     events.pruned(EventKind::Volume, freed);
     Ok(Json(json!({ "VolumesDeleted": deleted, "SpaceReclaimed": freed })))
 }

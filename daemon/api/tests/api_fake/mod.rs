@@ -9,6 +9,8 @@ mod node_info;
 mod nodes;
 mod secrets_configs;
 mod services;
+mod stacks;
+mod swarm_volumes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -213,15 +215,25 @@ control! {
     get_node(GetRequest) -> Node;
     update_node(UpdateNodeRequest) -> Node;
     remove_node(RemoveNodeRequest) -> Empty;
+    move_volume(MoveVolumeRequest) -> VolumeMoveView;
+    cancel_volume_move(GetRequest) -> VolumeMoveView;
+    get_volume_move(GetRequest) -> VolumeMoveView;
+    forecast_drain(DrainRequest) -> DrainForecast;
+    move_volumes_of_node(DrainRequest) -> DrainForecast;
     create_service(CreateServiceRequest) -> CreateServiceResponse;
     update_service(UpdateServiceRequest) -> UpdateServiceResponse;
     remove_service(GetRequest) -> Empty;
     rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
+    rebalance_all(RebalanceAllRequest) -> RebalanceAllResponse;
     get_service(GetRequest) -> Service;
     list_services(ListServicesRequest) -> ListServicesResponse;
     get_service_progress(GetRequest) -> ServiceProgress;
+    get_service_failures(GetRequest) -> ServiceFailures;
+    get_health(HealthRequest) -> HealthReport;
     get_task(GetRequest) -> TaskView;
     list_tasks(ListTasksRequest) -> ListTasksResponse;
+    list_volumes(Empty) -> ListVolumesResponse;
+    remove_volume(GetRequest) -> Empty;
     create_network(CreateNetworkRequest) -> Network;
     get_network(GetRequest) -> Network;
     list_networks(ListNetworksRequest) -> ListNetworksResponse;
@@ -236,4 +248,10 @@ control! {
     list_configs(ListConfigsRequest) -> ListConfigsResponse;
     update_config(UpdateConfigRequest) -> Config;
     remove_config(GetRequest) -> Empty;
+    deploy_stack(DeployStackRequest) -> DeployStackResponse;
+    remove_stack(GetRequest) -> RemoveStackResponse;
+    get_stack(GetRequest) -> StackView;
+    list_stacks(ListStacksRequest) -> ListStacksResponse;
+    get_image_name(GetRequest) -> ImageName;
+    change_image_names(ChangeImageNamesRequest) -> Empty;
 }

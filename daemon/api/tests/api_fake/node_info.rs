@@ -51,7 +51,7 @@ impl NodeInfo for Fake {
 
 impl ImageResolver for Fake {
     fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
-        Box::pin(async { Err(ApiError::unavailable("this node reaches no registry")) })
+        Box::pin(async { Err(ApiError::internal("this node reaches no registry")) })
     }
 }
 

@@ -27,6 +27,15 @@ impl Fake {
         Ok(state.cluster.clone())
     }
 
+    /// Nothing fails in this swarm.
+    pub(super) fn get_health(&self, _: v1::HealthRequest) -> Result<v1::HealthReport, Status> {
+        Ok(v1::HealthReport { current: true, ..v1::HealthReport::default() })
+    }
+
+    pub(super) fn get_service_failures(&self, request: v1::GetRequest) -> Result<v1::ServiceFailures, Status> {
+        self.get_service(request).map(|_| v1::ServiceFailures::default())
+    }
+
     pub(super) fn list_nodes(&self, _: v1::ListNodesRequest) -> Result<v1::ListNodesResponse, Status> {
         Ok(v1::ListNodesResponse { nodes: self.state().nodes.values().cloned().collect() })
     }
@@ -46,6 +55,27 @@ impl Fake {
         node.spec = request.spec;
         state.nodes.insert(id, node.clone());
         Ok(node)
+    }
+
+    pub(super) fn move_volume(&self, request: v1::MoveVolumeRequest) -> Result<v1::VolumeMoveView, Status> {
+        self.get_volume_move(v1::GetRequest { reference: request.volume })
+    }
+
+    pub(super) fn cancel_volume_move(&self, request: v1::GetRequest) -> Result<v1::VolumeMoveView, Status> {
+        self.get_volume_move(request)
+    }
+
+    pub(super) fn get_volume_move(&self, request: v1::GetRequest) -> Result<v1::VolumeMoveView, Status> {
+        Err(Status::not_found(format!("volume {} not found", request.reference)))
+    }
+
+    /// The only node has no volumes.
+    pub(super) fn forecast_drain(&self, request: v1::DrainRequest) -> Result<v1::DrainForecast, Status> {
+        self.get_node(v1::GetRequest { reference: request.node }).map(|_| v1::DrainForecast::default())
+    }
+
+    pub(super) fn move_volumes_of_node(&self, request: v1::DrainRequest) -> Result<v1::DrainForecast, Status> {
+        self.forecast_drain(request)
     }
 
     pub(super) fn remove_node(&self, request: v1::RemoveNodeRequest) -> Result<v1::Empty, Status> {

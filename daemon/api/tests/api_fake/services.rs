@@ -201,11 +201,24 @@ impl Fake {
         Ok(v1::Empty {})
     }
 
+    /// The node has no images, so the swarm knows no names.
+    pub(super) fn get_image_name(&self, _: v1::GetRequest) -> Result<v1::ImageName, Status> {
+        Ok(v1::ImageName::default())
+    }
+
+    pub(super) fn change_image_names(&self, _: v1::ChangeImageNamesRequest) -> Result<v1::Empty, Status> {
+        Err(Status::unimplemented("this node has no images"))
+    }
+
     pub(super) fn rebalance_service(
         &self,
         _: v1::RebalanceServiceRequest,
     ) -> Result<v1::RebalanceServiceResponse, Status> {
         Ok(v1::RebalanceServiceResponse::default())
+    }
+
+    pub(super) fn rebalance_all(&self, _: v1::RebalanceAllRequest) -> Result<v1::RebalanceAllResponse, Status> {
+        Ok(v1::RebalanceAllResponse::default())
     }
 
     pub(super) fn get_service(&self, request: v1::GetRequest) -> Result<v1::Service, Status> {

@@ -33,14 +33,18 @@ pub(crate) fn allocate(state: &State, service: &Service, task_id: &TaskId) -> Ve
     ports
 }
 
-/// Whether the ports of a task match the specification.
+/// Whether the ports of a task match the specification, in any order.
 pub(crate) fn match_spec<'a>(ports: &[PortConfig], spec: impl Iterator<Item = &'a PortConfig>) -> bool {
-    let same = |(has, wanted): (&PortConfig, &PortConfig)| {
+    let same = |has: &PortConfig, wanted: &PortConfig| {
         let published_port = if wanted.published_port == 0 { has.published_port } else { wanted.published_port };
-        *has == PortConfig { published_port, ..wanted.clone() }
+        has.target_port == wanted.target_port && *has == PortConfig { published_port, ..wanted.clone() }
     };
-    let spec: Vec<&PortConfig> = spec.collect();
-    ports.len() == spec.len() && ports.iter().zip(spec).all(same)
+    // A port without a number matches any, so it gets what the others leave.
+    let mut spec: Vec<&PortConfig> = spec.collect();
+    spec.sort_by_key(|port| port.published_port == 0);
+    let mut left: Vec<&PortConfig> = ports.iter().collect();
+    ports.len() == spec.len()
+        && spec.iter().all(|wanted| left.iter().position(|has| same(has, wanted)).map(|at| left.remove(at)).is_some())
 }
 
 fn hash(text: &str) -> u32 {

@@ -9,6 +9,7 @@ use skep_proto::v1::{Assignment, AssignmentKey, AssignmentKind, Node, Service, T
 use skep_state::{Difference, State};
 
 use super::network;
+use crate::images::{copies, requests};
 use crate::nodes::is_unreachable;
 
 /// The changes of assignments between two states.
@@ -18,6 +19,8 @@ pub struct Delta {
     networks: BTreeMap<OwnedNetworkId, Vec<Bytes>>,
     /// Ids of nodes whose own assignments may have changed.
     nodes: BTreeSet<OwnedNodeId>,
+    /// Ids of nodes whose copies of images may have changed.
+    keepers: BTreeSet<OwnedNodeId>,
     /// The assignments of all nodes may have changed.
     all_nodes: bool,
 }
@@ -33,6 +36,7 @@ impl Delta {
         Self {
             networks: networks.map(|(id, items)| encode(id, items)).collect(),
             nodes,
+            keepers: copies::affected(old, new, &difference).into_iter().map(NodeId::to_owned).collect(),
             all_nodes: difference.cluster || difference.files || appeared,
         }
     }
@@ -44,7 +48,11 @@ impl Delta {
 
     /// Whether the node's own assignments or the list of its networks may have changed.
     pub fn affects(&self, node_id: &NodeId) -> bool {
-        self.all_nodes || self.nodes.contains(node_id)
+        self.all_nodes || self.nodes.contains(node_id) || self.affects_copies(node_id)
+    }
+
+    pub(super) fn affects_copies(&self, node_id: &NodeId) -> bool {
+        self.keepers.contains(node_id)
     }
 }
 
@@ -72,7 +80,7 @@ struct Changes<'a> {
 impl Changes<'_> {
     /// Adds all changes. Returns the ids of nodes whose own assignments may have changed.
     fn collect(&mut self, difference: &Difference) -> BTreeSet<OwnedNodeId> {
-        let mut nodes = BTreeSet::new();
+        let mut nodes = crate::moves::affected_nodes(self.new, difference);
         for (old, new) in &difference.tasks {
             self.task(old.as_deref(), new.as_deref());
             let given = [old, new].into_iter().flatten().filter_map(|t| t.node_id());
@@ -84,6 +92,14 @@ impl Changes<'_> {
         for (old, new) in &difference.nodes {
             self.node(old.as_deref(), new.as_deref());
             nodes.extend(new.iter().map(|n| n.id().to_owned()));
+        }
+        let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
+        nodes.extend(volumes.map(|volume| volume.node_id().to_owned()));
+        // A stack keeps its volumes from prunes.
+        for (old, new) in difference.stacks.iter().filter(|(old, new)| old.is_none() || new.is_none()) {
+            let volumes =
+                self.new.volumes().filter(|volume| old.iter().chain(new).any(|stack| stack.id == volume.stack));
+            nodes.extend(volumes.map(|volume| volume.node_id().to_owned()));
         }
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {
@@ -117,6 +133,7 @@ impl Changes<'_> {
             let item = |state, s: Option<&Service>| s.and_then(|s| network::service(state, s, network));
             self.item(network, AssignmentKind::Service, id, item(self.old, old), item(self.new, new));
         }
+        nodes.extend(requests::affected(old, new).map(NodeId::to_owned));
         // Assignments of tasks include the name and the labels of the service.
         if old.map(|s| s.spec().annotations()) != new.map(|s| s.spec().annotations()) {
             let given = self.new.tasks_of_service(id).filter_map(|t| t.node_id());

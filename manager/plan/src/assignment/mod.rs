@@ -22,6 +22,7 @@ use skep_state::State;
 
 use crate::cluster::rotation;
 use crate::defaults;
+use crate::images::{copies, requests};
 
 pub use delta::Delta;
 pub use network::{encoded as encoded_network, items as network_items};
@@ -32,23 +33,28 @@ pub type AssignmentSet = BTreeMap<(AssignmentKind, String), Arc<Assignment>>;
 
 /// The assignments of a node's own tasks and of itself. Empty for an unknown node.
 pub fn for_node(state: &State, node_id: &NodeId) -> AssignmentSet {
-    state.node(node_id).map(|node| own(state, &node).1).unwrap_or_default()
+    state.node(node_id).map(|node| own(state, &node, copies::of_node(state, node_id)).1).unwrap_or_default()
 }
 
 /// The ids of the networks that a node receives: the ingress network and those of its tasks. A network is included when the
 /// node has an address on it.
 pub fn networks_of(state: &State, node_id: &NodeId) -> BTreeSet<OwnedNetworkId> {
-    state.node(node_id).map(|node| own(state, &node).0).unwrap_or_default()
+    state.node(node_id).map(|node| own(state, &node, Vec::new()).0).unwrap_or_default()
 }
 
-/// The networks that a node receives, and the assignments that only this node receives.
-fn own(state: &State, node: &Node) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
+/// The networks that a node receives, and the assignments that only this node receives. `image_copies` is an argument because
+/// it takes long to compute and rarely changes.
+fn own(state: &State, node: &Node, image_copies: Vec<String>) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
     let mut set = AssignmentSet::new();
     let outdated = state.cluster().filter(|cluster| rotation::is_outdated(cluster, node));
     let itself = NodeAssignment {
         role: node.spec().role,
+        moves: crate::moves::orders(state, node.id()),
         data_path_port: defaults::data_path_port(state),
+        volumes: crate::volumes::claims(state, node.id()),
         renew_certificate: outdated.map_or(0, |cluster| cluster.ca_version),
+        image_requests: requests::of_node(state, node.id()),
+        image_copies,
     };
     put(&mut set, AssignmentKind::Node, &node.id, Kind::Node(itself));
     let mut wanted: BTreeSet<OwnedNetworkId> = state.ingress().iter().map(|n| n.id().to_owned()).collect();

@@ -9,6 +9,7 @@ use skep_proto::v1::{AssignmentChange, AssignmentKey, AssignmentKind};
 use skep_state::State;
 
 use super::{AssignmentSet, Delta, diff, own};
+use crate::images::copies;
 
 /// The assignments that a node has when it has processed all messages of its session.
 #[derive(Debug)]
@@ -18,18 +19,26 @@ pub struct NodeAssignments {
     networks: BTreeSet<OwnedNetworkId>,
     /// Assignments that only this node receives.
     set: AssignmentSet,
+    /// The images of which the node keeps a copy.
+    image_copies: Vec<String>,
 }
 
 impl NodeAssignments {
     /// The assignments of a node that has received none yet.
     pub fn new(node_id: &NodeId) -> Self {
-        Self { node_id: node_id.to_owned(), networks: BTreeSet::new(), set: AssignmentSet::new() }
+        Self {
+            node_id: node_id.to_owned(),
+            networks: BTreeSet::new(),
+            set: AssignmentSet::new(),
+            image_copies: Vec::new(),
+        }
     }
 
     /// All assignments of the node, as a complete change. `encoded` returns the assignments of a network, see
     /// [`super::encoded_network`]. The caller sets the generation.
     pub fn complete(&mut self, state: &State, mut encoded: impl FnMut(&NetworkId) -> Vec<Bytes>) -> AssignmentChange {
-        (self.networks, self.set) = state.node(&self.node_id).map(|node| own(state, &node)).unwrap_or_default();
+        self.image_copies = copies::of_node(state, &self.node_id);
+        (self.networks, self.set) = self.own(state);
         AssignmentChange {
             complete: true,
             put: self.set.values().map(|item| item.as_ref().clone()).collect(),
@@ -47,8 +56,11 @@ impl NodeAssignments {
     ) -> Option<AssignmentChange> {
         let mut change = AssignmentChange::default();
         let mut joined = Vec::new();
+        if delta.affects_copies(&self.node_id) {
+            self.image_copies = copies::of_node(state, &self.node_id);
+        }
         if delta.affects(&self.node_id) {
-            let (networks, set) = state.node(&self.node_id).map(|node| own(state, &node)).unwrap_or_default();
+            let (networks, set) = self.own(state);
             let (put, remove) = diff(&self.set, &set);
             change.put = put.into_iter().map(Arc::unwrap_or_clone).collect();
             let network =
@@ -66,5 +78,9 @@ impl NodeAssignments {
         }
         let empty = change.put.is_empty() && change.remove.is_empty() && change.networks.is_empty();
         (!empty).then_some(change)
+    }
+
+    fn own(&self, state: &State) -> (BTreeSet<OwnedNetworkId>, AssignmentSet) {
+        state.node(&self.node_id).map(|node| own(state, &node, self.image_copies.clone())).unwrap_or_default()
     }
 }

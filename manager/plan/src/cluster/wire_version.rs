@@ -25,6 +25,14 @@ pub(crate) fn run(draft: &mut Draft<'_>) {
     }
 }
 
+/// The version that adds stacks, volumes, names of images, the facts of nodes and the failures of services.
+pub const APPLICATIONS: u32 = 3;
+
+/// Whether all managers know the objects of [`APPLICATIONS`], so that the state may contain them. Workers may still be older.
+pub fn has_applications(state: &State) -> bool {
+    state.cluster().is_some_and(|cluster| cluster.wire_version >= APPLICATIONS)
+}
+
 /// The host names of the nodes that do not know a version. Empty if only the version of the cluster has not risen yet. `None`: the
 /// fields of this version may be used.
 pub(crate) fn older_nodes(state: &State, version: u32) -> Option<Vec<String>> {

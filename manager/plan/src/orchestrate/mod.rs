@@ -6,6 +6,7 @@
 //! A task that was told to stop has a `drain_version`; a task that ended by itself has none. Each round derives the state of
 //! every slot from its tasks.
 
+pub(crate) mod canonical;
 pub(crate) mod cron;
 pub(crate) mod job;
 mod reconcile;
@@ -28,6 +29,8 @@ use crate::drain::stop;
 use crate::orchestrate::reconcile::{leave_unsuitable_nodes, reconcile_node, reconcile_nodes, update_state};
 use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
 use crate::slot_key::{OwnedSlotKey, SlotKey};
+pub use canonical::{canonical, replaces_tasks, same_meaning};
+pub use update::tasks_to_replace;
 
 /// Maximum number of tasks that one round creates for a service. The next round creates more, so that a large service does
 /// not delay the others.
@@ -125,6 +128,9 @@ fn reconcile_service(draft: &mut Draft<'_>, view: &State, service: &Arc<Service>
     let mut tasks: Vec<&Arc<Task>> = view.tasks_of_service(service.id()).collect();
     if service.is_job() {
         job::stop_outdated(draft, service, &mut tasks);
+    }
+    if service.has_run {
+        return false;
     }
     let mut slots = slots::group(&tasks);
     for slot in slots.values_mut() {

@@ -1,20 +1,20 @@
 //! Steps that services and the runs of jobs have in common: they bring the tasks of one slot in line with its node.
 
-use std::sync::Arc;
-
-use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
+use skep_proto::v1::{Availability, Node, NodeState, Service, TaskChange, TaskState};
 use skep_state::State;
 
 use crate::constraint::Class;
 use crate::defaults;
 use crate::draft::Draft;
 use crate::drain::stop;
+use crate::facts::is_stuck;
 use crate::nodes::{is_lost, is_tied, node_state};
 use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
-use crate::orchestrate::{restart, update_config};
+use crate::orchestrate::{restart, update, update_config};
+use crate::schedule::is_refused;
 use crate::slot_key::SlotKey;
 
-/// Stops tasks whose node is lost, drained or no longer matches the constraints, and those that move to spread the service again.
+/// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that move to spread the service again.
 ///
 /// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
 /// order start-first, a task on a reachable node is stopped only when its successor runs.
@@ -26,17 +26,21 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
     slot: &mut Slot<'a>,
 ) {
     let start_first = update_config::moves_start_first(service);
-    let is_unplaced = |task: &&Arc<Task>| task.observed() == TaskState::Pending && !task.status().error.is_empty();
-    let has_no_other_node = slot.live.last().is_some_and(is_unplaced);
+    let has_no_other_node = slot.live.last().is_some_and(|task| is_refused(task));
     let mut kept = Vec::with_capacity(slot.live.len());
     for task in std::mem::take(&mut slot.live) {
         let node = view.node_of(task);
         let moves = service.moving.contains(&task.id);
-        let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class));
+        let is_for_update = |node: &Node| {
+            node.spec().availability() != Availability::Drain && update::is_displaced(view, service, class, task)
+        };
+        let leaves = moves || node.as_ref().is_some_and(|n| is_unsuitable(n, class) && !is_for_update(n));
         let waits = node.is_some() && !leaves && !service.is_job() && is_tied(view, task);
         if is_lost(view, task) && !waits {
             stop(draft, task, "its node is down");
             slot.lost = true;
+        } else if is_stuck(view, service, task) {
+            stop(draft, task, "its node can't start tasks");
         } else if leaves {
             let global = matches!(slot.key, SlotKey::Node(_));
             let by_node = !has_no_other_node && node.as_ref().is_some_and(|node| drains_start_first(node, service));
@@ -103,7 +107,7 @@ fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<
     }
     // The next task of a slot starts after the last one has ended, or after a timeout.
     let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
-    for task in slot.stopping.iter().filter(|t| !is_lost(view, t)) {
+    for task in slot.stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
         let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
         if draft.now < since + timeout {
             draft.wake_at(since + timeout);

@@ -17,7 +17,7 @@ const SHORT_RUNS_WITHOUT_BACK_OFF: u32 = 2;
 const BACK_OFF_MIN: Duration = Duration::from_millis(500);
 const BACK_OFF_MAX: Duration = Duration::from_secs(30);
 /// A task that ran for less than this was a short run.
-const SHORT_RUN: Duration = Duration::from_secs(60);
+pub(crate) const SHORT_RUN: Duration = Duration::from_secs(60);
 /// Maximum number of restart times in a task. More restarts than this are rare in one window, because of the back-off.
 const MAX_TIMES: u64 = 1000;
 
@@ -87,7 +87,7 @@ fn back_off(short_runs: u32) -> Duration {
 }
 
 /// How long a task that ended was running or being started.
-fn run_time(ended: &Task) -> Duration {
+pub(crate) fn run_time(ended: &Task) -> Duration {
     ended.meta().updated_at().since(ended.meta().created_at().max(ended.not_before()))
 }
 

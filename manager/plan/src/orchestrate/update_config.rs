@@ -18,6 +18,5 @@ pub(crate) fn config_of(service: &Service, rollback: bool) -> UpdateConfig {
 /// Whether a task leaves its node only when its successor runs on another one.
 pub(crate) fn moves_start_first(service: &Service) -> bool {
     let spec = service.spec();
-    defaults::update(spec.update.as_ref()).order() == UpdateOrder::StartFirst
-        && !spec.task().container().stays_on_node()
+    defaults::update(spec.update.as_ref()).order() == UpdateOrder::StartFirst && !crate::volumes::follows_data(spec)
 }

@@ -3,13 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_proto::id::NetworkId;
-use skep_proto::v1::Task;
+use skep_proto::id::{NetworkId, OwnedNodeId};
+use skep_proto::v1::{Availability, NodeState, Task};
 
 use super::group::Group;
 use super::table::{FAILURE_WINDOW, FAILURES, NodeTable, Refusal};
 use crate::constraint::Mismatch;
 use crate::defaults::TASKS_PER_NODE;
+use crate::facts::Hindrance;
+use crate::nodes::node_state;
+
+/// The most avoided nodes that a message names. Each assigned task stores the message.
+const MAX_NAMED_NODES: usize = 10;
+
+/// The message of a task that waits for a node.
+pub(super) fn no_suitable_node(why: &str) -> String {
+    format!("no suitable node ({why})")
+}
 
 /// Why a task that has to run on one node waits. `before`: an earlier task of the same slot that still runs there.
 pub(super) fn bound(
@@ -35,14 +45,41 @@ pub(super) fn bound(
     if !task.node_id.is_empty() {
         return why;
     }
+    let other_way = crate::volumes::way_out(group.ties.get(&task.slot).map_or("VOLUME", String::as_str));
     let advice = match reason {
         Refusal::Constraint | Refusal::Platform => {
-            "; let the service run there, or give it another volume: this one would be empty on other nodes"
+            format!("; another volume or directory would be empty, so let the service run there, or {other_way}")
         }
-        Refusal::NotReady => "; bring the node back, or remove it from the swarm to start with empty volumes",
-        _ => "",
+        Refusal::NotReady if node_state(table.node(at)) != NodeState::Ready => {
+            "; bring the node back, or remove it from the swarm if it is lost".to_owned()
+        }
+        Refusal::NotReady if table.node(at).spec().availability() != Availability::Active => {
+            format!("; run `skep node update --availability active {name}`, or {other_way}")
+        }
+        _ => String::new(),
     };
-    format!("its volumes are on node {name}: {why}{advice}")
+    let data = if group.volumes.is_empty() { "directories" } else { "volumes" };
+    format!("its {data} are on node {name}: {why}{advice}")
+}
+
+/// Why none of the nodes that suit all services with a volume can take a task.
+pub(super) fn among(table: &NodeTable<'_>, nodes: &[OwnedNodeId], group: &Group<'_>, full: &[&NetworkId]) -> String {
+    let nodes = nodes.iter().filter_map(|id| table.index_of(id));
+    format!("of the nodes that suit all services with its data: {}", on_nodes(table, nodes, group, full))
+}
+
+/// Why the nodes with these indexes are not suitable for the tasks of a group.
+pub(super) fn on_nodes(
+    table: &NodeTable<'_>,
+    nodes: impl Iterator<Item = usize>,
+    group: &Group<'_>,
+    full: &[&NetworkId],
+) -> String {
+    let mut counts: BTreeMap<Refusal, usize> = BTreeMap::new();
+    for at in nodes {
+        *counts.entry(reason(table, at, group, full)).or_default() += 1;
+    }
+    text(&counts)
 }
 
 /// Why no node is suitable for the tasks of a group.
@@ -54,13 +91,23 @@ pub(super) fn unbound(table: &NodeTable<'_>, group: &Group<'_>, full: &[&Network
     if counts.is_empty() { "the cluster has no node".to_owned() } else { text(&counts) }
 }
 
-/// Names the nodes that were avoided because the service fails there repeatedly.
+/// Names the nodes that were avoided because of their faults, or because the service fails there repeatedly.
 pub(super) fn avoided(table: &NodeTable<'_>, failing: &[usize]) -> Option<String> {
-    let nodes = failing.iter().map(|at| table.node(*at).name()).collect::<Vec<_>>().join(", ");
+    let mut by_cause: BTreeMap<Option<Hindrance>, Vec<&str>> = BTreeMap::new();
+    for at in failing.iter().take(MAX_NAMED_NODES) {
+        by_cause.entry(table.hindrance(*at)).or_default().push(table.node(*at).name());
+    }
     let minutes = FAILURE_WINDOW.as_secs() / 60;
-    (!failing.is_empty()).then(|| {
-        format!("avoided {nodes}: {FAILURES} or more tasks of the service failed there within {minutes} minutes")
-    })
+    let clause = |(hindrance, nodes): (Option<Hindrance>, Vec<&str>)| {
+        let nodes = nodes.join(", ");
+        match hindrance {
+            Some(hindrance) => format!("avoided {nodes}: {}", hindrance.cause()),
+            None => format!(
+                "avoided {nodes}: {FAILURES} or more tasks of the service failed there within {minutes} minutes"
+            ),
+        }
+    };
+    (!failing.is_empty()).then(|| by_cause.into_iter().map(clause).collect::<Vec<_>>().join("; "))
 }
 
 /// The first reason why the node is not suitable. A node without one was filled by this group.
@@ -79,6 +126,7 @@ fn text(counts: &BTreeMap<Refusal, usize>) -> String {
         let nodes = nodes(*count);
         match reason {
             Refusal::NotReady => format!("{nodes} not available for new tasks"),
+            Refusal::Hindered(hindrance) => format!("{} on {nodes}", hindrance.cause()),
             Refusal::Tasks => format!("no room for more than {TASKS_PER_NODE} tasks on {nodes}"),
             Refusal::Resources => format!("insufficient resources on {nodes}"),
             Refusal::Plugin => format!("missing plugin on {nodes}"),

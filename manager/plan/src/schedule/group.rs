@@ -1,5 +1,6 @@
 //! Pending tasks that are placed together, and what they need from a node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::id::{NetworkId, OwnedNodeId, ServiceId};
@@ -9,6 +10,7 @@ use skep_state::State;
 use crate::constraint::Class;
 
 /// Pending tasks with the same requirements.
+#[derive(Clone)]
 pub(super) struct Group<'a> {
     pub(super) service_id: &'a ServiceId,
     pub(super) class: Class,
@@ -27,6 +29,10 @@ pub(super) struct Group<'a> {
     pub(super) bound: Vec<(&'a Arc<Task>, OwnedNodeId)>,
     /// Names of the volumes that are on one node only. The next task in the same slot has to run there.
     pub(super) volumes: Vec<String>,
+    /// The tasks have such volumes, or write to directories of their nodes.
+    pub(super) has_data: bool,
+    /// For messages: the data that keeps each slot on its node.
+    pub(super) ties: BTreeMap<u64, String>,
 }
 
 /// The group for a task. `None`: the state has no specification for it, which does not happen.
@@ -47,6 +53,8 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
         networks: task.networks.iter().filter(|n| n.config.is_none()).map(|n| n.network_id()).collect(),
         unbound: Vec::new(),
         bound: Vec::new(),
+        ties: BTreeMap::new(),
+        has_data: spec.container().exclusive_mounts().next().is_some(),
         volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
     })
 }

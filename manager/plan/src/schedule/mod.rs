@@ -1,34 +1,39 @@
 //! Assigns pending tasks to nodes.
 //!
 //! Tasks with the same specification are placed together, as a group. Constraints and platforms form a *class*, for which the
-//! suitable nodes are computed once. The scheduler prefers nodes on which the service does not fail repeatedly, then those
-//! with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
+//! suitable nodes are computed once. The scheduler prefers nodes without faults on which the service does not fail repeatedly,
+//! then those with the fewest tasks of the service, then those with the fewest tasks, then the smallest id.
 
+mod data;
 mod explain;
 mod group;
 mod place;
+mod places;
 mod rebalance;
 mod spread;
 mod table;
+mod vacancies;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use skep_proto::id::{NetworkId, NodeId, OwnedNodeId, ServiceId};
-use skep_proto::v1::{Node, Service, ServiceSpec, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode};
+use skep_proto::id::{NetworkId, NodeId, ServiceId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, Task, TaskChange, TaskState, TaskStatus, UpdateState};
 use skep_state::State;
 
 use crate::allocate::Pools;
 use crate::constraint::Class;
 use crate::draft::Draft;
 use crate::drain::stop;
+use crate::images::requests;
+use crate::volumes::Mounters;
 use group::{Group, group_of};
-pub(crate) use rebalance::moves;
+pub(crate) use places::Places;
+pub(crate) use rebalance::{moves, moves_of_all};
 use table::NodeTable;
-
-/// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
-const MAX_VOLUMES: usize = 10_000;
+pub(crate) use vacancies::{NoVacancy, Vacancies};
 
 /// The nodes and their load in this round.
 struct Round<'v> {
@@ -44,11 +49,35 @@ pub(crate) fn run(draft: &mut Draft<'_>, pools: &mut Pools) {
         return;
     }
     let mut round = Round { table: NodeTable::of(&view), classes: BTreeMap::new() };
-    for group in groups.into_values() {
+    let mut groups: Vec<Group<'_>> = groups.into_values().collect();
+    groups.sort_by_cached_key(|group| !has_successors(&view, group));
+    let mounters = Mounters::new(&view);
+    for mut group in groups {
         // On a network without a free address, only nodes that already have an address are suitable.
         let full: Vec<&NetworkId> = group.networks.iter().copied().filter(|n| !pools.has_free(&view, n)).collect();
-        round.place_group(draft, &view, &group, &full);
+        match group.has_data {
+            true => round.place_with_data(draft, &view, &mounters, group, &full),
+            false => {
+                round.bind_successors(&view, &mut group, &full, draft.now);
+                round.place_group(draft, &view, &group, &full);
+            }
+        }
     }
+}
+
+/// Whether the scheduler has found no node for a task.
+pub(crate) fn is_refused(task: &Task) -> bool {
+    task.observed() == TaskState::Pending && !task.status().error.is_empty()
+}
+
+/// Whether an update has just created tasks of the group. These are placed first: their predecessors were stopped to make room
+/// for them, and not for waiting tasks of other services.
+fn has_successors(view: &State, group: &Group<'_>) -> bool {
+    let is_updating = |service: Arc<Service>| {
+        matches!(service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+    };
+    let mut tasks = group.unbound.iter().copied().chain(group.bound.iter().map(|(task, _)| *task));
+    view.service(group.service_id).is_some_and(is_updating) && tasks.any(|task| !is_refused(task))
 }
 
 /// What the tasks of a group have in common.
@@ -80,32 +109,37 @@ fn pending<'a>(draft: &mut Draft<'_>, view: &'a State) -> BTreeMap<GroupKey<'a>,
                 None => continue,
             },
         };
-        match required_node(view, group, task) {
-            Some(node) => group.bound.push((task, node)),
+        match task.node_id() {
+            Some(node) => group.bound.push((task, node.to_owned())),
             None => group.unbound.push(task),
         }
     }
     groups
 }
 
-/// The node on which a task has to run. Volumes on removed nodes are lost.
-fn required_node(view: &State, group: &Group<'_>, task: &Task) -> Option<OwnedNodeId> {
-    if let Some(node_id) = task.node_id() {
-        return Some(node_id.to_owned());
-    }
-    let service = view.service(task.service_id()).filter(|_| !group.volumes.is_empty())?;
-    let nodes = group.volumes.iter().filter_map(|name| service.volume_nodes.get(&volume_key(task.slot, name)));
-    nodes.map(|id| NodeId::new(id)).find(|id| view.node(id).is_some()).map(NodeId::to_owned)
-}
-
-/// The key of a volume in `Service.volume_nodes`.
-fn volume_key(slot: u64, name: &str) -> String {
-    format!("{slot}/{name}")
-}
-
 impl<'v> Round<'v> {
+    /// Binds the next tasks of an update to the nodes that have got their images for them, if these still have room.
+    fn bind_successors(&mut self, view: &State, group: &mut Group<'v>, full: &[&NetworkId], now: UnixTime) {
+        let Some(service) = view.service(group.service_id).filter(|service| service.preparation.is_some()) else {
+            return;
+        };
+        let chosen = requests::chosen_nodes(view, &service);
+        self.table.count_service(view, group, now);
+        for task in std::mem::take(&mut group.unbound) {
+            let is_suitable = |id: &&NodeId| {
+                let fits = |at: usize| {
+                    self.table.refusal(at, group, full).is_none() && group.class.check(self.table.node(at)).is_ok()
+                };
+                self.table.index_of(id).is_some_and(fits) && predecessor(view, task, id).is_none()
+            };
+            match chosen.get(&task.slot).copied().filter(is_suitable) {
+                Some(node) => group.bound.push((task, node.to_owned())),
+                None => group.unbound.push(task),
+            }
+        }
+    }
+
     fn place_group(&mut self, draft: &mut Draft<'_>, view: &State, group: &Group<'v>, full: &[&NetworkId]) {
-        let mut assigned = Vec::new();
         for (task, bound_to) in &group.bound {
             let before = predecessor(view, task, bound_to);
             match self.table.index_of(bound_to) {
@@ -116,7 +150,6 @@ impl<'v> Round<'v> {
                 {
                     self.table.occupy(node, group);
                     assign(draft, task, bound_to, ASSIGNED);
-                    assigned.push((task.slot, &**bound_to));
                 }
                 node => {
                     let why = explain::bound(&self.table, node, group, full, task, before);
@@ -125,7 +158,7 @@ impl<'v> Round<'v> {
             }
         }
         if group.unbound.is_empty() {
-            return record_volume_nodes(draft, group, assigned);
+            return;
         }
         let heap =
             self.classes.entry(group.class.clone()).or_insert_with(|| place::ClassHeap::of(&self.table, &group.class));
@@ -141,16 +174,9 @@ impl<'v> Round<'v> {
             None => ASSIGNED.to_owned(),
         };
         for (task, node) in group.unbound.iter().zip(&chosen) {
-            debug_assert!(
-                required_node(view, group, task).is_none(),
-                "task {} would leave its volumes behind",
-                task.id
-            );
             let node = self.table.node(*node).id();
             assign(draft, task, node, &message);
-            assigned.push((task.slot, node));
         }
-        record_volume_nodes(draft, group, assigned);
         if chosen.len() < group.unbound.len() {
             let why = explain::unbound(&self.table, group, full);
             for task in &group.unbound[chosen.len()..] {
@@ -185,57 +211,6 @@ fn predecessor<'a>(view: &'a State, task: &Task, node_id: &NodeId) -> Option<&'a
     view.tasks_of_node(node_id).find(in_same_slot)
 }
 
-/// A volume on a node on which the tasks that use it can't run.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnreachableVolume {
-    /// The name of the volume.
-    pub volume: String,
-    /// The host name of its node.
-    pub hostname: String,
-}
-
-/// The volumes of a service that are on nodes on which its tasks could not run with another specification. Such tasks would
-/// wait until the specification or the node changes.
-pub fn unreachable_volumes(service: &Service, spec: &ServiceSpec, nodes: &[Node]) -> Vec<UnreachableVolume> {
-    let class = Class::of(spec.task().placement());
-    let replicas = match spec.mode {
-        Some(Mode::Replicated(replicated)) => replicated.replicas,
-        _ => u64::MAX,
-    };
-    let used: Vec<&str> = spec.task().container().volumes_of_node().map(|mount| mount.source.as_str()).collect();
-    let mut found: Vec<UnreachableVolume> = Vec::new();
-    for (key, node_id) in &service.volume_nodes {
-        let Some((slot, volume)) = key.split_once('/') else { continue };
-        let is_needed = used.contains(&volume) && slot.parse().is_ok_and(|slot: u64| slot <= replicas);
-        let node = nodes.iter().find(|node| node.id == *node_id);
-        if let Some(node) = node.filter(|node| is_needed && class.check(node).is_err()) {
-            found.push(UnreachableVolume { volume: volume.to_owned(), hostname: node.description().hostname.clone() });
-        }
-    }
-    found.sort();
-    found.dedup();
-    found
-}
-
-/// Stores the nodes of the volumes of a service. `assigned`: slots with their nodes.
-fn record_volume_nodes(draft: &mut Draft<'_>, group: &Group<'_>, assigned: Vec<(u64, &NodeId)>) {
-    if group.volumes.is_empty() {
-        return;
-    }
-    let Some(service) = draft.state.service(group.service_id) else { return };
-    let mut known = service.volume_nodes.clone();
-    if known.len() > MAX_VOLUMES {
-        // Remove volumes that the service no longer uses.
-        known.retain(|key, _| group.volumes.iter().any(|name| key.split_once('/').is_some_and(|(_, of)| of == name)));
-    }
-    for (slot, node) in assigned.into_iter().filter(|(slot, _)| *slot != 0) {
-        known.extend(group.volumes.iter().map(|name| (volume_key(slot, name), node.to_string())));
-    }
-    if known != service.volume_nodes {
-        draft.put_service(Service { volume_nodes: known, ..service.as_ref().clone() });
-    }
-}
-
 /// Message in the status of an assigned task.
 const ASSIGNED: &str = "scheduler assigned task to node";
 
@@ -253,7 +228,7 @@ fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &NodeId, message: &str) {
 
 /// Sets the message in the status of a task that waits for a node.
 fn set_reason(draft: &mut Draft<'_>, task: &Task, why: &str) {
-    let message = format!("no suitable node ({why})");
+    let message = explain::no_suitable_node(why);
     if task.status().message == message {
         return;
     }

@@ -1,89 +1,191 @@
-//! Chooses tasks that should move, so that a service is spread as if all its tasks were placed now.
+//! Chooses tasks that should move, so that services are spread as if all their tasks were placed now.
+//!
+//! The scheduler places the successors of these tasks. The nodes that are chosen here predict its choice, with the same order of
+//! criteria.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task, TaskMove};
+use skep_proto::v1::{Task, TaskMove};
 use skep_state::State;
 
 use super::group::{Group, group_of};
 use super::table::NodeTable;
 use crate::constraint::spread_value;
 
-/// The nodes of a service with the number of its tasks on each.
-struct Load<'a, 'v> {
+/// Maximum number of tasks that one request moves because of the load of nodes. The search for each looks at all nodes.
+const MAX_MOVES_FOR_LOAD: usize = 1000;
+
+/// The load of all nodes after the moves so far.
+struct NodeLoads<'v> {
+    view: &'v State,
     table: NodeTable<'v>,
-    group: &'a Group<'v>,
-    /// By index of the node.
-    tasks: Vec<u32>,
-    /// Nodes that can take another task.
-    free: Vec<bool>,
+    /// The number of tasks that leave each node. Their resources stay in use until their successors run.
+    leaving: Vec<u32>,
 }
 
-/// The moves after which the numbers of tasks differ by one at most: between the values of the first placement preference, then
-/// between those of the next one, and at last between nodes. `tasks`: the tasks of the service, one for each slot.
-pub(crate) fn moves(view: &State, service: &Service, tasks: &[&Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
-    let Some(group) = tasks.first().and_then(|task| group_of(view, task)) else { return Vec::new() };
-    let mut table = NodeTable::of(view);
-    table.count_service(view, &group, now);
-    let nodes: Vec<usize> = (0..table.len()).filter(|at| group.class.check(table.node(*at)).is_ok()).collect();
-    let failing = table.failing(view, service.id(), now);
-    let mut on_node: BTreeMap<usize, Vec<&Arc<Task>>> = BTreeMap::new();
-    for task in tasks {
-        if let Some(at) = table.index_of_task(task) {
-            on_node.entry(at).or_default().push(task);
+/// The tasks of one service after the moves so far.
+struct ServiceSpread<'v> {
+    group: Group<'v>,
+    /// The nodes that satisfy its constraints.
+    nodes: Vec<usize>,
+    /// The nodes on which it fails repeatedly.
+    failing: Vec<usize>,
+    /// The number of its tasks on each node.
+    counts: BTreeMap<usize, usize>,
+    /// The tasks on each node that do not move yet, by slot.
+    staying: BTreeMap<usize, Vec<&'v Arc<Task>>>,
+    moves: Vec<TaskMove>,
+}
+
+/// The moves after which the numbers of a service's tasks differ by one at most: between the values of the first placement
+/// preference, then between those of the next one, and at last between nodes. `tasks`: its tasks, one for each slot.
+pub(crate) fn moves<'v>(view: &'v State, tasks: &[&'v Arc<Task>], now: UnixTime) -> Vec<TaskMove> {
+    NodeLoads::of(view).spread(tasks, now).map(|service| service.moves).unwrap_or_default()
+}
+
+/// The [`moves`] of each service, and further ones that even out the numbers of all tasks on the nodes.
+pub(crate) fn moves_of_all<'v>(view: &'v State, services: &[Vec<&'v Arc<Task>>], now: UnixTime) -> Vec<Vec<TaskMove>> {
+    let mut loads = NodeLoads::of(view);
+    let mut services: Vec<Option<ServiceSpread<'v>>> = services.iter().map(|tasks| loads.spread(tasks, now)).collect();
+    // For each node, the services of which a task may still leave it.
+    let mut movable: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    for (index, service) in services.iter().enumerate().rev() {
+        for at in service.iter().flat_map(|service| service.staying.keys()) {
+            movable.entry(*at).or_default().push(index);
         }
     }
-    on_node.values_mut().for_each(|tasks| tasks.sort_by_key(|task| task.slot));
-    let counts = (0..table.len()).map(|at| table.of_service(at)).collect();
-    let free = (0..table.len()).map(|at| nodes.contains(&at) && !failing.contains(&at)).collect();
-    let mut load = Load { table, group: &group, tasks: counts, free };
-    let mut moves = Vec::new();
-    while moves.len() < tasks.len()
-        && let Some((from, to)) = load.next(&nodes, &group.spread)
-        && let Some(task) = on_node.get_mut(&from).and_then(Vec::pop)
+    let mut moved = 0;
+    while moved < MAX_MOVES_FOR_LOAD
+        && let Some(from) = movable.keys().copied().max_by_key(|at| (loads.load(*at), Reverse(*at)))
+        && let Some(candidates) = movable.get_mut(&from)
     {
-        load.table.occupy(to, load.group);
-        load.tasks[from] -= 1;
-        load.tasks[to] += 1;
-        moves.push(TaskMove {
-            task_id: task.id.clone(),
-            slot: task.slot,
-            from_node_id: task.node_id.clone(),
-            to_node_id: load.table.node(to).id.clone(),
-        });
+        let Some(service) = candidates.last().and_then(|index| services[*index].as_mut()) else {
+            movable.remove(&from);
+            continue;
+        };
+        if loads.relieve(service, from) {
+            moved += 1;
+        } else {
+            candidates.pop();
+        }
     }
-    moves
+    services.into_iter().map(|service| service.map(|service| service.moves).unwrap_or_default()).collect()
 }
 
-impl Load<'_, '_> {
-    fn can_take(&self, at: usize) -> bool {
-        self.free[at] && self.table.refusal(at, self.group, &[]).is_none()
+impl<'v> NodeLoads<'v> {
+    fn of(view: &'v State) -> Self {
+        let table = NodeTable::of(view);
+        Self { view, leaving: vec![0; table.len()], table }
     }
 
-    fn sum(&self, nodes: &[usize]) -> u32 {
-        nodes.iter().map(|at| self.tasks[*at]).sum()
+    fn load(&self, at: usize) -> u32 {
+        self.table.load(at).saturating_sub(self.leaving[at])
     }
 
-    /// The nodes between which the next task moves, if the numbers of tasks differ by more than one.
-    fn next(&self, nodes: &[usize], spread: &[String]) -> Option<(usize, usize)> {
+    /// Spreads the tasks of one service. `None`: it has no task.
+    fn spread(&mut self, tasks: &[&'v Arc<Task>], now: UnixTime) -> Option<ServiceSpread<'v>> {
+        let group = group_of(self.view, tasks.first()?)?;
+        let ranked = self.table.count_service(self.view, &group, now);
+        let mut staying: BTreeMap<usize, Vec<&'v Arc<Task>>> = BTreeMap::new();
+        for task in tasks {
+            if let Some(at) = self.table.index_of_task(task) {
+                staying.entry(at).or_default().push(task);
+            }
+        }
+        staying.values_mut().for_each(|tasks| tasks.sort_by_key(|task| task.slot));
+        let mut service = ServiceSpread {
+            nodes: (0..self.table.len()).filter(|at| group.class.check(self.table.node(*at)).is_ok()).collect(),
+            failing: ranked.into_iter().filter_map(|(at, fails)| fails.then_some(at)).collect(),
+            counts: staying.iter().map(|(at, tasks)| (*at, tasks.len())).collect(),
+            staying,
+            moves: Vec::new(),
+            group,
+        };
+        while let Some((from, to)) = self.next_move(&service, &service.nodes, &service.group.spread) {
+            if !self.move_task(&mut service, from, to) {
+                break;
+            }
+        }
+        Some(service)
+    }
+
+    /// The nodes between which the next task moves, if the numbers of the service's tasks differ by more than one.
+    fn next_move(
+        &self,
+        service: &ServiceSpread<'_>,
+        nodes: &[usize],
+        preferences: &[String],
+    ) -> Option<(usize, usize)> {
+        let branches = self.branches(nodes, preferences.first());
+        let fullest = branches.iter().max_by_key(|nodes| service.sum(nodes))?;
+        let from = *fullest.iter().max_by_key(|at| (service.count(**at), self.load(**at)))?;
+        let to = self.destination(service, nodes, preferences)?;
+        let emptiest = branches.iter().find(|nodes| nodes.contains(&to))?;
+        if service.sum(fullest) > service.sum(emptiest) + 1 {
+            return Some((from, to));
+        }
+        let (_, rest) = preferences.split_first()?;
+        branches.iter().find_map(|nodes| self.next_move(service, nodes, rest))
+    }
+
+    /// Moves a task of the service away from a node, if the scheduler would place its successor on a node with at least two tasks
+    /// less. The service stays spread, because that is the scheduler's first criterion.
+    fn relieve(&mut self, service: &mut ServiceSpread<'v>, from: usize) -> bool {
+        let count = service.count(from);
+        self.table.count_service(self.view, &service.group, UnixTime::EPOCH);
+        service.counts.insert(from, count.saturating_sub(1));
+        let to = self.destination(service, &service.nodes, &service.group.spread);
+        service.counts.insert(from, count);
+        to.is_some_and(|to| self.load(from) > self.load(to) + 1 && self.move_task(service, from, to))
+    }
+
+    /// The one of these nodes on which the scheduler would place another task of the service.
+    fn destination(&self, service: &ServiceSpread<'_>, nodes: &[usize], preferences: &[String]) -> Option<usize> {
+        let can_take =
+            |at: &usize| !service.failing.contains(at) && self.table.refusal(*at, &service.group, &[]).is_none();
+        let Some((label, rest)) = preferences.split_first() else {
+            return nodes.iter().copied().filter(can_take).min_by_key(|at| (service.count(*at), self.load(*at)));
+        };
+        let open = self.branches(nodes, Some(label)).into_iter().filter(|nodes| nodes.iter().any(can_take));
+        self.destination(service, &open.min_by_key(|nodes| service.sum(nodes))?, rest)
+    }
+
+    /// Groups nodes by their value of a label. Without a label, each node is a group.
+    fn branches(&self, nodes: &[usize], label: Option<&String>) -> Vec<Vec<usize>> {
         let mut branches: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for at in nodes {
             let node = self.table.node(*at);
-            let value = spread.first().map_or(node.id.as_str(), |label| spread_value(node, label));
-            branches.entry(value).or_default().push(*at);
+            branches.entry(label.map_or(node.id.as_str(), |label| spread_value(node, label))).or_default().push(*at);
         }
-        let fullest = branches.values().max_by_key(|nodes| self.sum(nodes))?;
-        let can_take = |nodes: &&Vec<usize>| nodes.iter().any(|at| self.can_take(*at));
-        let emptiest = branches.values().filter(can_take).min_by_key(|nodes| self.sum(nodes))?;
-        if self.sum(fullest) > self.sum(emptiest) + 1 {
-            let from = fullest.iter().max_by_key(|at| self.tasks[**at])?;
-            let to = emptiest.iter().filter(|at| self.can_take(**at));
-            let to = to.min_by_key(|at| (self.tasks[**at], self.table.load(**at)))?;
-            return Some((*from, *to));
-        }
-        let (_, rest) = spread.split_first()?;
-        branches.values().find_map(|nodes| self.next(nodes, rest))
+        branches.into_values().collect()
+    }
+
+    /// Returns false if all tasks of the service on the node move already.
+    fn move_task(&mut self, service: &mut ServiceSpread<'v>, from: usize, to: usize) -> bool {
+        let Some(task) = service.staying.get_mut(&from).and_then(Vec::pop) else { return false };
+        self.table.occupy(to, &service.group);
+        self.leaving[from] += 1;
+        *service.counts.entry(from).or_insert(1) -= 1;
+        *service.counts.entry(to).or_default() += 1;
+        service.moves.push(TaskMove {
+            task_id: task.id.clone(),
+            slot: task.slot,
+            from_node_id: task.node_id.clone(),
+            to_node_id: self.table.node(to).id.clone(),
+        });
+        true
+    }
+}
+
+impl ServiceSpread<'_> {
+    fn count(&self, at: usize) -> usize {
+        self.counts.get(&at).copied().unwrap_or(0)
+    }
+
+    fn sum(&self, nodes: &[usize]) -> usize {
+        nodes.iter().map(|at| self.count(*at)).sum()
     }
 }

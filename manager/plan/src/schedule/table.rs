@@ -12,6 +12,7 @@ use skep_state::State;
 
 use super::group::{Group, reservation};
 use crate::defaults::TASKS_PER_NODE;
+use crate::facts::{Hindrance, hindrance};
 use crate::nodes::{machine_answers, node_state};
 
 /// Number of failures of a service on a node within [`FAILURE_WINDOW`] after which the scheduler avoids the node.
@@ -23,6 +24,7 @@ pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Refusal {
     NotReady,
+    Hindered(Hindrance),
     Tasks,
     Resources,
     Plugin,
@@ -38,6 +40,7 @@ struct Row<'v> {
     node: &'v Node,
     /// The node accepts new tasks.
     available: bool,
+    hindrance: Option<Hindrance>,
     free: Resources,
     tasks: u32,
     host_ports: BTreeSet<PublishedPort>,
@@ -62,6 +65,8 @@ pub(super) struct Rank {
 pub(super) struct NodeTable<'v> {
     rows: Vec<Row<'v>>,
     index: BTreeMap<&'v NodeId, usize>,
+    /// Rows of nodes that can start tasks, and have a hindrance.
+    impaired: Vec<usize>,
     /// Rows in which `replicas` is not zero.
     touched: Vec<usize>,
     /// Id of the current service: the one whose tasks are placed.
@@ -79,6 +84,7 @@ impl<'v> NodeTable<'v> {
                 node,
                 // A slow node may take long to start a task.
                 available: active && node_state(node) == NodeState::Ready && !machine_answers(node),
+                hindrance: hindrance(view, node.id()),
                 free: *node.description().resources(),
                 tasks: 0,
                 host_ports: BTreeSet::new(),
@@ -92,7 +98,9 @@ impl<'v> NodeTable<'v> {
             }
             rows.push(row);
         }
-        Self { rows, index, touched: Vec::new(), service: OwnedServiceId::default() }
+        let is_impaired = |at: &usize| rows[*at].hindrance.is_some_and(|found| !found.prevents_starts());
+        let impaired = (0..rows.len()).filter(is_impaired).collect();
+        Self { rows, index, impaired, touched: Vec::new(), service: OwnedServiceId::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -114,6 +122,10 @@ impl<'v> NodeTable<'v> {
 
     pub(super) fn node(&self, at: usize) -> &'v Node {
         self.rows[at].node
+    }
+
+    pub(super) fn hindrance(&self, at: usize) -> Option<Hindrance> {
+        self.rows[at].hindrance
     }
 
     /// The number of tasks on the node.
@@ -152,7 +164,7 @@ impl<'v> NodeTable<'v> {
         ranked
     }
 
-    /// The nodes on which the service fails repeatedly.
+    /// The nodes that are chosen last: the service fails there repeatedly, or they report a fault that may make it fail.
     pub(super) fn failing(&self, view: &State, service_id: &ServiceId, now: UnixTime) -> Vec<usize> {
         let mut failures: BTreeMap<usize, usize> = BTreeMap::new();
         // Tasks that were replaced or told to stop are not among them, even if their node reports a failure later.
@@ -161,6 +173,7 @@ impl<'v> NodeTable<'v> {
                 *failures.entry(at).or_default() += 1;
             }
         }
+        failures.extend(self.impaired.iter().map(|at| (*at, FAILURES)));
         failures.into_iter().filter(|(_, count)| *count >= FAILURES).map(|(at, _)| at).collect()
     }
 
@@ -184,9 +197,44 @@ impl<'v> NodeTable<'v> {
         if !matches!(row.refusal(group, full), Some(Refusal::HostPort | Refusal::MaxReplicas)) {
             return false;
         }
-        let reserved = view.spec_of(task).map(|spec| reservation(&spec));
-        row.release(reserved.unwrap_or_default(), &task.host_ports);
+        row.release(view, task, group.service_id);
         row.refusal(group, full).is_none() && group.class.check(row.node).is_ok()
+    }
+
+    /// Whether a task of the group fits on the node when these tasks have ended.
+    pub(super) fn fits_after(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
+        self.row_without(at, view, leaving).refusal(group, &[]).is_none()
+    }
+
+    /// Whether a task of the group does not fit on the node after the end of `leaving`, but will when all tasks that are stopping
+    /// there have ended, and the node answers again.
+    pub(super) fn opens_soon(&self, at: usize, view: &State, leaving: &[&Arc<Task>], group: &Group<'_>) -> bool {
+        let mut row = self.row_without(at, view, leaving);
+        if row.refusal(group, &[]).is_none() {
+            return false;
+        }
+        // A node that does not answer within its timeout is down.
+        row.available =
+            row.node.spec().availability() == Availability::Active && node_state(row.node) != NodeState::Down;
+        let is_stopping = |task: &&Arc<Task>| {
+            task.occupies_node() && !task.in_service() && leaving.iter().all(|other| other.id != task.id)
+        };
+        view.tasks_of_node(row.node.id()).filter(is_stopping).for_each(|task| row.release(view, task, &self.service));
+        row.refusal(group, &[]).is_none()
+    }
+
+    fn row_without(&self, at: usize, view: &State, leaving: &[&Arc<Task>]) -> Row<'v> {
+        let mut row = self.rows[at].clone();
+        let here = leaving.iter().filter(|task| task.occupies_node() && self.index_of_task(task) == Some(at));
+        here.for_each(|task| row.release(view, task, &self.service));
+        row
+    }
+
+    /// Frees what a task uses on its node.
+    pub(super) fn vacate(&mut self, view: &State, task: &Task) {
+        if let Some(at) = self.index_of_task(task).filter(|_| task.occupies_node()) {
+            self.rows[at].release(view, task, &self.service);
+        }
     }
 
     /// Adds a task of the group to the node.
@@ -204,6 +252,8 @@ impl Row<'_> {
         let attached = |network: &&NetworkId| self.node.attachments.iter().any(|a| a.network_id() == *network);
         if !self.available {
             Some(Refusal::NotReady)
+        } else if let Some(found) = self.hindrance.filter(|found| found.prevents_starts()) {
+            Some(Refusal::Hindered(found))
         } else if self.tasks >= TASKS_PER_NODE {
             Some(Refusal::Tasks)
         } else if group.generic || !self.has(&group.reserved) {
@@ -237,12 +287,14 @@ impl Row<'_> {
         self.host_ports.extend(ports(host_ports));
     }
 
-    fn release(&mut self, reserved: Resources, host_ports: &[PortConfig]) {
+    /// `counted`: the service whose replicas the row counts.
+    fn release(&mut self, view: &State, task: &Task, counted: &ServiceId) {
+        let reserved = view.spec_of(task).map(|spec| reservation(&spec)).unwrap_or_default();
         self.free.nano_cpus = self.free.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
         self.free.memory_bytes = self.free.memory_bytes.saturating_add(reserved.memory_bytes.max(0));
         self.tasks = self.tasks.saturating_sub(1);
-        self.replicas = self.replicas.saturating_sub(1);
-        for port in ports(host_ports) {
+        self.replicas = self.replicas.saturating_sub(u32::from(task.service_id() == counted));
+        for port in ports(&task.host_ports) {
             self.host_ports.remove(&port);
         }
     }

@@ -7,8 +7,10 @@
 
 mod answers;
 mod description;
+mod facts;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,8 +22,9 @@ use skep_proto::id;
 use skep_proto::id::{NodeId, OwnedNodeId, TaskId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{
-    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, IssueCertificateRequest,
-    LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState, TaskStatus, TaskStatusReport,
+    AttachContainerRequest, AuthorizeImageRequest, ContainerStatus, DetachContainerRequest, ImageReferences,
+    IssueCertificateRequest, LocateImageRequest, ReportImageRequest, ReportRequest, Task, TaskState, TaskStatus,
+    TaskStatusReport,
 };
 use skep_state::{FindError, State};
 
@@ -39,12 +42,18 @@ const MAX_STATUSES: usize = 10_000;
 const MAX_NAME_CHARS: usize = 255;
 /// The most characters of an error.
 const MAX_ERROR_CHARS: usize = 2048;
+/// Limits for the output of a failed task. Each failure of a service writes the output of ten failures to the managers' log.
+const MAX_OUTPUT_LINES: usize = 10;
+const MAX_OUTPUT_LINE_CHARS: usize = 300;
+const MAX_OUTPUT_BYTES: usize = 1500;
 /// Size limit for the names and labels of an attached container, in bytes.
 const MAX_ATTACHMENT_BYTES: usize = 16 << 10;
 /// The most attachments of one node's containers: more than a machine can run.
 const MAX_ATTACHMENTS: usize = 4096;
 /// The most nodes that a node can name as having failed to send an image.
 const MAX_FAILED_NODES: usize = 1000;
+/// The most digests and names of images in one question.
+const MAX_IMAGE_REFERENCES: usize = 2000;
 /// The number of subnets of a new node that are checked.
 const MAX_NEW_SUBNETS: usize = 32;
 /// The length of ids in lists.
@@ -143,18 +152,47 @@ impl Untrusted for ReportRequest {
 
     /// Keeps the last status of each task of the node. The session limits `applied_generation` to what it has sent.
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
-        let Self { session_id, statuses, applied_generation, leaving } = self;
+        let Self { session_id, statuses, applied_generation, leaving, facts } = self;
+        at_most(facts.as_ref().map_or(0, Message::encoded_len), skep_proto::MAX_FACTS_BYTES, "bytes of facts")?;
+        let facts = facts.map(|facts| facts::checked(facts, source));
         at_most(statuses.len(), MAX_STATUSES, "task statuses in one report")?;
-        let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status }| {
+        let own = statuses.into_iter().filter_map(|TaskStatusReport { node_id: _, task_id, status, last_output }| {
             let task =
                 source.state.task(TaskId::new(&task_id)).filter(|task| task.node_id() == Some(source.node_id))?;
-            Some((task_id, task_status(status?, &task, source.now)?))
+            let status = task_status(status?, &task, source.now)?;
+            let last_output =
+                if status.state() == TaskState::Failed { last_lines(&last_output) } else { String::new() };
+            Some((task_id, (status, last_output)))
         });
-        let report =
-            |(task_id, status)| TaskStatusReport { node_id: source.node_id.to_string(), task_id, status: Some(status) };
+        let report = |(task_id, (status, last_output))| TaskStatusReport {
+            node_id: source.node_id.to_string(),
+            task_id,
+            status: Some(status),
+            last_output,
+        };
         let statuses = own.collect::<BTreeMap<_, _>>().into_iter().map(report).collect();
-        Ok(Checked(Self { session_id: checked_id(session_id, "session id")?, statuses, applied_generation, leaving }))
+        Ok(Checked(Self {
+            session_id: checked_id(session_id, "session id")?,
+            statuses,
+            applied_generation,
+            leaving,
+            facts,
+        }))
     }
+}
+
+/// The end of a task's output, without control characters.
+fn last_lines(output: &str) -> String {
+    let (mut lines, mut bytes) = (Vec::new(), 0);
+    for line in output.lines().rev().take(MAX_OUTPUT_LINES).map(|line| text::line(line, MAX_OUTPUT_LINE_CHARS)) {
+        bytes += line.len() + 1;
+        if bytes > MAX_OUTPUT_BYTES {
+            break;
+        }
+        lines.push(line);
+    }
+    lines.reverse();
+    lines.join("\n")
 }
 
 /// `None`: only managers give a task this state.
@@ -199,6 +237,17 @@ impl Untrusted for ReportImageRequest {
     fn check(self, source: &Reporter<'_>) -> Result<Checked<Self>, Error> {
         let Self { digest, present, node_id: _ } = self;
         Ok(Checked(Self { digest: checked_digest(digest)?, present, node_id: source.node_id.to_string() }))
+    }
+}
+
+impl Untrusted for ImageReferences {
+    type Content = Self;
+
+    /// The texts are only compared with those in the state.
+    fn check(self, _: &Reporter<'_>) -> Result<Checked<Self>, Error> {
+        let Self { references } = self;
+        at_most(references.len(), MAX_IMAGE_REFERENCES, "digests and names of images")?;
+        Ok(Checked(Self { references }))
     }
 }
 

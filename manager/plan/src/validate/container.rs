@@ -10,7 +10,8 @@ use skep_proto::NamespaceMode;
 use skep_proto::v1::{ContainerSpec, HealthConfig};
 use skep_state::State;
 
-use super::{Error, check_template, files, host, invalid, is_duration};
+use super::{Error, check_template, check_upgraded, files, host, invalid, is_duration};
+use crate::cluster::wire_version::APPLICATIONS;
 
 /// Maximum size of an argument or environment variable in the kernel, including the terminating NUL.
 const ARGUMENT: usize = 128 << 10;
@@ -46,7 +47,12 @@ pub(super) fn check(state: &State, container: &mut ContainerSpec) -> Result<(), 
 pub(super) fn check_templates(state: &State, new: &ContainerSpec, old: Option<&ContainerSpec>) -> Result<(), Error> {
     let stored: BTreeSet<_> = old.into_iter().flat_map(templates).collect();
     let mut added = templates(new).filter(|template| !stored.contains(template));
-    added.try_for_each(|(name, text)| check_template(state, &field(name), text))
+    added.try_for_each(|(name, text)| {
+        if name == "Env" && template::has_foreign_braces(text) {
+            return check_upgraded(state, APPLICATIONS, &field(name), "a variable with braces that are no placeholder");
+        }
+        check_template(state, &field(name), text)
+    })
 }
 
 /// The texts in which workers replace placeholders, with the names of their fields.
@@ -64,8 +70,10 @@ fn check_program(container: &ContainerSpec) -> Result<(), Error> {
             return Err(invalid(field(name), why));
         }
     }
-    // Without a command, the entry point of the image is used.
-    if container.command.first().is_some_and(String::is_empty) {
+    // Without a command, the entry point of the image is used. One empty word removes it, and the arguments name the program.
+    let words =
+        if container.command == [""] && !container.args.is_empty() { &container.args } else { &container.command };
+    if words.first().is_some_and(String::is_empty) {
         return Err(invalid(field("Command"), "the program to be run has an empty name"));
     }
     let dir = container.dir.as_str();
@@ -90,7 +98,8 @@ fn check_env(env: &[String]) -> Result<(), Error> {
             let why = format!("`{}` can't be a variable: it has a NUL in it or more than {ARGUMENT} bytes", shown);
             return Err(invalid(field("Env"), why.replace('\0', "\\0")));
         }
-        template::expand(entry, |_| "x".to_owned()).map_err(|e| invalid(field("Env"), format!("`{shown}`: {e}")))?;
+        template::expand_variable(entry, |_| "x".to_owned())
+            .map_err(|e| invalid(field("Env"), format!("`{shown}`: {e}")))?;
     }
     Ok(())
 }
@@ -237,7 +246,9 @@ mod tests {
         let fine: &[Change] = &[
             |_| {},
             |c| c.env = own(&["A", "A=", "A=b=c", "H={{.Node.Hostname}}", "B={{\"{{\"}}"]),
+            |c| c.env = own(&["A=Hello {{name}}", "B={{"]),
             |c| c.args = own(&["", "-c"]),
+            |c| (c.command, c.args) = (own(&[""]), own(&["sh"])),
             |c| c.dir = "/proc-like".into(),
             |c| c.user = "www-data:1000".into(),
             |c| c.groups = own(&["audio", "5"]),
@@ -269,8 +280,8 @@ mod tests {
             ("Env: ", |c| c.env = own(&["=x"])),
             ("Env: ", |c| c.env = own(&[""])),
             ("Env: ", |c| c.env = own(&["A=\0"])),
-            ("Env: ", |c| c.env = own(&["A={{.Nope}}"])),
-            ("Env: ", |c| c.env = own(&["A={{"])),
+            ("Env: ", |c| c.env = own(&["A={{.Node.Nope}}"])),
+            ("Command: ", |c| c.command = own(&[""])),
             ("User: ", |c| c.user = "a b".into()),
             ("User: ", |c| c.user = "a:".into()),
             ("User: ", |c| c.user = "a:b:c".into()),

@@ -9,6 +9,8 @@ use skep_proto::id::ServiceId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::{Service, ServiceRevision, ServiceSpec, UpdateState, UpdateStatus};
 
+use crate::orchestrate::canonical::is_same_task;
+
 /// Maximum number of earlier specifications that a service keeps.
 const MAX_HISTORY: usize = 9;
 
@@ -70,7 +72,11 @@ impl Valid<ServiceSpec> {
     }
 
     /// The service with this specification instead of its own, which is kept as the previous one. `changed_by`: see [`Service`].
-    pub fn update(self, service: &Service, changed_by: &str) -> Service {
+    pub fn update(mut self, service: &Service, changed_by: &str) -> Service {
+        // Each change of the stored specification of its tasks runs a job again.
+        if service.is_job() && is_same_task(service.spec().task(), self.0.task()) {
+            self.0.task.clone_from(&service.spec().task);
+        }
         let is_same = service.spec.as_ref() == Some(&self.0);
         let (previous_spec, previous_spec_version) = if continues_deployment(service, &self.0) {
             (service.previous_spec.clone(), service.previous_spec_version)
@@ -80,6 +86,7 @@ impl Valid<ServiceSpec> {
         Service {
             revision: service.revision + u64::from(!is_same),
             history: if is_same { service.history.clone() } else { history(service) },
+            has_run: service.has_run && service.spec().task() == self.0.task() && service.spec().mode == self.0.mode,
             spec: Some(self.0),
             previous_spec,
             previous_spec_version,

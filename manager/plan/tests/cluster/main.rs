@@ -1,11 +1,19 @@
 //! Tests of the planner with simulated workers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod canonical;
+mod conditions;
+mod facts;
+mod images;
+mod moves;
 mod nodes;
 mod placement;
 mod restart;
 mod silence;
+mod stacks;
+mod unplaced;
 mod updates;
+mod volumes;
 #[path = "../world/mod.rs"]
 mod world;
 

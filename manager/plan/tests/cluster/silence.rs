@@ -139,14 +139,14 @@ fn a_successor_waits_until_the_task_that_has_its_volume_has_ended() {
 }
 
 #[test]
-fn a_task_waits_when_constraints_exclude_the_node_of_its_volume() {
+fn a_task_stays_when_constraints_exclude_the_node_of_its_volume() {
     let mut w = world(3);
     w.start("db", database());
     let home = w.ready("db")[0].node_id.clone();
     w.update("db", |s| constrain(s, &format!("node.id != {home}")));
     w.rest(20);
-    let (_, why) = waiting(&w);
-    assert_eq!(w.ready("db"), []);
+    let why = skep_plan::progress::of(&w.state, &w.service("db")).unplaced[0].error.clone();
+    assert_eq!(w.ready("db")[0].node_id, home);
     assert!(why.contains(&format!("its volumes are on node host-{home}")) && why.contains("another volume"), "{why}");
     // Follows the advice in the message.
     w.update("db", |s| container(s).mounts[0].source = "new".into());

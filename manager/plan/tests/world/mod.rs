@@ -32,6 +32,10 @@ pub struct Worker {
     pub running: BTreeMap<String, Vec<(String, String)>>,
     /// Newest assignment that it has seen.
     pub tasks: BTreeMap<String, Task>,
+    /// Names of the images that it got for a task or a request.
+    pub images: BTreeSet<String>,
+    /// It can store no further image.
+    pub no_room_for_images: bool,
 }
 
 pub struct World {
@@ -45,6 +49,10 @@ pub struct World {
     pub late_images: BTreeSet<String>,
     /// Images whose tasks run until their health check has failed.
     pub unhealthy_images: BTreeSet<String>,
+    /// Images that no node can get.
+    pub missing_images: BTreeSet<String>,
+    /// Images whose transfer for a request does not end.
+    pub endless_images: BTreeSet<String>,
     ids: u64,
     planner: Planner,
     /// Heartbeats before this moment were sent to another leader.
@@ -114,6 +122,8 @@ impl World {
             failing_images: BTreeSet::new(),
             late_images: BTreeSet::new(),
             unhealthy_images: BTreeSet::new(),
+            missing_images: BTreeSet::new(),
+            endless_images: BTreeSet::new(),
             ids: 0,
             planner: Planner::default(),
             elected_ns: 0,
@@ -326,6 +336,7 @@ impl World {
                 };
                 state = next;
                 if state == TaskState::Preparing {
+                    worker.images.insert(image.clone());
                     worker.running.insert(task.id.clone(), addresses.clone());
                 }
                 if state.is_terminal() {
@@ -347,6 +358,33 @@ impl World {
         if !reports.is_empty() {
             let reply = self.apply(reports, true);
             assert_eq!(reply.left_out, []);
+        }
+        self.answer_image_requests(id, &set);
+    }
+
+    /// A worker gets the images that updates ask it for, and answers in its facts.
+    fn answer_image_requests(&mut self, id: &str, set: &assignment::AssignmentSet) {
+        let Some(Assigned::Node(node)) = set.values().next().and_then(|assigned| assigned.kind.as_ref()) else {
+            return;
+        };
+        let (worker, mut images) = (self.workers.get_mut(id).unwrap(), Vec::new());
+        for request in
+            node.image_requests.iter().filter(|request| !self.endless_images.contains(&request.images[0].image))
+        {
+            let (image, mut answer) = (&request.images[0].image, ImageAnswer::default());
+            if self.missing_images.contains(image) {
+                answer.error = format!("No such image: {image}");
+            } else if worker.no_room_for_images && !worker.images.contains(image) {
+                (answer.error, answer.disk_full) = ("the node's disk is full".into(), true);
+            } else {
+                worker.images.insert(image.clone());
+            }
+            images.push(ImageAnswer { request_id: request.id.clone(), ..answer });
+        }
+        let stored = self.state.node_facts(skep_proto::id::NodeFactsId::new(id)).map(|facts| facts.as_ref().clone());
+        let facts = stored.unwrap_or_else(|| NodeFacts { id: id.into(), ..NodeFacts::default() });
+        if facts.images != images {
+            self.must(vec![Action::put(NodeFacts { images, ..facts })]);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_proto::v1::{NodeChange, ObjectKind, Refusal};
+use skep_proto::v1::{Availability, NodeChange, ObjectKind, Refusal};
 
 use super::put::change;
 use super::{CommandStamp, not_found};
@@ -36,12 +36,21 @@ impl State {
         if let Some(manager) = &wanted.manager {
             new.manager = Some(manager.clone());
         }
+        if wanted.drain {
+            let spec = new.spec.get_or_insert_default();
+            spec.set_availability(Availability::Drain);
+            spec.drain_start_first = wanted.drain_start_first;
+        }
         if new == *old {
             return Ok(None);
         }
         let owner = Owner::Node(wanted.id().to_owned());
         self.check_addresses(ObjectKind::Node, &wanted.id, node_addresses(&new), &owner)?;
         new.meta = now.meta(old.meta.as_ref());
+        if let Some(meta) = new.meta.as_mut().filter(|_| wanted.drain) {
+            // An update that a client has prepared before must not undo the drain.
+            meta.spec_index = meta.version;
+        }
         let new = Arc::new(new);
         self.insert_node(Arc::clone(&new));
         Ok(Some(change(ObjectKind::Node, &wanted.id, Some(Value::Node(old)), Value::Node(new))))

@@ -14,6 +14,7 @@ use skep_proto::v1::{
 use super::{CommandStamp, in_use, invalid, not_found, refuse};
 use crate::change::{Change, Value};
 use crate::index::{ingress_ports, node_addresses, service_addresses, task_addresses};
+use crate::records::Tabled;
 use crate::subnet::subnets_of;
 use crate::tables::{Names, NetworkAddress, Owner, State};
 
@@ -35,6 +36,16 @@ impl State {
             Some(object::Kind::Network(network)) => self.put_network(now, network),
             Some(object::Kind::Secret(secret)) => self.put_secret(now, secret),
             Some(object::Kind::Config(config)) => self.put_config(now, config),
+            Some(object::Kind::Stack(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::StackRevision(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::Volume(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::ImageName(record)) => self.put_record(now, record, record.meta()),
+            // Facts end with their node, also those that were on their way when it was removed.
+            Some(object::Kind::NodeFacts(record)) if self.node(NodeId::new(&record.id)).is_none() => {
+                Err(not_found(ObjectKind::Node, &record.id))
+            }
+            Some(object::Kind::NodeFacts(record)) => self.put_record(now, record, record.meta()),
+            Some(object::Kind::ServiceFailures(record)) => self.put_record(now, record, record.meta()),
             None => Err(invalid(ObjectKind::Cluster, "", "this version does not know the kind of the object")),
         }
     }
@@ -243,6 +254,14 @@ impl State {
         let new = Arc::new(Secret { meta, ..secret.clone() });
         self.insert_secret(Arc::clone(&new));
         Ok(change(ObjectKind::Secret, &secret.id, old.map(Value::Secret), Value::Secret(new)))
+    }
+
+    fn put_record<T: Tabled>(&mut self, now: CommandStamp, record: &T, given: &Meta) -> Result<Change, Refusal> {
+        let id = record.key().as_str();
+        let meta = check(now, T::KIND, id, given, self.record_meta(T::KIND, id).as_ref())?;
+        let new = Arc::new(record.clone().with_meta(meta));
+        let old = self.insert_record(Arc::clone(&new));
+        Ok(change(T::KIND, id, old.map(T::value), T::value(new)))
     }
 
     fn put_config(&mut self, now: CommandStamp, config: &Config) -> Result<Change, Refusal> {

@@ -21,6 +21,12 @@ impl State {
             ObjectKind::Network => self.network(Id::new(id)).map(|o| (o.meta, Value::Network(o))),
             ObjectKind::Secret => self.secret(Id::new(id)).map(|o| (o.meta, Value::Secret(o))),
             ObjectKind::Config => self.config(Id::new(id)).map(|o| (o.meta, Value::Config(o))),
+            ObjectKind::Stack
+            | ObjectKind::StackRevision
+            | ObjectKind::Volume
+            | ObjectKind::ImageName
+            | ObjectKind::NodeFacts
+            | ObjectKind::ServiceFailures => self.record(kind, id),
         };
         let (meta, old) = found.ok_or_else(|| not_found(kind, id))?;
         let version = meta.map_or(0, |m: Meta| m.version);
@@ -33,6 +39,7 @@ impl State {
             ObjectKind::Cluster => {}
             ObjectKind::Node => {
                 self.remove_node(Id::new(id));
+                self.remove_record(ObjectKind::NodeFacts, id);
                 self.removed.add(Id::new(id), now.at);
             }
             ObjectKind::Service => self.remove_service(Id::new(id)),
@@ -40,13 +47,26 @@ impl State {
             ObjectKind::Network => self.remove_network(Id::new(id)),
             ObjectKind::Secret => self.remove_secret(Id::new(id)),
             ObjectKind::Config => self.remove_config(Id::new(id)),
+            ObjectKind::Stack
+            | ObjectKind::StackRevision
+            | ObjectKind::Volume
+            | ObjectKind::ImageName
+            | ObjectKind::NodeFacts
+            | ObjectKind::ServiceFailures => self.remove_record(kind, id),
         }
         Ok(Change { kind, id: id.to_owned(), old: Some(old), new: None })
     }
 
     fn check_unused(&self, kind: ObjectKind, id: &str) -> Result<(), Refusal> {
         match kind {
-            ObjectKind::Cluster | ObjectKind::Task => Ok(()),
+            ObjectKind::Cluster
+            | ObjectKind::Task
+            | ObjectKind::Stack
+            | ObjectKind::StackRevision
+            | ObjectKind::Volume
+            | ObjectKind::ImageName
+            | ObjectKind::NodeFacts
+            | ObjectKind::ServiceFailures => Ok(()),
             ObjectKind::Node => match self.tasks_of_node(NodeId::new(id)).next() {
                 Some(task) => Err(in_use(kind, id, format!("task {} is still given to node {id}", task.id))),
                 None => Ok(()),

@@ -90,7 +90,7 @@ impl Injector<'_> {
     ///
     /// # Errors
     /// The fault is for the leader, and there is none. Any other manager instead would be killed again and again while it starts.
-    fn resolve(&self, fault: &Fault) -> Result<(String, Vec<String>)> {
+    pub(crate) fn resolve(&self, fault: &Fault) -> Result<(String, Vec<String>)> {
         let one = |target: &Target| match target {
             Target::Node(number) => Ok(format!("n{number}")),
             Target::Leader => self.leader(),
@@ -103,6 +103,8 @@ impl Injector<'_> {
             Fault::Isolate(nodes) => ("cut off", named(nodes)),
             Fault::DropOneWay(from, to) => ("can't send to the other", named(&[*from, *to])),
             Fault::DropSent(target) => ("can't send", vec![one(target)?]),
+            Fault::BlockOverlay(target) => ("overlay blocked", vec![one(target)?]),
+            Fault::HangDisk(target) => ("disk hangs", vec![one(target)?]),
             Fault::FillDisk(target) => ("disk full", vec![one(target)?]),
             Fault::Pause(target) => ("daemon stopped", vec![one(target)?]),
             Fault::Starve(target) => ("daemon runs a tenth of the time", vec![one(target)?]),
@@ -117,7 +119,7 @@ impl Injector<'_> {
         Ok((format!("{} {what}", nodes.join(",")), nodes))
     }
 
-    fn begin(&self, fault: &Fault, nodes: &[String]) -> Result<()> {
+    pub(crate) fn begin(&self, fault: &Fault, nodes: &[String]) -> Result<()> {
         match fault {
             Fault::KillDaemon(_) | Fault::KillManagers => nodes.iter().try_for_each(|node| self.lab.kill_daemon(node)),
             Fault::KillNode(_) => nodes.iter().try_for_each(|node| self.lab.kill(node)),
@@ -130,6 +132,8 @@ impl Injector<'_> {
             Fault::DropOneWay(..) => self.lab.partition_one_way(&nodes[0], &nodes[1]).map(drop),
             Fault::DropSent(_) => self.lab.partition_one_way(&nodes[0], "").map(drop),
             Fault::FillDisk(_) => nodes.iter().try_for_each(|node| self.lab.fill_disk(node)),
+            Fault::HangDisk(_) => self.lab.hang_disk(&nodes[0]),
+            Fault::BlockOverlay(_) => self.lab.block_overlay(nodes),
             Fault::Pause(_) => self.lab.pause_daemon(&nodes[0], true),
             Fault::Starve(_) => Ok(()),
             Fault::Throttle(_, percent) => {
@@ -141,12 +145,15 @@ impl Injector<'_> {
         }
     }
 
-    fn end(&self, fault: &Fault, nodes: &[String]) -> Result<()> {
+    pub(crate) fn end(&self, fault: &Fault, nodes: &[String]) -> Result<()> {
         match fault {
             Fault::KillDaemon(_) | Fault::KillManagers | Fault::KillNode(_) => {
                 nodes.iter().try_for_each(|node| retry(|| self.lab.restart(node)))
             }
-            Fault::Isolate(_) | Fault::DropOneWay(..) | Fault::DropSent(_) => retry(|| self.lab.heal().map(drop)),
+            Fault::Isolate(_) | Fault::DropOneWay(..) | Fault::DropSent(_) | Fault::BlockOverlay(_) => {
+                retry(|| self.lab.heal().map(drop))
+            }
+            Fault::HangDisk(_) => retry(|| self.lab.resume_disk(&nodes[0])),
             Fault::FillDisk(_) => nodes.iter().try_for_each(|node| retry(|| self.lab.free_disk(node))),
             Fault::Pause(_) | Fault::Starve(_) => self.lab.pause_daemon(&nodes[0], false),
             // A daemon that was restarted has no limit any more, and one that is down needs none.
@@ -161,7 +168,7 @@ impl Injector<'_> {
     }
 
     /// Repeatedly stops a daemon and continues it.
-    fn starve(&self, node: &str, lasts: Duration) -> Result<()> {
+    pub(crate) fn starve(&self, node: &str, lasts: Duration) -> Result<()> {
         let until = Instant::now() + lasts;
         while Instant::now() < until {
             self.lab.pause_daemon(node, true)?;
@@ -178,7 +185,9 @@ impl Injector<'_> {
     fn unreachable(&self, planned: &ScheduledFault, nodes: &[String]) -> BTreeSet<String> {
         match planned.fault {
             Fault::KillDaemon(_) if planned.lasts > NODE_LOSS_DELAY => nodes.iter().cloned().collect(),
-            Fault::KillDaemon(_) | Fault::KillManagers | Fault::FillDisk(_) => BTreeSet::new(),
+            Fault::KillDaemon(_) | Fault::KillManagers | Fault::FillDisk(_) | Fault::HangDisk(_) => BTreeSet::new(),
+            // The node stays ready, so all nodes go on sending requests to its tasks.
+            Fault::BlockOverlay(_) => self.lab.nodes().into_iter().collect(),
             // Slow daemons and changed roles don't affect traffic.
             Fault::Pause(_) | Fault::Starve(_) | Fault::Throttle(..) | Fault::Demote(_) | Fault::Promote(_) => {
                 BTreeSet::new()

@@ -1,6 +1,8 @@
 //! `make chaos`: a cluster of real processes under random faults.
 //!
-//! Clients write, update the same objects concurrently, and send requests to the published port of every node.
+//! First, each kind of fault is injected alone, and `skep status` must name it in time (`trials`).
+//!
+//! Then clients write, update the same objects concurrently, and send requests to the published port of every node.
 //! Observers watch containers, removed services and events. At the end, every acknowledged change must be on every
 //! manager, all tasks must run, and every failed request must be explained by a fault. The same seed gives the same
 //! schedule of faults.
@@ -18,6 +20,7 @@ mod races;
 mod removed;
 mod report;
 mod schedule;
+mod trials;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -52,7 +55,7 @@ const DISK: u64 = 512 << 20;
 /// Runs a cluster under random faults and checks that nothing acknowledged is lost
 #[derive(Debug, Parser)]
 struct Args {
-    /// How long faults are injected
+    /// How long random faults are injected; 0: only each kind once, to check the status
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
     /// Repeats the faults of the run that printed this seed
@@ -64,7 +67,7 @@ struct Args {
     /// How many of them are managers
     #[arg(long, default_value_t = 3)]
     managers: usize,
-    /// Only this kind of the seed's faults, to find out which one does it
+    /// Only this kind of the seed's faults, to find out which one does it; leaves out the checks of the status
     #[arg(long, value_enum)]
     only: Option<schedule::Lane>,
 }
@@ -85,7 +88,10 @@ fn main() -> Result<()> {
     races::prepare(&cluster.lab.socket(&managers[0]))?;
     observer::prepare(&cluster)?;
     let run = Run::new(&cluster.lab, managers, seed);
-    let passed = run.run(&args, &interrupted).and_then(|results| report::judge(&run, results));
+    let passed = run.check_status(&args, &interrupted).and_then(|()| {
+        let run = Run::new(&cluster.lab, run.managers.clone(), seed);
+        if args.minutes > 0.0 { report::judge(&run, run.run(&args, &interrupted)?) } else { Ok(()) }
+    });
     if passed.is_err() && !interrupted.load(Ordering::Relaxed) {
         let kept = keep_logs(&cluster.lab, seed)?;
         eprintln!("the daemons' logs are in {}; the same faults again: {again}", kept.display());
@@ -137,6 +143,8 @@ struct Results {
     followed: Vec<EventResults>,
     observed: ObserverResults,
     faults: Vec<InjectedFault>,
+    /// What the status still shows although the last fault was repaired long enough ago.
+    unhealthy: Option<String>,
     /// The number of tasks that run after the last fault.
     tasks: usize,
 }
@@ -187,6 +195,13 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Injects each kind of fault alone.
+    fn check_status(&self, args: &Args, interrupted: &AtomicBool) -> Result<()> {
+        let (lab, managers, begun) = (self.lab, &self.managers, self.begun);
+        let injector = Injector { lab, managers, begun, length: Duration::MAX, stop: interrupted };
+        if args.only.is_some() { Ok(()) } else { trials::run(&injector) }
+    }
+
     /// Injects the seed's faults while the clients run.
     fn run(&self, args: &Args, interrupted: &AtomicBool) -> Result<Results> {
         let length = Duration::from_secs_f64(args.minutes * 60.0);
@@ -215,8 +230,10 @@ impl<'a> Run<'a> {
             }
             // After this time, every request must succeed.
             injector.wait((SLOW_RECOVERY_TIME + FINAL_CHECK_TIME).saturating_sub(undone.elapsed()));
+            let unhealthy = trials::remaining(&injector, undone);
             self.end.store(true, Ordering::Relaxed);
             Ok(Results {
+                unhealthy,
                 written: joined(changes.writers)?,
                 raced: joined(changes.racers)?,
                 removed: join(changes.removed)?,

@@ -27,6 +27,7 @@ pub(crate) fn judge(run: &Run<'_>, results: Results) -> Result<()> {
         observed.observations, observed.containers, results.renewed, results.removed
     );
     wrong.extend(observed.violations.iter().map(|(what, at)| format!("at {:.1} s {what}", at.as_secs_f64())));
+    wrong.extend(results.unhealthy);
     wrong.extend(removed::unexplained(&results.stale_answers, &results.faults));
 
     let outages = outage::outages(&results.requests, &results.faults);

@@ -1,6 +1,6 @@
 //! Decides which faults are injected, and when. Depends only on the seed.
 //!
-//! Lanes run in parallel: killed processes, starved processes, partitioned networks, full disks, changed roles. The
+//! Lanes run in parallel: killed processes, starved processes, partitioned networks, bad disks, changed roles. The
 //! faults of one lane never overlap, so that undoing one doesn't affect the next.
 
 use std::fmt;
@@ -20,9 +20,9 @@ const CALM_TIME: Duration = Duration::from_secs(32);
 pub(crate) enum Lane {
     /// Kills daemons and nodes.
     Processes,
-    /// Partitions networks.
+    /// Partitions networks, or only their overlays.
     Networks,
-    /// Fills disks.
+    /// Fills disks, or makes them hang.
     Disks,
     /// Stops daemons, or limits their CPU time.
     Processors,
@@ -54,8 +54,12 @@ pub(crate) enum Fault {
     DropOneWay(usize, usize),
     /// Drops all packets that the node sends. It still receives packets.
     DropSent(Target),
+    /// Drops the packets of overlay networks from and to the node.
+    BlockOverlay(Target),
     /// Fills the node's data disk.
     FillDisk(Target),
+    /// Makes each write to the node's data disk wait.
+    HangDisk(Target),
     /// Stops the node's daemon with SIGSTOP, and continues it later.
     Pause(Target),
     /// Repeatedly stops and continues the node's daemon. It is stopped most of the time.
@@ -115,10 +119,11 @@ pub(crate) fn schedule(seed: u64, length: Duration, nodes: usize, managers: usiz
         (fault, lasts)
     });
     let networks = lane(&mut random, length, 10_000..60_000, |random| {
-        let fault = match random.random_range(0..4) {
+        let fault = match random.random_range(0..5) {
             0 => Fault::Isolate(vec![random.random_range(1..=nodes)]),
             1 => Fault::Isolate((1..=nodes).choose_multiple(random, nodes / 2)),
             2 => Fault::DropSent(target(random, nodes)),
+            3 => Fault::BlockOverlay(target(random, nodes)),
             _ => {
                 let from = random.random_range(1..=managers);
                 let to = (1..=nodes).filter(|to| *to != from).choose(random).unwrap_or(from);
@@ -128,7 +133,12 @@ pub(crate) fn schedule(seed: u64, length: Duration, nodes: usize, managers: usiz
         (fault, pause(random, 200..15_000))
     });
     let disks = lane(&mut random, length, 20_000..60_000, |random| {
-        (Fault::FillDisk(target(random, managers)), pause(random, 500..8_000))
+        let fault = match random.random_range(0..3) {
+            0 => Fault::FillDisk(target(random, managers)),
+            1 => Fault::FillDisk(target(random, nodes)),
+            _ => Fault::HangDisk(target(random, nodes)),
+        };
+        (fault, pause(random, 500..15_000))
     });
     let processors = lane(&mut random, length, 5_000..30_000, |random| {
         let fault = match random.random_range(0..4) {

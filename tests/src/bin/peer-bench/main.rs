@@ -12,6 +12,7 @@
 
 mod images;
 mod throughput;
+mod volumes;
 
 use std::fmt::Write as _;
 use std::fs;
@@ -86,10 +87,11 @@ fn main() -> Result<()> {
         "start it with `make bench`: it mounts file systems, which belong into a mount namespace of their own"
     );
     match arguments.get(1).map(String::as_str) {
-        None => compare().and_then(|()| images::compare()),
+        None => compare().and_then(|()| images::compare()).and_then(|()| volumes::measure()),
+        Some("volumes") => volumes::measure(),
         Some("networks") => throughput::compare(),
         Some("images") => images::compare(),
-        Some(other) => bail!("there is no part {other:?}; the parts are networks and images"),
+        Some(other) => bail!("there is no part {other:?}; the parts are networks, images and volumes"),
     }
 }
 
@@ -173,7 +175,7 @@ fn on_stage<T>(
     measure: impl FnOnce(&mut Contestant) -> Result<T>,
 ) -> Result<T> {
     let name = format!("bench-{name}");
-    let _fresh = [Fresh::disk()?, Fresh::memory()?];
+    let _fresh = [Fresh::disk(4 << 30)?, Fresh::memory()?];
     let stage = if docker { Stage::Machines } else { Stage::Swarm };
     let lab = Lab::up(
         &Plan { name: name.clone(), nodes, managers: nodes, stage, disk: None, virtual_machines: false },
@@ -456,9 +458,9 @@ struct Fresh {
 
 impl Fresh {
     /// An ext4 file system with a journal.
-    fn disk() -> Result<Self> {
+    fn disk(bytes: u64) -> Result<Self> {
         let file = std::env::temp_dir().join(format!("skep-bench-{}.img", std::process::id()));
-        fs::File::create(&file)?.set_len(4 << 30)?;
+        fs::File::create(&file)?.set_len(bytes)?;
         let name = file.to_string_lossy().into_owned();
         let made = command(&["mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0", &name])
             .and_then(|()| fs::create_dir_all(DATA).map_err(Into::into))

@@ -1,6 +1,6 @@
 //! `make test-upgrade`: upgrades a cluster of an earlier version node by node, the leader last, while clients write and
 //! send requests. No acknowledged change may be lost, no task replaced, and no request may fail. If the earlier version has
-//! `skep upgrade`, that command does it.
+//! `skep upgrade`, that command does it. A stack of the earlier version keeps its tasks and the data in its volume.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the report is what it is for")]
 
@@ -17,6 +17,7 @@ use serde_json::json;
 use skep_lab::layout::Layout;
 use skep_lab::{Lab, Plan, Stage};
 use skep_tests::lookups::Lookups;
+use skep_tests::notes::{self, Notes};
 use skep_tests::{Cluster, Load, eventually, program, request};
 
 const NODES: usize = 5;
@@ -43,7 +44,9 @@ fn main() -> Result<()> {
     let files = tempfile::Builder::new().prefix("nodes").tempdir_in(beside)?;
     let cluster = earlier_cluster(&args.from, files.path())?;
     let has_command = Command::new(&args.from).args(["upgrade", "--help"]).output()?.status.success();
-    let done = upgrade(&cluster.lab, &cluster, if has_command { by_command } else { by_hand });
+    let done = with_stack(&cluster, &args.from, || {
+        upgrade(&cluster.lab, &cluster, if has_command { by_command } else { by_hand })
+    });
     let down = cluster.down();
     done.and(down)
 }
@@ -72,6 +75,19 @@ fn earlier_cluster(from: &Path, files: &Path) -> Result<Cluster> {
     cluster.web(NODES)?;
     cluster.wait_until_reachable(NODES)?;
     Ok(cluster)
+}
+
+/// Deploys a stack with the earlier program, and checks after the upgrade that this version takes it over.
+fn with_stack(cluster: &Cluster, earlier: &Path, upgrade: impl FnOnce() -> Result<()>) -> Result<()> {
+    let (stack, home) = (Notes::of(cluster), format!("n{NODES}"));
+    stack.create(earlier, &home)?;
+    let tasks = stack.tasks()?;
+    upgrade()?;
+    stack.adopt()?;
+    ensure!(stack.tasks()? == tasks, "tasks of the stack were replaced");
+    stack.deploy_again(&home)?;
+    println!("passed: the stack {} has kept its tasks and its volume", notes::NAME);
+    Ok(())
 }
 
 /// Creates configs on all managers in turn until `stop` is set. Returns the acknowledged ones.

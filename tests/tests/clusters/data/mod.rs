@@ -1,5 +1,7 @@
 //! Users' data: backups, databases and power failures.
 
 pub(crate) mod backups;
+pub(crate) mod moves;
+pub(crate) mod placement;
 pub(crate) mod postgres;
 pub(crate) mod power_failure;

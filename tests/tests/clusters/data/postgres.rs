@@ -1,50 +1,8 @@
 //! PostgreSQL from Debian's packages, with its data in a volume.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
-use anyhow::{Context, Result, ensure};
-use skep_tests::{Cluster, client, eventually};
-
-/// The directory with the unpacked packages, and the path of PostgreSQL's programs in the image.
-fn packages() -> Result<Option<(PathBuf, PathBuf)>> {
-    let Some(client) = client("postgresql") else { return Ok(None) };
-    let root = client.join("root");
-    let version = fs::read_dir(root.join("usr/lib/postgresql"))?.next().context("no version")??.file_name();
-    Ok(Some((root, Path::new("/usr/lib/postgresql").join(version).join("bin"))))
-}
-
-const START: &str = "#!/bin/sh
-set -e
-[ -s /data/PG_VERSION ] || initdb -D /data -A trust >/dev/null
-exec postgres -D /data -k /tmp
-";
-
-/// Builds the image from a Dockerfile.
-fn build(cluster: &Cluster, root: &Path, programs: &Path) -> Result<()> {
-    let context = tempfile::tempdir()?;
-    let copied = Command::new("cp").args(["-al"]).args([root, &context.path().join("root")]).status()?;
-    ensure!(copied.success(), "the packages can't be copied");
-    fs::write(context.path().join("start"), START)?;
-    let programs = programs.display();
-    let dockerfile = format!(
-        "FROM busybox\n\
-         COPY root /\n\
-         ENV PATH={programs}:/bin\n\
-         RUN echo 'postgres:x:70:70::/data:/bin/sh' > /etc/passwd && mkdir -m 1777 /tmp && \\\n\
-           mkdir -m 700 /data && chown 70:70 /data\n\
-         COPY --chmod=755 start /bin/start\n\
-         VOLUME /data\n\
-         USER postgres\n\
-         HEALTHCHECK --interval=200ms --start-period=30s CMD pg_isready -q -h /tmp\n\
-         STOPSIGNAL SIGINT\n\
-         CMD [\"start\"]\n"
-    );
-    fs::write(context.path().join("Dockerfile"), dockerfile)?;
-    cluster.load_shell("n1")?;
-    cluster.skep("n1", &["build", "--quiet", "--tag", "postgres", &context.path().to_string_lossy()]).map(drop)
-}
+use anyhow::{Result, ensure};
+use skep_tests::postgres::PostgresPackages;
+use skep_tests::{Cluster, eventually};
 
 fn sql(cluster: &Cluster, container: &str, statement: &str) -> Result<String> {
     let psql = ["exec", container, "psql", "-h", "/tmp", "-d", "postgres", "-qtAc", statement];
@@ -72,9 +30,9 @@ fn task(cluster: &Cluster, before: &str) -> Result<String> {
 
 #[test]
 fn postgresql_keeps_its_data_in_a_volume() -> Result<()> {
-    let Some((root, programs)) = packages()? else { return Ok(()) };
+    let Some(packages) = PostgresPackages::find()? else { return Ok(()) };
     let cluster = Cluster::up("postgres", 2, 1)?;
-    build(&cluster, &root, &programs)?;
+    packages.build(&cluster.lab)?;
 
     // Two containers use the volume one after the other.
     let run = ["run", "--detach", "--name", "one", "--volume", "one:/data", "postgres"];

@@ -1,7 +1,11 @@
 //! Services and stacks, from deployment to logs.
 
+mod compose;
+mod conditions;
 pub(crate) mod deployments;
 pub(crate) mod health;
-pub(crate) mod logs_and_events;
+pub(crate) mod images;
+mod logs_and_events;
 pub(crate) mod other_nodes;
-pub(crate) mod stacks;
+pub(crate) mod revisions;
+mod stacks;

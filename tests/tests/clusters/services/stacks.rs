@@ -54,13 +54,14 @@ fn live(lab: &Lab, file: &str) -> Result<()> {
     };
     is_light()?;
     let plan = run("dark", &["deploy", "--plan"])?;
-    let expected = if name == "build" { "if the build gives another image" } else { "~ service" };
+    let expected = if name == "build" { "Image ID: " } else { "~ service" };
     ensure!(plan.contains(expected), "the change is not shown:\n{plan}");
     run("dark", &["deploy"])?;
     ensure!(deployed(lab, name)? != first, "no service has changed");
     stack(lab, "", &["rollback", name])?;
     is_light()?;
-    run("light", &["deploy", "--detach"])?;
+    let again = run("light", &["deploy"])?;
+    ensure!(again.contains("is unchanged"), "the same file has made a revision:\n{again}");
     is_light()?;
     stack(lab, "", &["rm", name])?;
     Ok(())

@@ -149,7 +149,7 @@ fn a_restore_keeps_volumes_admits_no_removed_node_and_leaves_one_writable_swarm(
         let refused = change("n1").err().context("the former manager accepts changes")?;
         ensure!(format!("{refused:#}").contains("was restored from a backup"), "{refused:#}");
         for node in ["n1", "n3"] {
-            let status = cluster.skep(node, &["status", "--all"])?;
+            let status = String::from_utf8(cluster.lab.skep(node, &["status", "--all"])?.stdout)?;
             ensure!(status.split_whitespace().any(|word| word == "follow\""), "{node}: {status}");
         }
         Ok(())

@@ -29,7 +29,7 @@ fn force_new_cluster_keeps_services_and_old_managers_rejoin() -> Result<()> {
     cluster.skep("n3", &force)?;
     println!("force-new-cluster, s: {:.1}", begun.elapsed().as_secs_f32());
     // The state still has the lost nodes as ready.
-    let status = cluster.skep("n3", &["status"])?;
+    let status = String::from_utf8(cluster.lab.skep("n3", &["status"])?.stdout)?;
     assert!(status.contains("n1") && !status.contains("everything is healthy"), "{status}");
     assert_eq!(cluster.leader("n3")?, "n3");
     assert_eq!(managers(&cluster, "n3")?, ["n3"]);

@@ -1,6 +1,7 @@
 //! Failures of daemons, managers, nodes and networks.
 
 mod backup;
+mod faults;
 mod force_new_cluster;
 mod idle_connections;
 mod partition;

@@ -16,7 +16,7 @@ use skep_proto::v1::assignment::Kind;
 use skep_proto::v1::{AssignmentChange, Task, TaskAssignment};
 use skep_state::State;
 use skep_worker::assignments::Assignments;
-use skep_worker::network_config::{ConfigBuilder, Facts};
+use skep_worker::network_config::{ConfigBuilder, LocalNode};
 use world::World;
 use world::random::{NODES, op, run};
 
@@ -78,7 +78,7 @@ fn without_reports(held: &Assignments) -> Vec<Kind> {
 }
 
 fn builder(node_id: &NodeId) -> ConfigBuilder {
-    ConfigBuilder::new(Facts {
+    ConfigBuilder::new(LocalNode {
         node_id: node_id.to_owned(),
         underlay: Underlay { address: Ipv4Addr::LOCALHOST.into(), port: 4789, mtu: 0 },
         gateway: Ipv4Net::new_assert(Ipv4Addr::new(172, 19, 0, 0), 16),

@@ -1,6 +1,7 @@
 //! Reads data of earlier versions. `tests/samples` contains data directories that earlier versions wrote: of managers
 //! (identity, Raft log and state, records of networks and volumes) and of workers (`-worker`: identity, records of containers,
-//! networks and volumes). The keys in them are only used here.
+//! networks and volumes), and of a manager together with a worker that has the volume of a stack (`-stack`). The keys in them are only
+//! used here.
 //!
 //! To add a sample before a format changes: `SKEP_WRITE_SAMPLE=NAME cargo nextest run -p skep-tests samples::`
 
@@ -9,10 +10,13 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use skep_lab::{Lab, Plan, Stage};
+use skep_tests::notes::Notes;
 use skep_tests::{Cluster, eventually, program};
 
 /// In the names of workers' samples.
 const WORKER: &str = "-worker";
+/// In the names of samples with a stack.
+const STACK: &str = "-stack";
 
 /// The certificates in samples must be valid for a long time.
 const EXPIRY: &str = "438000h0m0s";
@@ -111,13 +115,17 @@ fn data_of_earlier_versions_is_read() -> Result<()> {
     if let Some(name) = std::env::var_os("SKEP_WRITE_SAMPLE") {
         let sample = |role: &str| samples().join(format!("{}{role}.tar.xz", name.display()));
         write(&sample(""))?;
+        write_stack(&sample(STACK))?;
         return write_worker(&sample(WORKER));
     }
     let mut read = 0;
     for sample in std::fs::read_dir(samples())? {
         let sample = sample?.path();
-        let is_worker = sample.to_string_lossy().contains(WORKER);
-        let result = if is_worker { read_worker(&sample) } else { self::read(&sample) };
+        let result = match sample.file_name().unwrap_or_default().to_string_lossy() {
+            name if name.contains(WORKER) => read_worker(&sample),
+            name if name.contains(STACK) => read_stack(&sample),
+            _ => self::read(&sample),
+        };
         result.with_context(|| format!("{}", sample.display()))?;
         read += 1;
     }
@@ -137,12 +145,37 @@ fn write(archive: &Path) -> Result<()> {
 }
 
 /// n2 is the worker, because its address is part of the sample.
-fn write_worker(archive: &Path) -> Result<()> {
+fn manager_and_worker() -> Result<Cluster> {
     let cluster = Cluster::staged("write", 2, 1, Stage::Daemons)?;
     cluster.skep("n1", &["swarm", "init", "--cert-expiry", EXPIRY])?;
     let token = cluster.skep("n1", &["swarm", "join-token", "--quiet", "worker"])?;
     let manager = format!("{}:2377", cluster.lab.address("n1")?);
     cluster.skep("n2", &["swarm", "join", "--token", token.trim(), &manager])?;
+    Ok(cluster)
+}
+
+fn write_stack(archive: &Path) -> Result<()> {
+    let cluster = manager_and_worker()?;
+    Notes::of(&cluster).create(&program("skep")?, "n2")?;
+    let both = tempfile::tempdir()?;
+    for node in ["n1", "n2"] {
+        cluster.lab.kill(node)?;
+    }
+    for node in ["n1", "n2"] {
+        copy(&cluster.lab.data_dir(node), &both.path().join(node))?;
+    }
+    tar(&["--sort=name", "--exclude=./n?/images", "-cJf"], archive, both.path())?;
+    cluster.down()
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir_all(to)?;
+    ensure!(Command::new("cp").arg("-aT").args([from, to]).status()?.success(), "{} can't be copied", from.display());
+    Ok(())
+}
+
+fn write_worker(archive: &Path) -> Result<()> {
+    let cluster = manager_and_worker()?;
     let image = program("whoami.tar")?;
     cluster.skep("n2", &["image", "load", "--input", &image.to_string_lossy()])?;
     for (create, show, expected) in LOCAL_OBJECTS {
@@ -156,10 +189,15 @@ fn write_worker(archive: &Path) -> Result<()> {
 
 /// Starts daemons, that of `node` with the data of a sample.
 fn start(archive: &Path, nodes: usize, node: &str) -> Result<Cluster> {
-    let mut cluster = Cluster::staged("sample", nodes, 1, Stage::Machines)?;
+    let cluster = Cluster::staged("sample", nodes, 1, Stage::Machines)?;
     let data = cluster.lab.data_dir(node);
     std::fs::create_dir_all(&data)?;
     tar(&["-xJf"], archive, &data)?;
+    start_daemons(cluster)
+}
+
+fn start_daemons(mut cluster: Cluster) -> Result<Cluster> {
+    let nodes = cluster.lab.nodes().len();
     let (name, stage) = (cluster.name().to_owned(), Stage::Daemons);
     let plan = Plan { name, nodes, managers: 1, stage, disk: None, virtual_machines: false };
     cluster.lab = Lab::up(&plan, &program("skep")?, &mut |_| {})?;
@@ -194,5 +232,21 @@ fn read_worker(archive: &Path) -> Result<()> {
     cluster.skep("n2", &["rm", "new", "ended"])?;
     cluster.skep("n2", &["volume", "rm", "data"])?;
     cluster.skep("n2", &["network", "rm", "local"])?;
+    cluster.down()
+}
+
+fn read_stack(archive: &Path) -> Result<()> {
+    let (cluster, both) = (Cluster::staged("sample", 2, 1, Stage::Machines)?, tempfile::tempdir()?);
+    tar(&["-xJf"], archive, both.path())?;
+    for node in ["n1", "n2"] {
+        copy(&both.path().join(node), &cluster.lab.data_dir(node))?;
+    }
+    let cluster = start_daemons(cluster)?;
+    shows(&cluster, "n1", &["stack", "ls", "--format", "{{.Name}} {{.Services}}"], "notes 2")?;
+    // The sample has no images, so its tasks can't run until the stack gets this one.
+    let stack = Notes::of(&cluster);
+    stack.load_image()?;
+    stack.adopt()?;
+    stack.deploy_again("n2")?;
     cluster.down()
 }

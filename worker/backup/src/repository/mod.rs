@@ -149,6 +149,8 @@ pub(crate) struct Repository {
     key: MasterKey,
     /// This node.
     machine: Machine,
+    /// When the volume that is backed up was created. Its snapshots record that.
+    pub(crate) volume_created: Option<rustic_core::jiff::Timestamp>,
 }
 
 impl std::fmt::Debug for Repository {
@@ -191,7 +193,7 @@ impl Repository {
                 continue;
             };
             backend.set_key(&key)?;
-            return Ok(Self { backend, key, machine });
+            return Ok(Self { backend, key, machine, volume_created: None });
         }
         Err(invalid(format!("{target} has files of a repository, but no file {CONFIG}; use another place")))
     }

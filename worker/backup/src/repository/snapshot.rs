@@ -14,6 +14,8 @@ use super::{Repository, invalid, library_error};
 const MAX_NAMES: usize = 20;
 /// The start of the tag that has the id of a snapshot's machine.
 pub(super) const MACHINE_TAG: &str = "machine=";
+/// The start of the tag that says when the volume of a snapshot was created.
+pub(super) const CREATED_TAG: &str = "volume-created=";
 
 /// A backup in a repository.
 #[derive(Debug, Clone)]
@@ -24,6 +26,8 @@ pub struct Snapshot {
     pub hostname: String,
     /// Tells machines with the same host name apart.
     machine_id: Option<String>,
+    /// Tells volumes with the same name apart. Earlier versions did not record it.
+    volume_created: Option<Timestamp>,
     pub(super) id: SnapshotId,
     /// The newest snapshot of the same volume when this one was made.
     pub(super) parent: Option<SnapshotId>,
@@ -39,7 +43,18 @@ impl Snapshot {
         let (time, paths) = (file.time.timestamp(), file.paths.iter().cloned().collect());
         let machine_id = file.tags.iter().find_map(|tag| Some(tag.strip_prefix(MACHINE_TAG)?.to_owned()));
         let size = file.summary.as_ref().map(|summary| summary.total_bytes_processed);
-        Self { time, hostname: file.hostname, machine_id, id, parent: file.parent, tree: file.tree, paths, size }
+        let volume_created = file.tags.iter().find_map(|tag| tag.strip_prefix(CREATED_TAG)?.parse().ok());
+        Self {
+            time,
+            hostname: file.hostname,
+            machine_id,
+            volume_created,
+            id,
+            parent: file.parent,
+            tree: file.tree,
+            paths,
+            size,
+        }
     }
 
     /// Its id, with 64 hexadecimal digits.
@@ -93,14 +108,30 @@ impl Repository {
         Ok(all)
     }
 
-    /// Fails if `newest` is a backup of the volume that was `created` then, and there are also backups of an earlier volume of that
-    /// name. After a volume was lost, a schedule backs up its empty successor.
-    pub(crate) fn require_one_volume(&self, name: &str, newest: &Snapshot, created: Timestamp) -> io::Result<()> {
-        let earlier = self.snapshots()?.into_iter().rfind(|snapshot| snapshot.is_of(name) && snapshot.time < created);
-        let Some(earlier) = earlier.filter(|_| newest.time >= created) else { return Ok(()) };
-        let message = format!(
-            "volume {name} was created again at {created:.0}, and there are backups from before and after that"
-        );
+    /// Fails if `newest` may be the backup of an empty successor: after a volume was lost, its schedule backs up the next volume
+    /// with its name. `created`: when the volume of this node was created, for snapshots that do not say it.
+    pub(crate) fn require_one_volume(
+        &self,
+        name: &str,
+        newest: &Snapshot,
+        created: Option<Timestamp>,
+    ) -> io::Result<()> {
+        let mut others = self.snapshots()?;
+        others.retain(|snapshot| snapshot.is_of(name) && snapshot.id != newest.id);
+        let created = newest.volume_created.or(created.filter(|created| newest.time >= *created));
+        let of_predecessor = created.and_then(|created| {
+            let is_earlier =
+                |snapshot: &&Snapshot| snapshot.volume_created.map_or(snapshot.time < created, |own| own != created);
+            let message = format!(
+                "volume {name} was created again at {created:.0}, and there are backups from before and after that"
+            );
+            Some((others.iter().rfind(is_earlier)?, message))
+        });
+        let with_data = || {
+            let earlier = others.iter().rfind(|snapshot| newest.size == Some(0) && snapshot.size != Some(0))?;
+            Some((earlier, format!("the newest backup of volume {name} has no data, but an earlier one has")))
+        };
+        let Some((earlier, message)) = of_predecessor.or_else(with_data) else { return Ok(()) };
         let hint = format!(
             "add --snapshot {:.8} for the last one before, or --snapshot {:.8} for the newest",
             earlier.id(),

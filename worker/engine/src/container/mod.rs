@@ -204,6 +204,7 @@ impl Containers {
         self.find_networks(&mut record)?;
         let id = record.id.clone();
         let mounts = record.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
+        self.0.volumes.require_not_moved(&mounts)?;
         let kept = self.0.volumes.create_for(&id, mounts).await.and_then(|()| self.register(record));
         match kept {
             Ok(entry) => {

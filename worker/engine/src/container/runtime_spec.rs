@@ -118,12 +118,8 @@ impl Containers {
                 MountType::Bind => PathBuf::from(&mount.source),
                 MountType::Tmpfs | MountType::Image => PathBuf::new(),
             };
-            if mount.create_source {
-                let created = std::fs::create_dir_all(&source);
-                // A file is fine, too.
-                created.or_else(|error| if source.exists() { Ok(()) } else { Err(error) }).map_err(|error| {
-                    Error::failed(&format!("mount source {} can't be created", source.display()), &error)
-                })?;
+            if mount.r#type() == MountType::Bind {
+                prepare_source(id, &source, mount.create_source)?;
             }
             let is_own =
                 mount.r#type() == MountType::Volume && source == containers.0.volumes.mountpoint(&mount.source);
@@ -175,4 +171,22 @@ impl Containers {
         id?;
         Err(self.not_running(reference, format!("cannot join the namespace of a non running container: {reference}")))
     }
+}
+
+/// Makes sure that the source of a bind mount exists. An empty directory may hide that the data is on another node, so it is created
+/// only on request, and logged.
+fn prepare_source(container_id: &str, source: &std::path::Path, create: bool) -> Result<()> {
+    let shown = source.display();
+    if source.exists() {
+        return Ok(());
+    }
+    if !create {
+        return Err(Error::Invalid(format!(
+            "bind source path does not exist on this node: {shown}; create it here, or run the container on a node that has it"
+        )));
+    }
+    std::fs::create_dir_all(source)
+        .map_err(|error| Error::failed(&format!("mount source {shown} can't be created"), &error))?;
+    tracing::warn!(container.id = container_id, path = %shown, "the source of a bind mount was missing; created an empty directory");
+    Ok(())
 }

@@ -177,9 +177,7 @@ impl Containers {
         let name = skep_proto::image::pinned(spec);
         let mut found = self.image(by_content(&name)).await;
         if let Err(Error::NotFound { .. }) = found {
-            let hint = "push it to a registry, or load it: skep image load --input ARCHIVE";
-            let fetched = task.agent().image(spec).await;
-            fetched.map_err(|why| Error::Invalid(format!("No such image: {}: {why}; {hint}", spec.image)))?;
+            task.agent().image(spec).await.map_err(|why| Error::Invalid(why.to_string()))?;
             found = self.image(by_content(&name)).await;
         }
         found.map_err(|error| match error {
@@ -258,6 +256,7 @@ impl Containers {
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         volumes::mark_for_task(&container.id, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();
+        self.0.volumes.wait_until_thawed(&volumes).await;
         self.0.volumes.create_for(&container.id, mounts).await?;
         let mut spec = self.runtime_spec(&container, image, netns).await?;
         spec.filesystem.files = files;

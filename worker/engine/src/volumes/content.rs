@@ -4,11 +4,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
-use super::{REPLACEMENT, Volumes, not_empty};
+use super::{NewVolume, REPLACEMENT, Volumes, not_empty};
 use crate::error::{Error, Result};
-use crate::new_id;
+use crate::events::VolumeAction;
+use crate::{names, new_id};
 
 /// Access of the daemon to the content of a volume. As long as it exists, the volume can't be removed, and its file system stays
 /// mounted.
@@ -37,6 +39,37 @@ impl Volumes {
             Ok(content)
         };
         spawn_blocking(open).await?
+    }
+
+    /// Creates a volume that has no directory yet, with what `fill` writes into an empty one. The volume appears when that content
+    /// is on disk, so no container starts on a part of it. Blocks.
+    ///
+    /// # Errors
+    /// The name is invalid, the volume was created meanwhile, or an error of `fill`.
+    pub fn create_with<T>(&self, name: &str, fill: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        names::check("volume", name)?;
+        let failed = |error: io::Error| Error::failed(&format!("volume {name} can't be created"), &error);
+        let (content, parent) = (self.mountpoint(name), self.0.dir.join(name));
+        let prepared = parent.join(REPLACEMENT);
+        let create = || {
+            skep_tree::remove(&prepared).and_then(|()| fs::create_dir_all(&prepared)).map_err(failed)?;
+            let result = fill_durably(&prepared, fill, failed)?;
+            renameat_with(CWD, &prepared, CWD, &content, RenameFlags::NOREPLACE)
+                .map_err(|errno| failed(errno.into()))?;
+            fs::File::open(&parent).and_then(|parent| parent.sync_all()).map_err(failed)?;
+            self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() })?;
+            Ok(result)
+        };
+        let result: Result<T> = create();
+        match &result {
+            Ok(_) => {
+                self.note_created(name);
+                self.0.observer.volume(name, VolumeAction::Create);
+            }
+            // The parent stays if it has more.
+            Err(_) => drop(skep_tree::remove(&prepared).and_then(|()| fs::remove_dir(&parent))),
+        }
+        result
     }
 }
 
@@ -77,13 +110,7 @@ impl VolumeContent {
         if !is_empty && !force {
             return Err(not_empty(name));
         }
-        let fill = |directory: &Path| -> Result<T> {
-            // `syncfs` reports the write errors since the directory was opened.
-            let opened = fs::File::open(directory).map_err(failed)?;
-            let result = fill(directory)?;
-            rustix::fs::syncfs(opened).map_err(|errno| failed(errno.into()))?;
-            Ok(result)
-        };
+        let fill = |directory: &Path| fill_durably(directory, fill, failed);
         if in_place {
             return fill(&self.path).inspect_err(|_| clear(&self.path));
         }
@@ -106,6 +133,19 @@ impl VolumeContent {
         }
         result
     }
+}
+
+/// Calls `fill`, and waits until what it has written is on disk.
+fn fill_durably<T>(
+    directory: &Path,
+    fill: impl FnOnce(&Path) -> Result<T>,
+    failed: impl Fn(io::Error) -> Error,
+) -> Result<T> {
+    // `syncfs` reports the write errors since the directory was opened.
+    let opened = fs::File::open(directory).map_err(&failed)?;
+    let result = fill(directory)?;
+    rustix::fs::syncfs(opened).map_err(|errno| failed(errno.into()))?;
+    Ok(result)
 }
 
 /// Removes the entries of a directory.

@@ -1,6 +1,10 @@
 //! Volumes: directories of this node that outlive the containers which use them.
 
 mod content;
+mod moves;
+mod places;
+mod swarm;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,6 +14,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use sha2::{Digest as _, Sha256};
+use skep_common::labels::BackupPlan;
 use skep_proto::time::unix_ns;
 use skep_proto::v1::{self, Driver, LocalVolume, MountType, VolumeOptions};
 use skep_runtime::{VolumeSource, mount_volume, unmount_volume};
@@ -22,6 +27,11 @@ use crate::new_id;
 use crate::records::Records;
 
 pub use content::VolumeContent;
+pub use moves::IncomingVolume;
+pub use places::VolumePlace;
+pub use swarm::{LastBackup, PresentVolume, VolumeClaims, VolumeInventory};
+pub use usage::ContentUsage;
+pub(crate) use usage::usage_of;
 
 /// Name of the directory next to a volume's content in which its next content is prepared.
 const REPLACEMENT: &str = "_restored";
@@ -65,6 +75,7 @@ struct Inner {
     records: Records<LocalVolume>,
     table: Mutex<VolumeTable>,
     observer: Arc<dyn Observer>,
+    swarm: swarm::SwarmSide,
 }
 
 #[derive(Debug, Default)]
@@ -74,6 +85,8 @@ struct VolumeTable {
     users: BTreeMap<String, BTreeSet<String>>,
     /// Volumes of each container that runs.
     running: BTreeMap<String, BTreeSet<String>>,
+    /// Volumes that no container can mount, because they move to another node.
+    frozen: BTreeSet<String>,
 }
 
 impl Volumes {
@@ -85,11 +98,15 @@ impl Volumes {
         let (records, stored) = Records::<LocalVolume>::open(data_dir.join("volume-records"), |volume| &volume.name)?;
         let volumes = stored.found.into_iter().map(|volume| (volume.name.clone(), Arc::new(volume))).collect();
         let table = Mutex::new(VolumeTable { volumes, ..VolumeTable::default() });
-        let all = Self(Arc::new(Inner { dir, records, table, observer }));
+        let all = Self(Arc::new(Inner { dir, records, table, swarm: swarm::SwarmSide::default(), observer }));
         stored.lost.iter().try_for_each(|name| all.restore(name))?;
-        for volume in all.list() {
-            if let Err(error) = skep_tree::remove(&all.0.dir.join(&volume.name).join(REPLACEMENT)) {
-                tracing::warn!(volume = volume.name, %error, "the files of an interrupted restore can't be removed");
+        all.load_frozen();
+        // The restore of a new volume has no record yet.
+        for volume in
+            std::fs::read_dir(&all.0.dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir())
+        {
+            if let Err(error) = skep_tree::remove(&volume.path().join(REPLACEMENT)) {
+                tracing::warn!(volume = %volume.file_name().display(), %error, "the files of an interrupted restore can't be removed");
             }
         }
         Ok(all)
@@ -172,9 +189,29 @@ impl Volumes {
     pub(crate) async fn create_for(&self, container: &str, mounts: Vec<v1::Mount>) -> Result<()> {
         self.register_use(container, names_of(&mounts));
         for mount in mounts.iter().filter(|mount| mount.r#type() == MountType::Volume) {
-            self.create(wanted(mount)).await?;
+            let claim = self.claim(&mount.source);
+            if claim.has_data {
+                let (this, name) = (self.clone(), mount.source.clone());
+                spawn_blocking(move || this.require_data(&name)).await??;
+            }
+            let wanted = wanted(mount);
+            let plan = BackupPlan::labels(&wanted.labels);
+            self.create(wanted).await?;
+            // For a volume of the cluster, the managers say when the plan changes.
+            if !plan.is_empty() && !claim.named {
+                self.set_backup_labels(&mount.source, plan).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Replaces the labels of a volume that are about its backups.
+    ///
+    /// # Errors
+    /// The volume does not exist, or its record can't be written.
+    pub async fn set_backup_labels(&self, name: &str, plan: BTreeMap<String, String>) -> Result<()> {
+        let (this, name) = (self.clone(), name.to_owned());
+        spawn_blocking(move || this.change(&name, |volume| BackupPlan::replace(&mut volume.labels, plan))).await?
     }
 
     /// Sets the labels of a volume.
@@ -197,18 +234,6 @@ impl Volumes {
         Ok(())
     }
 
-    /// Removes a volume if it has no files.
-    ///
-    /// # Errors
-    /// A container has the volume, or its directory can't be removed.
-    pub async fn remove_if_empty(&self, name: &str) -> Result<()> {
-        let (this, owned) = (self.clone(), name.to_owned());
-        if spawn_blocking(move || this.delete_if_empty(&owned)).await?? {
-            self.0.observer.volume(name, VolumeAction::Destroy);
-        }
-        Ok(())
-    }
-
     /// Removes an anonymous volume whose container is gone. If another container has the volume, it belongs to the user from now on.
     pub(crate) async fn remove_anonymous(&self, volume: &LocalVolume) {
         let Err(error) = self.remove(&volume.name).await else { return };
@@ -222,7 +247,7 @@ impl Volumes {
     }
 
     /// Returns the volume with this name, and whether it had to be created.
-    fn insert(&self, new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
+    fn insert(&self, mut new: NewVolume) -> Result<(Arc<LocalVolume>, bool)> {
         names::check("volume", &new.name)?;
         if !["", DRIVER].contains(&new.driver.as_str()) {
             let driver = &new.driver;
@@ -237,8 +262,13 @@ impl Volumes {
                     "volume {name} exists already with other options; remove it first"
                 )));
             }
-            return Ok((Arc::clone(volume), false));
+            if self.has_directory(volume) {
+                return Ok((Arc::clone(volume), false));
+            }
+            // Its directory was removed. The new time of creation separates the backups of the empty volume from the former ones.
+            new.labels = volume.labels.clone();
         }
+        self.require_not_moving(&table, &new.name)?;
         if table.volumes.len() >= MAX_VOLUMES {
             return Err(Error::conflict(format!("this node has {MAX_VOLUMES} volumes"), "remove some first"));
         }
@@ -249,6 +279,7 @@ impl Volumes {
         let volume = LocalVolume { name: name.clone(), created_ns, labels: new.labels, options: new.options };
         self.0.records.save(&name, &volume)?;
         let volume = Arc::new(volume);
+        self.note_created(&name);
         table.volumes.insert(name, Arc::clone(&volume));
         Ok((volume, true))
     }
@@ -259,8 +290,11 @@ impl Volumes {
         let volume = table.volumes.get_mut(name).ok_or_else(|| missing(name))?;
         let mut changed = volume.as_ref().clone();
         change(&mut changed);
-        self.0.records.save(name, &changed)?;
-        *volume = Arc::new(changed);
+        if changed != **volume {
+            self.0.records.save(name, &changed)?;
+            *volume = Arc::new(changed);
+            self.notify();
+        }
         Ok(())
     }
 
@@ -278,27 +312,20 @@ impl Volumes {
             .map_err(|error| Error::failed(&format!("the content of volume {name} can't be replaced"), &error))
     }
 
-    /// Removes a volume that no container has.
+    /// Removes a volume that no container has. If it has moved to another node, removes the copy that this node keeps.
     fn delete(&self, name: &str) -> Result<()> {
-        self.delete_locked(&mut self.0.table.lock(), name)
-    }
-
-    /// Removes a volume only if it has no files. Returns whether it was removed.
-    fn delete_if_empty(&self, name: &str) -> Result<bool> {
-        // No container can get the volume while the table is locked.
-        let mut table = self.0.table.lock();
-        let is_plain = table.volumes.get(name).is_some_and(|volume| volume.options.is_empty());
-        let is_empty =
-            is_plain && std::fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_none());
-        if is_empty {
-            self.delete_locked(&mut table, name)?;
+        if self.find(name).is_err() && self.remove_kept(name)? {
+            return Ok(());
         }
-        Ok(is_empty)
+        self.delete_locked(&mut self.0.table.lock(), name)
     }
 
     fn delete_locked(&self, table: &mut VolumeTable, name: &str) -> Result<()> {
         if !table.volumes.contains_key(name) {
             return Err(missing(name));
+        }
+        if table.frozen.contains(name) {
+            return Err(moves::moving(name));
         }
         let users = table.users.iter().filter(|(_, volumes)| volumes.contains(name));
         let users: Vec<&str> = users.map(|(id, _)| id.as_str()).collect();
@@ -312,9 +339,11 @@ impl Volumes {
             // The removal must not descend into a mounted file system.
             unmount_volume(&path).map_err(failed)?;
         }
+        self.note_removal(name);
         skep_tree::remove(&self.0.dir.join(name)).map_err(failed)?;
         self.0.records.remove(name)?;
         table.volumes.remove(name);
+        self.notify();
         Ok(())
     }
 
@@ -339,13 +368,19 @@ impl Volumes {
 
     /// Prepares a volume for a starting container. Returns the path of its content.
     pub(crate) fn open_for(&self, container: &str, name: &str) -> Result<PathBuf> {
-        let volume = self.find(name)?;
+        self.require_data(name)?;
+        let volume = self.find(name).map_err(|_| self.absent(name))?;
         let source = VolumeSource::parse(&volume.options)?;
+        self.note_touched(name);
         if let VolumeSource::Directory(path) = source {
             return Ok(path);
         }
         let path = self.mountpoint(name);
         let mut table = self.0.table.lock();
+        // A volume that was retired since the look-up was frozen until then.
+        if table.frozen.contains(name) || !table.volumes.contains_key(name) {
+            return Err(moves::moving(name));
+        }
         // Recreates the directory if an administrator has removed it.
         let mounted = std::fs::create_dir_all(&path).and_then(|()| mount_volume(&source, &path));
         mounted.map_err(|error| Error::failed(&format!("volume {name} can't be mounted"), &error))?;
@@ -357,6 +392,7 @@ impl Volumes {
     pub(crate) fn ended(&self, container: &str) {
         let mut table = self.0.table.lock();
         for name in table.running.remove(container).unwrap_or_default() {
+            self.note_touched(&name);
             let in_use = table.running.values().any(|volumes| volumes.contains(&name));
             let plain = table.volumes.get(&name).is_none_or(|volume| volume.options.is_empty());
             if !in_use
@@ -438,7 +474,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn volume(name: &str) -> NewVolume {
+    pub(super) fn volume(name: &str) -> NewVolume {
         NewVolume { name: name.into(), ..NewVolume::default() }
     }
 
@@ -448,7 +484,7 @@ mod tests {
         fn event(&self, _: crate::events::Event) {}
     }
 
-    fn open(dir: &Path) -> Result<Volumes> {
+    pub(super) fn open(dir: &Path) -> Result<Volumes> {
         Volumes::open(dir, Arc::new(Unobserved))
     }
 
@@ -471,12 +507,32 @@ mod tests {
         let restored = open(dir.path()).unwrap().find("data").unwrap();
         assert_eq!((restored.name.as_str(), restored.created_ns > 0), ("data", true), "its record was lost");
         assert_eq!(volumes.forget("c1").into_iter().collect::<Vec<_>>(), ["data"]);
-        assert!(!volumes.delete_if_empty("data").unwrap() && volumes.mountpoint("data").join("file").exists());
-        volumes.insert(volume("empty")).unwrap();
-        assert!(volumes.delete_if_empty("empty").unwrap() && volumes.find("empty").is_err());
         volumes.delete("data").unwrap();
         assert!(!volumes.mountpoint("data").exists());
         assert!(matches!(volumes.delete("data"), Err(Error::NoVolume(_))));
+    }
+
+    #[tokio::test]
+    async fn lost_data_of_the_swarm_is_not_replaced_by_an_empty_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = open(dir.path()).unwrap();
+        let claim = v1::VolumeClaim { has_data: true, ..v1::VolumeClaim::default() };
+        volumes.set_claims(Some([("data".to_owned(), claim)].into()));
+        volumes.insert(volume("data")).unwrap();
+        std::fs::remove_dir(volumes.mountpoint("data")).unwrap();
+        let mount = v1::Mount { r#type: MountType::Volume.into(), source: "data".into(), ..v1::Mount::default() };
+        assert!(
+            volumes.create_for("c1", vec![mount.clone()]).await.is_err() && volumes.open_for("c1", "data").is_err()
+        );
+        let inventory = volumes.inventory().await.unwrap();
+        assert!(inventory.present.is_empty() && inventory.removed.is_empty(), "{inventory:?}");
+        let failed = volumes.create_with("data", |_| Err::<(), _>(missing("snapshot")));
+        assert!(failed.is_err() && !volumes.is_present("data"));
+        volumes.forget("c1");
+        volumes.remove("data").await.unwrap();
+        assert_eq!(volumes.inventory().await.unwrap().removed, ["data"]);
+        volumes.create_for("c2", vec![mount]).await.unwrap();
+        assert!(volumes.inventory().await.unwrap().removed.is_empty());
     }
 
     #[test]

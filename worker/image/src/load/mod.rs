@@ -76,6 +76,8 @@ pub(crate) struct Origin {
     pub(crate) pinned: Vec<Reference>,
     /// Whether a registry has it.
     pub(crate) in_registry: bool,
+    /// The node gets it for a task, and not for a user.
+    pub(crate) for_task: bool,
 }
 
 impl Origin {
@@ -307,9 +309,12 @@ impl Installer<'_, '_> {
         }
         sync_parent(&self.store.layers_dir().join("any"))?;
         let mut references = self.store.references()?;
-        let mut loaded = Vec::new();
+        let (mut loaded, mut replaced) = (Vec::new(), Vec::new());
         for image in images {
             let id = image.candidate.config.digest.clone();
+            if !image.candidate.origin.for_task {
+                self.store.claim(&id)?;
+            }
             if self.intact(&id) {
                 self.note_origin(&id, &image.candidate.origin)?;
             } else {
@@ -318,7 +323,7 @@ impl Installer<'_, '_> {
             let mut names = Vec::new();
             for reference in &image.candidate.references {
                 let name = reference.clone().without_digest().or_latest();
-                references.insert(name.to_string(), id.clone());
+                replaced.extend(references.insert(name.to_string(), id.clone()));
                 names.push(name.familiar());
                 for digest in &image.candidate.digests {
                     references.insert(name.pinned(digest.clone()).to_string(), id.clone());
@@ -331,6 +336,7 @@ impl Installer<'_, '_> {
             loaded.push(Loaded { id: id.to_string(), references: names });
         }
         self.store.write_references(&references)?;
+        self.store.release(replaced, &references);
         Ok(loaded)
     }
 
@@ -372,6 +378,8 @@ impl Installer<'_, '_> {
         let mut record = self.store.new_record(manifest, config, &image.layers)?;
         record.indexes = candidate.origin.descriptors().collect();
         record.in_registry = candidate.origin.in_registry;
+        // An image that is being repaired may be a user's.
+        record.leftover = candidate.origin.for_task && !self.store.record_path(&record.id).exists();
         write_json(&self.store.record_path(&record.id), &record)
     }
 }

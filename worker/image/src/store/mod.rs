@@ -4,6 +4,7 @@
 //! `load`, `import` and `remove` change visible files under the store's lock.
 
 pub(crate) mod blob;
+mod leftover;
 pub(crate) mod remove;
 pub(crate) mod staging;
 pub(crate) mod usage;
@@ -94,6 +95,9 @@ pub(crate) struct Record {
     /// Whether a registry has the image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) in_registry: bool,
+    /// The image came for a task or was replaced by a newer build, and no user has asked for it since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) leftover: bool,
     /// The image of the container that this one was committed from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parent: Option<Digest>,
@@ -195,8 +199,11 @@ impl Store {
         let _lock = self.lock()?;
         let mut references = self.references()?;
         let (id, _) = self.find(source, &references)?;
-        references.insert(target.or_latest().to_string(), id);
-        self.write_references(&references)
+        self.claim(&id)?;
+        let replaced = references.insert(target.or_latest().to_string(), id);
+        self.write_references(&references)?;
+        self.release(replaced, &references);
+        Ok(())
     }
 
     /// Stores the container that an image was committed from, and the image of that container.
@@ -312,6 +319,7 @@ impl Store {
             indexes: Vec::new(),
             compressed: None,
             in_registry: false,
+            leftover: false,
             parent: None,
             container: String::new(),
         })

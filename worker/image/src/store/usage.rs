@@ -1,13 +1,13 @@
 //! The disk usage of images by layer. Images can share layers, so the sum of their sizes can be larger than the disk
 //! usage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::SystemTime;
 
 use crate::digest::Digest;
 use crate::error::{Error, Result};
-use crate::store::{LayerRecord, Store};
+use crate::store::{LayerRecord, Record, References, Store, familiar};
 
 /// An unpacked layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,16 +27,27 @@ pub struct ImageUse {
     pub size: u64,
     /// The time of the last [`Store::use_image`], or of its creation.
     pub used: SystemTime,
+    /// The image came for a task or was replaced by a newer build, and no user has asked for it since.
+    pub leftover: bool,
+    /// The digests by which a service can refer to it, and its names with a tag.
+    pub references: Vec<String>,
 }
 
 impl Store {
     /// The last use of each image.
     pub fn last_used(&self) -> Result<Vec<ImageUse>> {
-        let mut images = Vec::new();
+        let (mut images, names) = (Vec::new(), self.references()?);
         for id in self.ids()? {
             let used = fs::metadata(self.record_path(&id)).and_then(|metadata| metadata.modified());
             if let (Ok(record), Ok(used)) = (self.record(&id), used) {
-                images.push(ImageUse { id: id.to_string(), size: record.size, used });
+                let references = references_of(&record, &names);
+                images.push(ImageUse {
+                    id: id.to_string(),
+                    size: record.size,
+                    used,
+                    leftover: record.leftover,
+                    references,
+                });
             }
         }
         Ok(images)
@@ -73,4 +84,13 @@ impl Store {
         }
         Ok(images)
     }
+}
+
+fn references_of(record: &Record, names: &References) -> Vec<String> {
+    let compressed = record.compressed.iter().map(|other| &other.manifest);
+    let documents = record.indexes.iter().chain([&record.manifest, &record.config]).chain(compressed);
+    let own = names.iter().filter(|(_, id)| **id == record.id);
+    let own = own.map(|(name, _)| name.split_once('@').map_or_else(|| familiar(name), |(_, digest)| digest.to_owned()));
+    let references: BTreeSet<String> = documents.map(|document| document.digest.to_string()).chain(own).collect();
+    references.into_iter().collect()
 }

@@ -30,6 +30,8 @@ pub struct Fetched {
     pub pinned: Vec<Reference>,
     /// Whether a registry has it.
     pub in_registry: bool,
+    /// The node gets it for a task, and not for a user. It may then remove the image when nothing uses it any more.
+    pub for_task: bool,
 }
 
 impl Fetched {
@@ -85,7 +87,12 @@ impl Store {
         let mut staging = self.stage()?;
         let manifest = blob::stage(image.manifest.as_slice(), staging.fresh())?;
         let config = blob::stage(image.config.as_slice(), staging.fresh())?;
-        let mut origin = Origin { pinned: image.pinned.clone(), in_registry: image.in_registry, ..Origin::default() };
+        let mut origin = Origin {
+            pinned: image.pinned.clone(),
+            in_registry: image.in_registry,
+            for_task: image.for_task,
+            ..Origin::default()
+        };
         for (index, media_type) in &image.indexes {
             origin.indexes.push((blob::stage(index.as_slice(), staging.fresh())?, media_type.clone()));
         }
@@ -130,6 +137,7 @@ mod tests {
             references: Vec::new(),
             pinned: Vec::new(),
             in_registry: false,
+            for_task: false,
         }
     }
 

@@ -71,6 +71,7 @@ impl Store {
             references: Vec::new(),
             pinned: Vec::new(),
             in_registry: record.in_registry,
+            for_task: false,
         };
         // The requested index refers to the manifest directly, or through another index.
         for index in record.indexes.iter().skip_while(|index| index.digest != *digest) {

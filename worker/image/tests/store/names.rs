@@ -176,3 +176,19 @@ fn layers_are_kept_while_a_record_is_damaged() {
     place.store.collect(&HashSet::new()).unwrap();
     assert_eq!(place.left(), Vec::<String>::new());
 }
+
+#[test]
+fn only_an_image_that_has_lost_its_last_tag_is_a_leftover() {
+    let place = TestStore::new();
+    let leftovers = || -> Vec<String> {
+        place.store.last_used().unwrap().into_iter().filter(|image| image.leftover).map(|image| image.id).collect()
+    };
+    load(&place, "never tagged", &[]);
+    let first = load(&place, "1", &["web:latest", "web:1"]);
+    let second = load(&place, "2", &["web:latest"]);
+    assert_eq!(leftovers(), [""; 0]);
+    place.store.tag(&second, "web:1").unwrap();
+    assert_eq!(leftovers(), [first.as_str()]);
+    place.store.tag(&first, "kept").unwrap();
+    assert_eq!(leftovers(), [""; 0]);
+}

@@ -177,6 +177,12 @@ impl Impostor {
         self.call(|mut client| async move { client.report(report).await.map(drop) })
     }
 
+    pub(super) fn report_facts(&self, facts: v1::NodeFacts) -> Result<(), Status> {
+        let session_id = self.script.borrow().session_id.clone();
+        let report = ReportRequest { session_id, facts: Some(facts), ..Default::default() };
+        self.call(|mut client| async move { client.report(report).await.map(drop) })
+    }
+
     /// Sets the answer of the Engine API, and forgets the requests so far.
     pub(super) fn answer(&self, reply: Reply) {
         self.script.send_modify(|script| (script.reply, script.received) = (Some(reply), String::new()));

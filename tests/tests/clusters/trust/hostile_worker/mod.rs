@@ -1,12 +1,14 @@
 //! The files of a worker's identity give power over that worker's own tasks, and nothing else. A program with the files of n3 sends
 //! wrong, huge, endless and missing answers. The manager n1, the worker n2 and the user's terminal must not be affected.
 
+mod faults;
 mod impostor;
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result, bail, ensure};
+use faults::faults_describe_only_the_own_node;
 use impostor::{ESCAPES, Impostor, Reply};
 use serde_json::{Value, json};
 use skep_lab::layout::OUTSIDE;
@@ -152,7 +154,12 @@ impl Scene {
 }
 
 fn report(task_id: &str, status: TaskStatus) -> TaskStatusReport {
-    TaskStatusReport { node_id: String::new(), task_id: task_id.to_owned(), status: Some(status) }
+    TaskStatusReport {
+        node_id: String::new(),
+        task_id: task_id.to_owned(),
+        status: Some(status),
+        last_output: ESCAPES.repeat(1000),
+    }
 }
 
 fn running(message: &str) -> TaskStatus {
@@ -442,6 +449,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
         ensure!(answer.is_err(), "accepted: {shown:.300}");
     }
     let mut images = ImagesClient::new(scene.channel_to("n2")?);
+    let mut volumes = v1::volume_transfer_client::VolumeTransferClient::new(scene.channel_to("n2")?);
     let accepted = scene.impostor.call(|mut client| async move {
         let (huge, foreign) = (|| "a".repeat(1 << 20), || format!("sha256:{}", "1".repeat(64)));
         let locate = v1::LocateImageRequest {
@@ -450,6 +458,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
             ..Default::default()
         };
         let logs = v1::PublishLogsRequest { subscription_id: huge(), batch: None };
+        let copy = v1::CopyVolumeRequest { volume: "data".into(), ..Default::default() };
         [
             client.detach_container(v1::DetachContainerRequest { service_id: db }).await.is_ok(),
             client.locate_image(locate).await.is_ok(),
@@ -458,6 +467,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
                 .await
                 .is_ok(),
             client.authorize_image(v1::AuthorizeImageRequest { digest: foreign(), node_id: huge() }).await.is_ok(),
+            client.find_used_images(v1::ImageReferences { references: vec![String::new(); 500_000] }).await.is_ok(),
             client.publish_logs(futures::stream::iter([logs])).await.is_ok(),
             images.get_image(v1::GetImageRequest { digest: huge() }).await.is_ok(),
             images
@@ -465,6 +475,7 @@ fn calls_affect_only_the_own_node(scene: &Scene) -> Result<()> {
                 .await
                 .is_ok(),
             images.find_image(v1::FindImageRequest { name: "whoami".into() }).await.is_ok(),
+            volumes.copy_volume(futures::stream::iter([copy])).await.is_ok(),
         ]
     });
     ensure!(!accepted.contains(&true), "{accepted:?}");
@@ -634,6 +645,7 @@ fn a_hostile_worker_harms_only_its_own_tasks() -> Result<()> {
         connections_are_limited,
         silence_blocks_no_command,
         wrong_answers_describe_only_the_own_node,
+        faults_describe_only_the_own_node,
         a_flood_of_changes_is_limited,
         the_daemons_are_unharmed
     ] {

@@ -43,7 +43,22 @@ fn machines_with_one_host_name_keep_their_own_snapshots() -> io::Result<()> {
     // The volume was created before both backups, between them, and after them.
     let newest = repository.snapshots()?.remove(1);
     for (created, is_clear) in [(Timestamp::MIN, true), (newest.time, false), (Timestamp::MAX, true)] {
-        assert_eq!(repository.require_one_volume("data", &newest, created).is_ok(), is_clear);
+        assert_eq!(repository.require_one_volume("data", &newest, Some(created)).is_ok(), is_clear);
+    }
+    // No node has the volume any more. Its successor was backed up, or it was empty in the end.
+    let empty = tempfile::tempdir()?;
+    for (name, created, last, problem) in [
+        ("same", Timestamp::UNIX_EPOCH, content.path(), None),
+        ("again", Timestamp::now(), content.path(), Some("created again")),
+        ("emptied", Timestamp::UNIX_EPOCH, empty.path(), Some("has no data")),
+    ] {
+        repository.volume_created = Some(Timestamp::UNIX_EPOCH);
+        repository.back_up(content.path(), name, Timestamp::now())?;
+        repository.volume_created = Some(created);
+        repository.back_up(last, name, Timestamp::now())?;
+        let error = repository.require_one_volume(name, &repository.find(name, "")?, None).err();
+        assert_eq!(error.is_some(), problem.is_some(), "{name}: {error:?}");
+        assert!(error.is_none_or(|error| error.to_string().contains(problem.unwrap_or_default())), "{name}");
     }
     Ok(())
 }

@@ -291,26 +291,7 @@ impl Containers {
 }
 
 async fn size_of(directory: PathBuf) -> Result<u64> {
-    let size = spawn_blocking(move || sum(&Root::open_path(&directory)?.directory(Path::new("/"))?, 0)).await?;
-    size.map_err(|error| Error::failed("files can't be read", &error))
-}
-
-fn sum(directory: &OwnedFd, depth: usize) -> io::Result<u64> {
-    let mut total = 0;
-    for name in root::names(directory)? {
-        // A volume that is removed meanwhile has no size.
-        let Some(stat) = root::lookup(directory.as_fd(), &name)? else { continue };
-        match root::kind(&stat) {
-            Kind::Directory if depth < MAX_DEPTH => {
-                if let Ok(inner) = root::open_directory(directory.as_fd(), &name) {
-                    total += sum(&inner, depth + 1)?;
-                }
-            }
-            Kind::RegularFile => total += u64::try_from(stat.st_size).unwrap_or(0),
-            _ => {}
-        }
-    }
-    Ok(total)
+    Ok(crate::volumes::usage_of(&directory).await?.size)
 }
 
 /// The name of a path in an archive: its last component.

@@ -1,0 +1,132 @@
+//! The files of the user's machine, as far as a project needs them.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use crate::budget::Budget;
+use crate::error::{Problem, Result};
+
+/// Maximum number of entries that are read from a directory. No larger directory travels with a stack.
+pub(crate) const MAX_ENTRIES: usize = 64;
+
+/// Access to files.
+pub trait ProjectFiles {
+    /// The content of a file; that of standard input for the path `-`.
+    ///
+    /// # Errors
+    /// The file is missing, too large, or can't be read.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+
+    /// What a path is. Follows symbolic links.
+    ///
+    /// # Errors
+    /// The path is missing, or can't be read.
+    fn inspect(&self, path: &Path) -> io::Result<PathInfo> {
+        let metadata = path.metadata()?;
+        let kind = if metadata.is_file() {
+            PathKind::File(metadata.len())
+        } else if metadata.is_dir() {
+            let entry = |entry: io::Result<std::fs::DirEntry>| {
+                let entry = entry?;
+                Ok(DirectoryEntry { path: entry.path(), is_link: entry.file_type()?.is_symlink() })
+            };
+            PathKind::Directory(path.read_dir()?.take(MAX_ENTRIES + 1).map(entry).collect::<io::Result<_>>()?)
+        } else {
+            PathKind::Special
+        };
+        Ok(PathInfo { kind, mode: metadata.mode() & 0o777, uid: metadata.uid(), gid: metadata.gid() })
+    }
+}
+
+/// A path that exists.
+#[derive(Clone, Debug)]
+pub struct PathInfo {
+    /// What it is.
+    pub kind: PathKind,
+    /// Its permission bits.
+    pub mode: u32,
+    /// Its owner.
+    pub uid: u32,
+    /// Its group.
+    pub gid: u32,
+}
+
+/// The kind of a path.
+#[derive(Clone, Debug)]
+pub enum PathKind {
+    /// A regular file with this size in bytes.
+    File(u64),
+    /// A directory with these entries. Those of a large directory are incomplete.
+    Directory(Vec<DirectoryEntry>),
+    /// A socket, pipe or device.
+    Special,
+}
+
+/// An entry of a directory.
+#[derive(Clone, Debug)]
+pub struct DirectoryEntry {
+    /// Its whole path.
+    pub path: PathBuf,
+    /// Whether it is a symbolic link.
+    pub is_link: bool,
+}
+
+/// Reads files at the expense of a project's budget.
+pub(crate) struct LimitedFiles<'a> {
+    pub(crate) files: &'a dyn ProjectFiles,
+    pub(crate) budget: Budget,
+}
+
+impl<'a> LimitedFiles<'a> {
+    pub(crate) fn new(files: &'a dyn ProjectFiles) -> Self {
+        Self { files, budget: Budget::default() }
+    }
+
+    pub(crate) fn bytes(&self, path: &Path) -> Result<Vec<u8>> {
+        let content = self.files.read(path).map_err(|error| Problem::Unreadable(error).in_file(path))?;
+        self.budget.spend_file(&content).map_err(|problem| problem.in_file(path))?;
+        Ok(content)
+    }
+
+    /// The text of a file, without the byte order mark that editors on Windows write.
+    pub(crate) fn text(&self, path: &Path) -> Result<String> {
+        let text = String::from_utf8(self.bytes(path)?).map_err(|_| Problem::Expected("UTF-8 text").in_file(path))?;
+        Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+    }
+
+    pub(crate) fn is_missing(&self, path: &Path) -> bool {
+        self.files.inspect(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+}
+
+/// A path without `.` and `..`, and without a slash at its end.
+pub(crate) fn clean(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir => drop(clean.pop()),
+            other => clean.push(other),
+        }
+    }
+    clean
+}
+
+/// What the relative paths in a file refer to.
+#[derive(Clone, Copy)]
+pub(crate) struct BaseDirectory<'a> {
+    pub(crate) directory: &'a Path,
+    /// The meaning of `~`.
+    pub(crate) home: &'a Path,
+}
+
+impl BaseDirectory<'_> {
+    /// The absolute form of a path.
+    pub(crate) fn resolve(self, path: &str) -> PathBuf {
+        clean(&match path.strip_prefix('~') {
+            Some(rest) => self.home.join(rest.trim_start_matches('/')),
+            None => self.directory.join(path),
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! Watches moves of volumes, and the services that a move or a drain has interrupted. The managers do the work, so it goes on when
+//! the client ends.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use indicatif::ProgressBar;
+use skep_client::Client;
+use skep_common::Hinted;
+use skep_model::moves::{MoveStage, MoveStatus, ServiceShortfall};
+
+use crate::ui::bars::{Bars, Layout};
+use crate::ui::output::{line, warning};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the node may give no answer: it restarts, or the managers elect a leader.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the target may fail to confirm the switch.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long services may lack the same tasks: when one has no node, when one has failed, and while they start. A task has no node for
+/// a moment while its predecessor ends, and it may have to fetch a large image.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
+const FAILING_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Repeats a request that only reads, while its errors are temporary.
+pub(crate) async fn persistently<T, F>(request: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = skep_client::Result<T>>,
+{
+    let begun = Instant::now();
+    loop {
+        match request().await {
+            Err(error) if error.is_temporary() && begun.elapsed() < OUTAGE_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+/// "volume a", or "volumes a, b".
+pub(crate) fn named(volumes: &[String]) -> String {
+    format!("volume{} {}", if volumes.len() == 1 { "" } else { "s" }, volumes.join(", "))
+}
+
+/// Shows the move with this id until it has ended and its services run.
+///
+/// # Errors
+/// The move was not done, or a service does not run.
+pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()> {
+    let read = async || {
+        let status = persistently(|| client.volumes().get_move(volume)).await?;
+        if status.id != id {
+            bail!("another move of volume {volume} has followed this one, to node {}", status.target);
+        }
+        Ok(status)
+    };
+    let ended = show_stages(&read).await?;
+    let (volumes, source, target) = (named(&ended.volumes), &ended.source, &ended.target);
+    if ended.stage == MoveStage::Done {
+        line(format!("{volumes}: on node {target}"))?;
+    }
+    // Also after a failure, so that the next command of a script finds them running.
+    let running = match ended.adopt && ended.stage != MoveStage::Done {
+        true => Ok(()),
+        false => wait_for_services(async || Ok(read().await?.shortfalls)).await,
+    };
+    if ended.stage == MoveStage::Done {
+        running?;
+        return ended.services.iter().try_for_each(|service| line(format!("service {service} uses it there")));
+    }
+    if let Err(error) = running {
+        warning(&error.to_string());
+    }
+    match ended.stage {
+        MoveStage::Cancelled => bail!("the move of {volumes} was cancelled; the data stays on node {source}"),
+        _ if ended.adopt => bail!("node {target} can't adopt {volumes}: {}", ended.error),
+        _ => bail!("the move of {volumes} has failed, and the data stays on node {source}: {}", ended.error),
+    }
+}
+
+/// Returns the last status of a move.
+async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<MoveStatus> {
+    let bars = Bars::stdout();
+    let (mut shown, mut bar, mut healthy_at) = (None, None::<ProgressBar>, Instant::now());
+    loop {
+        let status = read().await?;
+        let Some(step) = step(&status) else { return Ok(status) };
+        if shown.as_ref() != Some(&step) {
+            bar = None;
+            bars.line(format!("{}: {step}", named(&status.volumes)))?;
+            shown = Some(step);
+        }
+        let bar = bar.get_or_insert_with(|| bars.spinner(""));
+        if status.stage == MoveStage::Copying && status.total_bytes > 0 {
+            bar.set_style(Layout::Bytes.style());
+            bar.set_length(status.total_bytes);
+            bar.set_position(status.examined_bytes);
+        }
+        if status.error.is_empty() {
+            healthy_at = Instant::now();
+        } else if healthy_at.elapsed() > SWITCH_TIMEOUT {
+            let (volumes, first) = (named(&status.volumes), status.volumes.first().cloned().unwrap_or_default());
+            let why = status.error.lines().next().unwrap_or_default();
+            let back = format!("skep volume move --adopt {first} {}", status.source);
+            bail!(Hinted::new(
+                format!("{volumes} can't be used on node {} yet: {why}", status.target),
+                format!("the move ends when that is repaired; to return to the former node instead: {back}"),
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What a move does now. `None`: it has ended.
+fn step(status: &MoveStatus) -> Option<String> {
+    let MoveStatus { source, target, pass, .. } = status;
+    Some(match status.stage {
+        MoveStage::Copying if status.adopt => format!("looking for the data on node {target}"),
+        MoveStage::Copying if *pass <= 1 => format!("copying from node {source} to node {target}"),
+        MoveStage::Copying => format!("copying what has changed meanwhile (pass {pass})"),
+        MoveStage::Stopping if status.services.is_empty() => "copying the last changes".to_owned(),
+        MoveStage::Stopping => format!("stopping {}", status.services.join(", ")),
+        MoveStage::LastCopy => "copying the last changes".to_owned(),
+        MoveStage::Switched => format!("switching to node {target}"),
+        MoveStage::Done | MoveStage::Failed | MoveStage::Cancelled => return None,
+    })
+}
+
+/// Waits until `read` finds no service that lacks tasks.
+///
+/// # Errors
+/// Some still do, and nothing shows that this will change.
+pub(crate) async fn wait_for_services(read: impl AsyncFn() -> Result<Vec<ServiceShortfall>>) -> Result<()> {
+    let (mut fewest, mut advanced_at, mut starting_at) = (u64::MAX, Instant::now(), Instant::now());
+    loop {
+        let lacking = read().await?;
+        let missing = lacking.iter().map(|one| one.wanted.saturating_sub(one.running)).fold(0, u64::saturating_add);
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        if missing < fewest {
+            (fewest, advanced_at) = (missing, Instant::now());
+        }
+        if !lacking.iter().all(|one| one.stuck) {
+            starting_at = Instant::now();
+        }
+        let timeout = if lacking.iter().all(|one| !one.reason.is_empty()) { FAILING_TIMEOUT } else { START_TIMEOUT };
+        if starting_at.elapsed() > STUCK_TIMEOUT || advanced_at.elapsed() > timeout {
+            let lines: Vec<String> = lacking.iter().map(describe).collect();
+            bail!("{}", lines.join("\n"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn describe(ServiceShortfall { service, running, wanted, reason, .. }: &ServiceShortfall) -> String {
+    let reason = if reason.is_empty() { "they do not become ready" } else { reason };
+    format!("service {service} runs {running} of {wanted} tasks: {reason}")
+}

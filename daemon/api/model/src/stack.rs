@@ -1,0 +1,325 @@
+//! Stacks: the document that a client sends, the plan of its deployment, and the revisions.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::docker;
+
+/// An application, with the names that its objects have in the cluster. It has only the objects that belong to the stack: any other
+/// network, secret or config that a service names has to exist. The managers add the label with the stack's name to each object.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+#[schema(as = StackDocument)]
+pub struct Document {
+    /// The services, in any order.
+    pub services: Vec<DocumentService>,
+    /// The networks, each as for `POST /networks/create`.
+    #[schema(value_type = Vec<Object>)]
+    pub networks: Vec<docker::NetworkCreateRequest>,
+    /// The secrets, each as for `POST /secrets/create`.
+    #[schema(value_type = Vec<Object>)]
+    pub secrets: Vec<docker::SecretSpec>,
+    /// The configs, each as for `POST /configs/create`.
+    #[schema(value_type = Vec<Object>)]
+    pub configs: Vec<docker::ConfigSpec>,
+    /// The names of volumes that have to exist on a node.
+    pub external_volumes: Vec<String>,
+    /// What happens if the deployment fails.
+    pub on_failure: OnFailure,
+    /// Sentences for the plan about what differs from the user's files, such as a bridge network that becomes an overlay.
+    pub notes: Vec<String>,
+}
+
+impl fmt::Debug for Document {
+    /// Shows only the names of the services, because the other fields contain secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Document").field("services", &self.services).finish_non_exhaustive()
+    }
+}
+
+/// A service of a [`Document`].
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DocumentService {
+    /// The spec, as for `POST /services/create`. It refers to networks, secrets and configs by name, and needs no ids.
+    #[schema(value_type = Object)]
+    pub spec: docker::ServiceSpec,
+    /// The services that are deployed before this one. A service that the document lacks is ignored.
+    pub depends_on: Vec<ServiceDependency>,
+    /// The service keeps its digest if the name of its image is unchanged.
+    pub keep_image: bool,
+    /// Credentials for the image's registry, as in the header `X-Registry-Auth`. Empty: the service keeps those that it has.
+    pub registry_auth: String,
+}
+
+impl fmt::Debug for DocumentService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DocumentService").field("name", &self.spec.name).finish_non_exhaustive()
+    }
+}
+
+/// A service for which another one waits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceDependency {
+    /// Its name in the cluster.
+    pub service: String,
+    /// What the other service waits for.
+    pub condition: DependencyCondition,
+}
+
+/// The condition of a dependency.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum DependencyCondition {
+    /// A container has started.
+    #[default]
+    Started,
+    /// All tasks run, and their health checks succeed.
+    Healthy,
+    /// All tasks have ended successfully.
+    Completed,
+}
+
+/// What the managers do if a deployment fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum OnFailure {
+    /// They return the whole stack to the last good revision, if there is one.
+    #[default]
+    Rollback,
+    /// They leave the stack as it is.
+    Keep,
+}
+
+/// The body of `POST /stacks/{name}/deploy`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DeployRequest {
+    /// What the stack should be.
+    pub document: Document,
+    /// Removes the objects of the stack that the document does not have.
+    pub prune: bool,
+    /// Without this, a request that would remove something only returns its plan.
+    pub confirmed: bool,
+    /// The settings that a rollback has too.
+    pub options: DeployOptions,
+}
+
+/// The body of `POST /stacks/{name}/rollback`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RollbackRequest {
+    /// The revision whose content is deployed again. Absent: the last good one before the current one.
+    pub to: Option<u64>,
+    /// The settings that a deployment has too.
+    pub options: DeployOptions,
+}
+
+/// The settings of a deployment or rollback.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DeployOptions {
+    /// Only returns the plan.
+    pub dry_run: bool,
+    /// The request is refused unless this is the newest revision; 0: the stack has none. Absent: the request replaces a deployment
+    /// in progress.
+    pub expected_revision: Option<u64>,
+    /// A line for the history, such as the id of a commit.
+    pub note: String,
+    /// How long a service may make no progress, in nanoseconds. 0: 15 minutes, and 6 hours for a job that runs.
+    pub timeout: i64,
+}
+
+/// The answer to a deployment or rollback.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DeployAnswer {
+    /// What the managers have done with the request.
+    pub decision: DeployDecision,
+    /// The newest revision of the stack after the request. 0: it has none.
+    pub revision: u64,
+    /// The objects that change, in the order in which they do.
+    pub changes: Vec<StackChange>,
+    /// The number of objects that stay as they are.
+    pub unchanged: u64,
+    /// What else the user should know.
+    pub notes: Vec<String>,
+    /// If nothing changes: what is wrong with the services as they are.
+    pub problems: Vec<String>,
+}
+
+/// What the managers have done with a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeployDecision {
+    /// Nothing: it was a dry run.
+    #[default]
+    Planned,
+    /// Nothing: it removes something, and was not confirmed.
+    Unconfirmed,
+    /// Nothing: the newest revision has this content, and the objects match it.
+    Unchanged,
+    /// Nothing: they are already deploying a revision with this content.
+    InProgress,
+    /// They have stored a revision, and deploy it.
+    Started,
+}
+
+/// What a deployment does to an object.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackChange {
+    /// The kind of the object.
+    pub kind: StackObjectKind,
+    /// The name of the object.
+    pub name: String,
+    /// What happens to it.
+    pub action: StackAction,
+    /// Tasks of the service are replaced, or the job runs again.
+    pub replaces_tasks: bool,
+    /// The present spec of a service that is updated, with names instead of ids.
+    #[schema(value_type = Option<Object>)]
+    pub before: Option<docker::ServiceSpec>,
+    /// Its new spec.
+    #[schema(value_type = Option<Object>)]
+    pub after: Option<docker::ServiceSpec>,
+    /// The present and the new digest of its image, if they differ. Empty: the name is not resolved.
+    pub digests: Option<[String; 2]>,
+    /// The present and the new text of a small config.
+    pub texts: Option<[String; 2]>,
+    /// Changes that the other fields do not show, such as the new content of a secret.
+    pub details: Vec<String>,
+}
+
+/// The kinds of objects that a stack has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StackObjectKind {
+    /// A service or job.
+    #[default]
+    Service,
+    /// A network.
+    Network,
+    /// A secret.
+    Secret,
+    /// A config.
+    Config,
+}
+
+impl fmt::Display for StackObjectKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// What happens to an object.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StackAction {
+    /// It is created.
+    #[default]
+    Create,
+    /// It is changed.
+    Update,
+    /// It is removed.
+    Remove,
+}
+
+/// A stack, as in `GET /stacks/{name}`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackDetails {
+    /// The name of the stack.
+    pub name: String,
+    /// The number of its services.
+    pub services: u64,
+    /// The stack is being removed.
+    pub removing: bool,
+    /// The kept revisions, the newest first; in a list, only the newest. A stack of `docker stack deploy` has none.
+    pub revisions: Vec<RevisionDetails>,
+    /// The services that the deployment in progress changes. Not in a list.
+    pub progress: Vec<StackProgress>,
+}
+
+/// A revision of a stack, and how its deployment has ended.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RevisionDetails {
+    /// The number of the revision, starting at 1.
+    pub revision: u64,
+    /// Who has requested it. Empty: not known.
+    pub author: String,
+    /// The note of the request.
+    pub note: String,
+    /// When it was stored.
+    pub started_at: String,
+    /// When its deployment ended.
+    pub ended_at: Option<String>,
+    /// How its deployment has ended.
+    pub result: DeploymentResult,
+    /// For a rollback: the revision whose content this one has.
+    pub restores: Option<u64>,
+    /// For a rollback by the managers: the revision that has failed.
+    pub undoes: Option<u64>,
+    /// Why the deployment has failed or was replaced.
+    pub cause: String,
+    /// The id of the task that has failed. Empty: there is none.
+    #[serde(rename = "FailedTaskID")]
+    pub failed_task_id: String,
+    /// The end of that task's log, if the managers have kept it.
+    pub failed_task_log: Vec<String>,
+    /// What is wrong although the revision is deployed, such as tasks without a node.
+    pub problems: Vec<String>,
+    /// What else the user should know, such as jobs that a rollback has not undone.
+    pub notes: Vec<String>,
+    /// The first objects that it has changed, without specs and texts.
+    pub changes: Vec<StackChange>,
+    /// The number of further changed objects.
+    pub more_changes: u64,
+}
+
+/// How a deployment has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeploymentResult {
+    /// It has not ended yet.
+    #[default]
+    Deploying,
+    /// The stack has the content of the revision.
+    Deployed,
+    /// It has stopped, and was not rolled back so far.
+    Failed,
+    /// It has failed, and the stack has returned to the last good revision.
+    RolledBack,
+    /// A newer revision or another change has ended it.
+    Replaced,
+}
+
+/// The progress of one service in a deployment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackProgress {
+    /// The name of the service.
+    pub service: String,
+    /// The services for which it waits. Empty: it has its new spec.
+    pub waits_for: Vec<String>,
+    /// The number of tasks that should run.
+    pub wanted: u64,
+    /// The number of tasks with the new spec that run or have finished.
+    pub running: u64,
+    /// An error of one of its tasks. Empty: there is none.
+    pub error: String,
+}
+
+/// The answer to `DELETE /stacks/{name}`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct StackRemoval {
+    /// The objects that the managers remove.
+    pub changes: Vec<StackChange>,
+    /// The objects that stay, each with the service or container of another stack that uses it.
+    pub problems: Vec<String>,
+}

@@ -1,0 +1,94 @@
+//! What the images of this node mean to its swarm: the names that a manager gives, and the images that services still need.
+
+use std::collections::HashSet;
+
+use skep_common::Hinted;
+use skep_image::{Descriptor, Digest, Image, ImageUse, Platform, Store};
+use skep_proto::v1::{ImageNameChange, ImageNaming, NamedImage};
+use skep_registry::Distribution;
+
+use super::Images;
+use crate::ApiError;
+
+impl Images {
+    /// Tells the swarm that these names now mean this image of this node. A command reports success only afterwards, so that
+    /// the next deployment on any manager uses the image.
+    pub(crate) async fn publish_names(
+        &self,
+        image: &str,
+        names: &[String],
+        naming: ImageNaming,
+    ) -> Result<(), ApiError> {
+        let Some(first) = names.first() else { return Ok(()) };
+        let changes = changes(&self.describe(image).await?, names, naming);
+        self.nodes.change_image_names(changes).await.map_err(|error| {
+            let message = format!(
+                "image {first} is stored on this node, but the swarm may still use an older image with this name: {}",
+                error.message
+            );
+            ApiError::new(error.status, Hinted::new(message, "repeat the command when the managers have a leader"))
+        })
+    }
+
+    /// Tells the swarm that an image has lost these names. That may fail: a user must be able to free a disk without a leader,
+    /// and a deployment of an image that is gone fails before it stops a task.
+    pub(super) async fn withdraw_names(&self, image: &NamedImage, names: &[String]) {
+        if let Err(error) = self.nodes.change_image_names(changes(image, names, ImageNaming::Removed)).await {
+            tracing::warn!(image.id = image.id, %error, "the swarm still knows the names of a removed image");
+        }
+    }
+
+    /// An image of this node, as the swarm stores it.
+    pub(super) async fn describe(&self, name: &str) -> Result<NamedImage, ApiError> {
+        let name = name.to_owned();
+        let read = move |store: &Store| -> skep_image::Result<(Descriptor, Image)> {
+            Ok((store.descriptor_of(&name)?.0, store.resolve(&name)?))
+        };
+        let (descriptor, image) = self.blocking(read).await?;
+        Ok(NamedImage {
+            digest: descriptor.digest.to_string(),
+            id: image.id,
+            media_type: descriptor.media_type,
+            size: descriptor.size,
+            architecture: image.architecture,
+            os: image.os,
+            ..NamedImage::default()
+        })
+    }
+
+    /// The ids of those of the images that a service uses or a rollback needs.
+    ///
+    /// # Errors
+    /// The node is in a swarm, and no manager answers.
+    pub async fn used_by_swarm(&self, images: &[ImageUse]) -> Result<HashSet<String>, ApiError> {
+        if images.is_empty() {
+            return Ok(HashSet::new());
+        }
+        let references = images.iter().flat_map(|image| image.references.clone()).collect();
+        let used = self.nodes.used_images(references).await.map_err(|error| {
+            let message =
+                format!("no image is removed, because it is not known which ones the swarm needs: {}", error.message);
+            ApiError::unavailable(Hinted::new(message, "try again, or remove single images: skep image rm IMAGE"))
+        })?;
+        let is_used = |image: &&ImageUse| image.references.iter().any(|reference| used.contains(reference));
+        Ok(images.iter().filter(is_used).map(|image| image.id.clone()).collect())
+    }
+}
+
+fn changes(image: &NamedImage, names: &[String], naming: ImageNaming) -> Vec<ImageNameChange> {
+    let change =
+        |name: &String| ImageNameChange { name: name.clone(), image: Some(image.clone()), naming: naming.into() };
+    // A name with a digest always means the same image.
+    names.iter().filter(|name| !name.contains('@')).map(change).collect()
+}
+
+/// What a registry would say about an image of the swarm.
+///
+/// # Errors
+/// The digest is malformed.
+pub fn distribution(image: NamedImage) -> Result<Distribution, ApiError> {
+    let NamedImage { digest, media_type, size, architecture, os, .. } = image;
+    let digest = Digest::parse(&digest).map_err(ApiError::internal)?;
+    let descriptor = Descriptor { media_type, digest, size, platform: None, annotations: None };
+    Ok(Distribution { descriptor, platforms: vec![Platform { architecture, os, variant: String::new() }] })
+}

@@ -1,0 +1,132 @@
+//! Converts the requests and answers of stacks. Pure.
+
+use skep_model::stack::{
+    DependencyCondition, DeployAnswer, DeployDecision, DeployOptions, DeploymentResult, Document, RevisionDetails,
+    ServiceDependency, StackAction, StackChange, StackDetails, StackObjectKind, StackProgress,
+};
+use skep_proto::v1;
+
+use crate::ApiError;
+use crate::convert::{Error, network, secret, service};
+use crate::protocol::clock::rfc3339;
+
+pub(super) fn request_in(name: String, options: DeployOptions) -> v1::DeployStackRequest {
+    let DeployOptions { dry_run, expected_revision, note, timeout } = options;
+    v1::DeployStackRequest { name, dry_run, expected_revision, note, timeout_ns: timeout, ..Default::default() }
+}
+
+/// `services`: those of the document, which the caller has converted.
+pub(super) fn document_in(document: Document, services: Vec<v1::StackService>) -> Result<v1::StackDocument, ApiError> {
+    fn each<M, T>(
+        kind: StackObjectKind,
+        models: Vec<M>,
+        name: fn(&M) -> Option<String>,
+        convert: fn(M) -> Result<T, Error>,
+    ) -> Result<Vec<T>, ApiError> {
+        let one = |model: M| {
+            let name = name(&model).unwrap_or_default();
+            convert(model).map_err(|error| ApiError::bad_request(format!("{kind} {name}: {error}")))
+        };
+        models.into_iter().map(one).collect()
+    }
+    let Document { mut networks, secrets, configs, external_volumes, .. } = document;
+    for network in networks.iter_mut().filter(|network| network.driver.as_ref().is_none_or(String::is_empty)) {
+        network.driver = Some("overlay".to_owned());
+    }
+    Ok(v1::StackDocument {
+        services,
+        networks: each(StackObjectKind::Network, networks, |it| Some(it.name.clone()), network::request_in)?,
+        secrets: each(StackObjectKind::Secret, secrets, |it| it.name.clone(), secret::secret_in)?,
+        configs: each(StackObjectKind::Config, configs, |it| it.name.clone(), secret::config_in)?,
+        external_volumes,
+    })
+}
+
+pub(super) fn dependency_in(ServiceDependency { service, condition }: ServiceDependency) -> v1::StackDependency {
+    let condition = match condition {
+        DependencyCondition::Started => v1::DependencyCondition::Started,
+        DependencyCondition::Healthy => v1::DependencyCondition::Healthy,
+        DependencyCondition::Completed => v1::DependencyCondition::Completed,
+    };
+    v1::StackDependency { service, condition: condition.into() }
+}
+
+pub(super) fn answer_out(answer: v1::DeployStackResponse) -> DeployAnswer {
+    DeployAnswer {
+        decision: match answer.decision() {
+            v1::DeployDecision::Planned => DeployDecision::Planned,
+            v1::DeployDecision::Unconfirmed => DeployDecision::Unconfirmed,
+            v1::DeployDecision::Unchanged => DeployDecision::Unchanged,
+            v1::DeployDecision::InProgress => DeployDecision::InProgress,
+            v1::DeployDecision::Started => DeployDecision::Started,
+        },
+        revision: answer.revision,
+        changes: answer.changes.into_iter().map(change_out).collect(),
+        unchanged: answer.unchanged,
+        notes: answer.notes,
+        problems: answer.problems,
+    }
+}
+
+pub(super) fn change_out(change: v1::StackChange) -> StackChange {
+    StackChange {
+        kind: match change.kind() {
+            v1::StackObjectKind::Service => StackObjectKind::Service,
+            v1::StackObjectKind::Network => StackObjectKind::Network,
+            v1::StackObjectKind::Secret => StackObjectKind::Secret,
+            v1::StackObjectKind::Config => StackObjectKind::Config,
+        },
+        action: match change.action() {
+            v1::StackAction::Create => StackAction::Create,
+            v1::StackAction::Update => StackAction::Update,
+            v1::StackAction::Remove => StackAction::Remove,
+        },
+        name: change.name,
+        replaces_tasks: change.replaces_tasks,
+        before: change.before.as_ref().map(service::spec_out),
+        after: change.after.as_ref().map(service::spec_out),
+        digests: change.digests.try_into().ok(),
+        texts: change.texts.try_into().ok(),
+        details: change.details,
+    }
+}
+
+pub(super) fn stack_out(view: v1::StackView) -> StackDetails {
+    let v1::StackView { name, services, removing, deployments, progress, mut logs } = view;
+    let revision = |deployment: v1::StackDeployment| {
+        let failed_task_log = logs.remove(&deployment.number).unwrap_or_default().lines;
+        RevisionDetails { failed_task_log, ..revision_out(deployment) }
+    };
+    let progress = progress.into_iter().map(|v1::StackProgress { service, waits_for, wanted, running, error }| {
+        StackProgress { service, waits_for, wanted, running, error }
+    });
+    let revisions = deployments.into_iter().map(revision).collect();
+    StackDetails { name, services, removing, revisions, progress: progress.collect() }
+}
+
+fn revision_out(deployment: v1::StackDeployment) -> RevisionDetails {
+    let number = |number: u64| (number != 0).then_some(number);
+    RevisionDetails {
+        result: match deployment.result() {
+            v1::DeploymentResult::Deploying => DeploymentResult::Deploying,
+            v1::DeploymentResult::Deployed => DeploymentResult::Deployed,
+            v1::DeploymentResult::Failed => DeploymentResult::Failed,
+            v1::DeploymentResult::RolledBack => DeploymentResult::RolledBack,
+            v1::DeploymentResult::Replaced => DeploymentResult::Replaced,
+        },
+        revision: deployment.number,
+        author: deployment.author,
+        note: deployment.note,
+        started_at: rfc3339(deployment.started_ns),
+        ended_at: (deployment.ended_ns != 0).then(|| rfc3339(deployment.ended_ns)),
+        restores: number(deployment.restores),
+        undoes: number(deployment.undoes),
+        cause: deployment.cause,
+        failed_task_id: deployment.failed_task_id,
+        failed_task_log: Vec::new(),
+        problems: deployment.problems,
+        notes: deployment.notes,
+        changes: deployment.changes.into_iter().map(change_out).collect(),
+        more_changes: deployment.more_changes,
+    }
+}

@@ -1,0 +1,164 @@
+//! `/stacks`: applications whose revisions the managers deploy.
+
+mod convert;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::{Extension, State};
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{HeaderMap, HeaderValue};
+use skep_common::Hinted;
+use skep_model::stack::{DeployAnswer, DeployRequest, DocumentService, RollbackRequest, StackDetails, StackRemoval};
+use skep_proto::v1;
+use tonic::{Code, Request, Status};
+
+use crate::facilities::ImageResolver;
+use crate::protocol::body::{JsonBody, LargeJson, SortedJson};
+use crate::protocol::caller::Caller;
+use crate::protocol::params::Path;
+use crate::{ApiError, Swarm, services};
+
+/// The number of services whose images and ports are looked up at the same time.
+const PARALLEL_LOOKUPS: usize = 16;
+
+/// Lists the stacks.
+///
+/// The list includes stacks that have only labels, as those of `docker stack deploy`.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/stacks", operation_id = "StackList",
+    responses((status = 200, description = "The stacks by name, each with its newest revision.", body = Vec<StackDetails>)),
+))]
+pub(crate) async fn list(State(swarm): State<Swarm>) -> Result<SortedJson<Vec<StackDetails>>, ApiError> {
+    let stacks = swarm.control().await?.list_stacks(swarm.call(v1::ListStacksRequest {})).await?.into_inner().stacks;
+    Ok(SortedJson(stacks.into_iter().map(convert::stack_out).collect()))
+}
+
+/// Describes a stack: its revisions, their results, and the progress of its deployment.
+///
+/// Clients poll it while they wait for a deployment.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/stacks/{name}", operation_id = "StackInspect",
+    responses((status = 200, description = "The stack.", body = StackDetails)),
+))]
+pub(crate) async fn inspect(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<StackDetails>, ApiError> {
+    let stack = swarm.control().await?.get_stack(swarm.call(v1::GetRequest { reference })).await?.into_inner();
+    Ok(SortedJson(convert::stack_out(stack)))
+}
+
+/// Stores a revision of a stack, which the managers then deploy, or only returns its plan.
+///
+/// The managers validate the whole document before they change anything. The body may have 32 MiB.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/deploy", operation_id = "StackDeploy",
+    request_body = DeployRequest,
+    responses((status = 200, description = "The plan, and the number of the revision.", body = DeployAnswer)),
+))]
+pub(crate) async fn deploy(
+    State(swarm): State<Swarm>,
+    State(resolver): State<Arc<dyn ImageResolver>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path,
+    LargeJson(body): LargeJson<DeployRequest>,
+) -> Result<SortedJson<DeployAnswer>, ApiError> {
+    let DeployRequest { mut document, prune, confirmed, options } = body;
+    let existing = swarm.list_services().await?.into_iter().filter_map(|view| view.service?.spec);
+    let existing: BTreeMap<String, v1::ServiceSpec> =
+        existing.map(|spec| (spec.annotations().name.clone(), spec)).collect();
+    let lookups = std::mem::take(&mut document.services).into_iter();
+    let lookups: Vec<_> = lookups.map(|service| complete(&swarm, &*resolver, &existing, service)).collect();
+    let completed: Vec<_> = stream::iter(lookups).buffered(PARALLEL_LOOKUPS).try_collect().await?;
+    let (services, warnings): (Vec<_>, Vec<Vec<String>>) = completed.into_iter().unzip();
+    let mut notes = [std::mem::take(&mut document.notes), warnings.concat()].concat();
+    let request = v1::DeployStackRequest {
+        prune,
+        confirmed,
+        keeps_failure: document.on_failure == skep_model::stack::OnFailure::Keep,
+        document: Some(convert::document_in(document, services)?),
+        ..convert::request_in(name, options)
+    };
+    let mut answer = send(&swarm, &caller, request).await?;
+    notes.append(&mut answer.notes);
+    Ok(SortedJson(DeployAnswer { notes, ..answer }))
+}
+
+/// Converts a service, resolves its image, and asks the nodes about its new ports. Returns it with warnings.
+async fn complete(
+    swarm: &Swarm,
+    resolver: &dyn ImageResolver,
+    existing: &BTreeMap<String, v1::ServiceSpec>,
+    DocumentService { spec, depends_on, keep_image, registry_auth }: DocumentService,
+) -> Result<(v1::StackService, Vec<String>), ApiError> {
+    let name = spec.name.clone().unwrap_or_default();
+    let named = |error: ApiError| ApiError::new(error.status, format!("service {name}: {}", error.message));
+    let mut spec = crate::convert::service::spec_in(spec).map_err(|error| named(error.into()))?;
+    let before = existing.get(&name);
+    // The managers keep the counter. Another value would ask for a new resolution.
+    spec.task.get_or_insert_default().force_update = before.map_or(0, |before| before.task().force_update);
+    let mut headers = HeaderMap::new();
+    if !registry_auth.is_empty() {
+        let auth = HeaderValue::from_str(&registry_auth);
+        headers.insert("x-registry-auth", auth.map_err(|_| named(ApiError::bad_request("invalid credentials")))?);
+    }
+    let of_ports = services::check_ports(swarm, &spec, before).await.map_err(named)?;
+    let of_image = services::image::resolve(swarm, resolver, &mut spec, before, !keep_image, &headers).await;
+    let warnings = of_ports.into_iter().chain(of_image.map_err(named)?);
+    let warnings = warnings.map(|warning| format!("service {name}: {warning}")).collect();
+    let depends_on = depends_on.into_iter().map(convert::dependency_in).collect();
+    Ok((v1::StackService { spec: Some(spec), depends_on, is_leftover: false }, warnings))
+}
+
+/// Deploys the content of an earlier revision as a new one, or only returns the plan for that.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/stacks/{name}/rollback", operation_id = "StackRollback",
+    request_body = RollbackRequest,
+    responses((status = 200, description = "The plan, and the number of the revision.", body = DeployAnswer)),
+))]
+pub(crate) async fn rollback(
+    State(swarm): State<Swarm>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path,
+    JsonBody(RollbackRequest { to, options }): JsonBody<RollbackRequest>,
+) -> Result<SortedJson<DeployAnswer>, ApiError> {
+    if to == Some(0) {
+        return Err(ApiError::bad_request("there is no revision 0: revisions start at 1"));
+    }
+    let request = v1::DeployStackRequest { restores: to.unwrap_or(0), ..convert::request_in(name, options) };
+    send(&swarm, &caller, request).await.map(SortedJson)
+}
+
+async fn send(swarm: &Swarm, caller: &Caller, request: v1::DeployStackRequest) -> Result<DeployAnswer, ApiError> {
+    let control = swarm.control().await?;
+    let (metadata, extensions, request) = swarm.call_by(caller, request).await.into_parts();
+    let call = || control.deploy_stack(Request::from_parts(metadata.clone(), extensions.clone(), request.clone()));
+    // A stack or a subnet may still be in use by what was just removed.
+    Ok(convert::answer_out(swarm.retry_while_draining(call).await.map_err(of_leader)?.into_inner()))
+}
+
+/// Starts the removal of a stack, which the managers complete. Its volumes stay.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/stacks/{name}", operation_id = "StackRemove",
+    responses((status = 200, description = "The objects that are removed, and those that stay.", body = StackRemoval)),
+))]
+pub(crate) async fn remove(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<StackRemoval>, ApiError> {
+    let answer = swarm.control().await?.remove_stack(swarm.call(v1::GetRequest { reference })).await;
+    let v1::RemoveStackResponse { changes, problems } = answer.map_err(of_leader)?.into_inner();
+    Ok(SortedJson(StackRemoval { changes: changes.into_iter().map(convert::change_out).collect(), problems }))
+}
+
+/// Converts the error of a call that the leader answers. It may run an older version.
+fn of_leader(status: Status) -> ApiError {
+    if status.code() != Code::Unimplemented {
+        return status.into();
+    }
+    ApiError::bad_request(Hinted::new(
+        "the leader runs a version of Skep that does not know stacks",
+        "complete the upgrade with `skep upgrade`; until then, `docker stack` works",
+    ))
+}

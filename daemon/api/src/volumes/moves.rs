@@ -1,0 +1,94 @@
+//! `/swarm/moves`: moves of volumes between nodes, by the name of a volume.
+
+use axum::extract::State;
+use skep_model::moves::{
+    DrainOutlook, MoveRequest, MoveStage, MoveStatus, NeededMove, ServiceShortfall, UnmovableTask,
+};
+use skep_proto::v1::{self, MovePhase};
+
+use crate::protocol::body::{JsonBody, SortedJson};
+use crate::protocol::params::Path;
+use crate::{ApiError, Swarm, nodes};
+
+/// Starts to move a volume to another node, together with the volumes that services tie to it.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/swarm/moves/{name}", operation_id = "VolumeMove",
+    request_body = MoveRequest,
+    responses((status = 200, description = "The move. The managers carry it out.", body = MoveStatus)),
+))]
+pub(crate) async fn start(
+    State(swarm): State<Swarm>,
+    Path(volume): Path,
+    JsonBody(MoveRequest { node, adopt }): JsonBody<MoveRequest>,
+) -> Result<SortedJson<MoveStatus>, ApiError> {
+    let request = v1::MoveVolumeRequest { volume, node: nodes::own(&swarm, node).await, adopt };
+    Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
+}
+
+/// Shows the move of a volume that is in progress, or else its last one.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/swarm/moves/{name}", operation_id = "VolumeMoveInspect",
+    responses((status = 200, description = "The move.", body = MoveStatus)),
+))]
+pub(crate) async fn inspect(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<MoveStatus>, ApiError> {
+    let request = swarm.call(v1::GetRequest { reference });
+    Ok(SortedJson(status(swarm.control().await?.get_volume_move(request).await?.into_inner())))
+}
+
+/// Cancels the move of a volume, unless the volume belongs to the target already.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/swarm/moves/{name}", operation_id = "VolumeMoveCancel",
+    responses((status = 200, description = "The move. Its volumes stay on their node.", body = MoveStatus)),
+))]
+pub(crate) async fn cancel(
+    State(swarm): State<Swarm>,
+    Path(reference): Path,
+) -> Result<SortedJson<MoveStatus>, ApiError> {
+    let request = swarm.call(v1::GetRequest { reference });
+    Ok(SortedJson(status(swarm.control().await?.cancel_volume_move(request).await?.into_inner())))
+}
+
+fn status(view: v1::VolumeMoveView) -> MoveStatus {
+    let record = view.record.unwrap_or_default();
+    MoveStatus {
+        stage: match record.phase() {
+            MovePhase::Copying => MoveStage::Copying,
+            MovePhase::Stopping => MoveStage::Stopping,
+            MovePhase::LastCopy => MoveStage::LastCopy,
+            MovePhase::Switched => MoveStage::Switched,
+            MovePhase::Done => MoveStage::Done,
+            MovePhase::Failed => MoveStage::Failed,
+            MovePhase::Cancelled => MoveStage::Cancelled,
+        },
+        id: record.id,
+        volumes: record.volumes,
+        source: view.source,
+        target: view.target,
+        adopt: record.adopt,
+        pass: record.pass,
+        total_bytes: view.total_bytes,
+        examined_bytes: view.examined_bytes,
+        error: if record.error.is_empty() { view.waits_for } else { record.error },
+        services: view.services,
+        shortfalls: view.shortfalls.into_iter().map(shortfall).collect(),
+    }
+}
+
+/// A forecast as clients get it.
+pub(crate) fn outlook(forecast: v1::DrainForecast) -> DrainOutlook {
+    let needed = |v1::PlannedMove { id, volumes, target, tasks }| NeededMove { id, volumes, target, tasks };
+    let unmovable = |v1::StrandedTask { task, reason }| UnmovableTask { task, reason };
+    DrainOutlook {
+        moves: forecast.moves.into_iter().map(needed).collect(),
+        stranded: forecast.stranded.into_iter().map(unmovable).collect(),
+        services: forecast.services,
+        shortfalls: forecast.shortfalls.into_iter().map(shortfall).collect(),
+    }
+}
+
+fn shortfall(v1::Shortfall { service, running, wanted, reason, is_stuck }: v1::Shortfall) -> ServiceShortfall {
+    ServiceShortfall { service, running, wanted, reason, stuck: is_stuck }
+}

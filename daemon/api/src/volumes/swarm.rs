@@ -1,0 +1,80 @@
+//! `/swarm/volumes`: the volumes of all nodes as the managers know them, and what that means for requests to one node.
+
+use axum::extract::State;
+use skep_engine::{Engine, VolumeClaims};
+use skep_model::volume::{SwarmVolume, VolumeState};
+use skep_proto::v1;
+use tonic::Code;
+
+use crate::facilities::SwarmState;
+use crate::protocol::body::SortedJson;
+use crate::protocol::clock;
+use crate::{ApiError, Swarm};
+
+/// Lists the named volumes of all nodes, those that are missing, and the directories to which services are tied.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/swarm/volumes", operation_id = "SwarmVolumes",
+    responses((status = 200, description = "One element for each volume on each node.", body = Vec<SwarmVolume>)),
+))]
+pub(crate) async fn list(State(swarm): State<Swarm>) -> Result<SortedJson<Vec<SwarmVolume>>, ApiError> {
+    let listed = swarm.control().await?.list_volumes(swarm.call(v1::Empty {})).await?.into_inner();
+    let own = swarm.node.facts().await.swarm.node_id;
+    Ok(SortedJson(listed.volumes.into_iter().map(|view| volume_out(view, own.as_str())).collect()))
+}
+
+fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
+    let state = match view.state() {
+        v1::VolumeState::Local => VolumeState::Local,
+        v1::VolumeState::Ready => VolumeState::Ready,
+        v1::VolumeState::Moving => VolumeState::Moving,
+        v1::VolumeState::Missing => VolumeState::Missing,
+        v1::VolumeState::Split => VolumeState::Split,
+        v1::VolumeState::Copy => VolumeState::Copy,
+    };
+    let facts = view.facts.unwrap_or_default();
+    let time = |ns: i64| (ns != 0).then(|| clock::rfc3339(ns));
+    SwarmVolume {
+        name: view.name,
+        node: view.hostname,
+        is_here: view.node_id == own_node_id,
+        node_id: view.node_id,
+        state,
+        services: view.services,
+        stack: view.stack,
+        size: facts.size_bytes,
+        changed_at: time(facts.changed_ns),
+        has_backup_plan: !facts.backup_labels.is_empty(),
+        last_backup: time(facts.backup_ns),
+        last_backup_failed: facts.backup_failed,
+    }
+}
+
+/// On a manager, ends a volume that this node does not have: one that is missing, or a directory. Returns whether there was one.
+///
+/// # Errors
+/// The volume is on another node. Its data is removed only by a request that names the node.
+pub(super) async fn forget(swarm: &Swarm, engine: &Engine, name: &str) -> Result<bool, ApiError> {
+    let Some(control) = swarm.cluster.control() else { return Ok(false) };
+    let (volumes, owned) = (engine.volumes().clone(), name.to_owned());
+    if tokio::task::spawn_blocking(move || volumes.is_present(&owned)).await? {
+        return Ok(false);
+    }
+    // The directory may have vanished since the last report.
+    engine.volumes().notify();
+    engine.volumes().wait_until_reported().await;
+    match control.remove_volume(swarm.call(v1::GetRequest { reference: name.to_owned() })).await {
+        Ok(_) => Ok(true),
+        // An older leader does not know the call, and has no such objects.
+        Err(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented) => Ok(false),
+        Err(status) if status.code() == Code::FailedPrecondition => Err(ApiError::conflict(status.message())),
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// What the swarm expects of this node's volumes. `None`: the node is a member, but has not heard from a manager.
+pub(super) async fn claims(swarm: &Swarm, engine: &Engine) -> Option<VolumeClaims> {
+    match swarm.node.facts().await.swarm.state {
+        SwarmState::Inactive => Some(VolumeClaims::new()),
+        _ => engine.volumes().claims(),
+    }
+}

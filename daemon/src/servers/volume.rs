@@ -1,0 +1,30 @@
+//! Sends a volume of this node to the target of its move. The worker knows from its assignments which node that is.
+
+use skep_manager::peer::require_node;
+use skep_proto::v1::volume_transfer_server::{VolumeTransfer, VolumeTransferServer};
+use skep_proto::v1::{CopyVolumeRequest, TreePiece};
+use skep_worker::Worker;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+/// Size limit of a request in bytes. It has an id and a name.
+const MAX_REQUEST: usize = 1 << 10;
+
+pub(crate) struct VolumeServer(Worker);
+
+pub(crate) fn service(worker: Worker) -> VolumeTransferServer<VolumeServer> {
+    VolumeTransferServer::new(VolumeServer(worker)).max_decoding_message_size(MAX_REQUEST)
+}
+
+#[tonic::async_trait]
+impl VolumeTransfer for VolumeServer {
+    type CopyVolumeStream = ReceiverStream<Result<TreePiece, Status>>;
+
+    async fn copy_volume(
+        &self,
+        request: Request<Streaming<CopyVolumeRequest>>,
+    ) -> Result<Response<Self::CopyVolumeStream>, Status> {
+        let caller = require_node(&request)?.node_id;
+        self.0.send_volume(caller, request.into_inner()).await.map(Response::new)
+    }
+}

@@ -1,0 +1,352 @@
+//! Conditions of nodes: what the managers know about them, and the faults that they report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use skep_common::phrases::NodeProblem;
+use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::node_fault::Kind as Fault;
+use skep_proto::v1::{
+    Availability, ConditionKind, ConditionSubject, DiskFault, DiskState, Node, NodeFault, NodeState, OverlayFault,
+    Severity, SubjectKind,
+};
+use skep_state::State;
+
+use super::finding::{Finding, FindingId, Findings};
+use super::{Observations, explained, names, volumes};
+use crate::defaults;
+use crate::facts::{NodeReport, hindrance_of, report};
+use crate::nodes::{LEFT, NO_HEARTBEAT_YET, OTHER_SWARM};
+
+/// How a condition of a node harms the tasks that run there.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Danger {
+    /// The file system of the data directory takes no writes.
+    Disk,
+    /// The same for the file system of this volume.
+    Volume(String),
+    Network,
+    Memory,
+    /// The node reports nothing, so its tasks may have ended.
+    Silence,
+}
+
+/// The findings about nodes that can be the cause of others.
+#[derive(Debug, Default)]
+pub(super) struct NodeCauses(BTreeMap<OwnedNodeId, CausesOnNode>);
+
+#[derive(Debug, Default)]
+struct CausesOnNode {
+    /// The worst reason why the node is absent, or fails to run tasks.
+    harm: Option<(Severity, FindingId)>,
+    /// A user has drained or paused the node.
+    unavailable: Option<FindingId>,
+    dangers: Vec<(FindingId, Danger)>,
+}
+
+impl NodeCauses {
+    /// Why tasks fail or do not start on the node.
+    pub(super) fn harm(&self, node: &NodeId) -> Option<FindingId> {
+        Some(self.0.get(node)?.harm?.1)
+    }
+
+    /// Why the node gets no tasks.
+    pub(super) fn obstacle(&self, node: &NodeId) -> Option<FindingId> {
+        self.harm(node).or_else(|| self.0.get(node)?.unavailable)
+    }
+
+    pub(super) fn dangers(&self, node: &NodeId) -> &[(FindingId, Danger)] {
+        self.0.get(node).map(|causes| causes.dangers.as_slice()).unwrap_or_default()
+    }
+
+    fn of(&mut self, node: &NodeId) -> &mut CausesOnNode {
+        self.0.entry(node.to_owned()).or_default()
+    }
+
+    fn add_harm(
+        &mut self,
+        node: &Node,
+        finding: Finding,
+        danger: Option<Danger>,
+        findings: &mut Findings,
+    ) -> FindingId {
+        let (severity, causes) = (finding.severity, self.of(node.id()));
+        let id = findings.add(finding);
+        if causes.harm.is_none_or(|(worst, _)| severity > worst) && !matches!(danger, Some(Danger::Volume(_))) {
+            causes.harm = Some((severity, id));
+        }
+        causes.dangers.extend(danger.map(|danger| (id, danger)));
+        id
+    }
+}
+
+pub(super) fn subject(node: &Node) -> ConditionSubject {
+    ConditionSubject {
+        kind: SubjectKind::Node.into(),
+        id: node.id.clone(),
+        name: node.name().to_owned(),
+        stack: String::new(),
+    }
+}
+
+/// A warning. `predicate` follows the name of the node.
+fn finding(node: &Node, kind: ConditionKind, predicate: &str) -> Finding {
+    let separator = if predicate.starts_with(':') { "" } else { " " };
+    Finding::new(&subject(node), kind, format!("node {}{separator}{predicate}", node.name()))
+}
+
+/// `upgrade`: the finding that nodes have different versions.
+pub(super) fn derive(
+    state: &State,
+    observed: &Observations,
+    upgrade: Option<FindingId>,
+    findings: &mut Findings,
+) -> NodeCauses {
+    let mut causes = NodeCauses::default();
+    let isolated = isolated_nodes(state);
+    for stored in state.nodes() {
+        let node = observed.listed_nodes.get(stored.id()).unwrap_or(stored);
+        if let Some((found, danger)) = absence(node) {
+            causes.add_harm(node, found, danger, findings);
+        } else {
+            let mut has_clock_fault = false;
+            // The facts of an absent node are old, so only those of the others count.
+            match report(state, stored) {
+                NodeReport::Stored(facts) => {
+                    for fault in &facts.faults {
+                        has_clock_fault |= matches!(fault.kind, Some(Fault::Clock(_)));
+                        add_fault(state, observed.now, node, fault, &isolated, &mut causes, findings);
+                    }
+                }
+                NodeReport::Missing => {
+                    let predicate = "has not reported the state of its disk, memory and networks";
+                    findings.add(finding(node, ConditionKind::NotReported, predicate).hint(on(node, "skep info")));
+                }
+                NodeReport::OlderProgram => {
+                    let predicate = "reports nothing about its disk, memory and networks until the upgrade is complete";
+                    findings.add(finding(node, ConditionKind::NotReported, predicate).caused_by(upgrade));
+                }
+            }
+            let remark =
+                remark(node, observed).filter(|found| !(has_clock_fault && found.kind == ConditionKind::ClockDiffers));
+            for found in remark
+                .into_iter()
+                .chain(unreachable(node, observed).map(|found| found.caused_by(causes.harm(node.id()))))
+            {
+                findings.add(found);
+            }
+        }
+        causes.of(node.id()).unavailable = availability(node).map(|found| findings.add(found));
+    }
+    causes
+}
+
+/// A hint to run a command on the machine of a node.
+fn on(node: &Node, command: &str) -> String {
+    format!("on {}: {command}", node.name())
+}
+
+/// Finds that a node sends no heartbeats.
+fn absence(node: &Node) -> Option<(Finding, Option<Danger>)> {
+    let (status, name) = (node.status(), node.name());
+    let (found, danger) = match status.state() {
+        NodeState::Ready if status.machine_answers => {
+            let details = status.message.strip_prefix(&NodeProblem::Slow.message("")).unwrap_or(&status.message);
+            let found = finding(node, ConditionKind::Slow, &explained("is slow", details));
+            return Some((found.hint(on(node, "check its load and its disk")), Some(Danger::Silence)));
+        }
+        NodeState::Ready => return None,
+        NodeState::Unknown => {
+            (finding(node, ConditionKind::NotReported, "has not connected yet").hint(on(node, "skep info")), None)
+        }
+        NodeState::Disconnected => {
+            let found = finding(node, ConditionKind::Disconnected, &explained("is disconnected", &status.message));
+            (found.hint(on(node, "systemctl start skep")), Some(Danger::Silence))
+        }
+        NodeState::Down => {
+            let kind = match NodeProblem::of_message(&status.message) {
+                Some(NodeProblem::CertificateExpired) => ConditionKind::CertificateExpired,
+                Some(NodeProblem::ClockDiffers) => ConditionKind::ClockDiffers,
+                Some(NodeProblem::Slow) | None => ConditionKind::Down,
+            };
+            let is_drained = node.spec().availability() == Availability::Drain;
+            let hint = match &node.manager {
+                // The message says what to do.
+                _ if status.message == OTHER_SWARM => String::new(),
+                _ if status.message == LEFT => format!("skep node rm {}", node.id),
+                _ if status.machine_answers => on(node, "systemctl status skep; skep info"),
+                _ if is_drained => format!("start {name} when its maintenance is over"),
+                Some(_) => format!("start {name}; only if it is lost: skep node demote {name}; skep node rm {name}"),
+                None => format!("start {name}; only if it is lost: skep node rm {name}"),
+            };
+            (
+                finding(node, kind, &explained("is down", &status.message))
+                    .critical_if(!is_drained && status.message != LEFT)
+                    .hint(hint),
+                None,
+            )
+        }
+    };
+    Some((found.since(status.since()), danger))
+}
+
+/// What the leader says about a node that is ready.
+fn remark(node: &Node, observed: &Observations) -> Option<Finding> {
+    let message = &node.status().message;
+    let is_conflict = observed.conflict.as_ref().is_some_and(|conflict| message.starts_with(&conflict.message));
+    let (kind, hint) = match NodeProblem::of_message(message) {
+        _ if message.is_empty() || is_conflict => return None,
+        _ if message == NO_HEARTBEAT_YET => (ConditionKind::NotReported, "skep node ls".to_owned()),
+        Some(NodeProblem::ClockDiffers) => (ConditionKind::ClockDiffers, on(node, "timedatectl set-ntp true")),
+        _ => (ConditionKind::Misconfigured, on(node, "skep info")),
+    };
+    Some(finding(node, kind, &format!(": {message}")).hint(hint))
+}
+
+/// Only the leader knows which managers follow its log.
+fn unreachable(node: &Node, observed: &Observations) -> Option<Finding> {
+    observed.listed_nodes.get(node.id())?.manager.as_ref().filter(|manager| !manager.reachable)?;
+    let message = format!("manager {} can't be reached by the others, or does not store their log", node.name());
+    Some(Finding::new(&subject(node), ConditionKind::Unreachable, message).hint(on(node, "skep info; skep doctor")))
+}
+
+fn availability(node: &Node) -> Option<Finding> {
+    let found = match node.spec().availability() {
+        Availability::Active => return None,
+        Availability::Pause => finding(node, ConditionKind::Paused, "is paused: it gets no new tasks"),
+        Availability::Drain => finding(node, ConditionKind::Drained, "is drained: it gets no tasks"),
+    };
+    Some(found.notice().hint(format!("skep node update --availability active {}", node.name())))
+}
+
+fn add_fault(
+    state: &State,
+    now: UnixTime,
+    node: &Node,
+    fault: &NodeFault,
+    isolated: &BTreeSet<&NodeId>,
+    causes: &mut NodeCauses,
+    findings: &mut Findings,
+) {
+    let Some(kind) = &fault.kind else { return };
+    let effect = match hindrance_of(fault) {
+        Some(hindrance) if hindrance.prevents_starts() => "; it gets no new tasks",
+        _ => "",
+    };
+    let mut peers = Vec::new();
+    let (found, danger) = match kind {
+        Fault::Disk(disk) => self::disk(state, node, disk, effect),
+        Fault::Memory(memory) => {
+            let (available, total) = (size(memory.available_bytes), size(memory.total_bytes));
+            let predicate = format!("is short of memory: {available} of {total} are available{effect}");
+            (finding(node, ConditionKind::MemoryLow, &predicate).hint("skep top"), Some(Danger::Memory))
+        }
+        Fault::Clock(clock) => {
+            let offset = SignedDuration::from_secs(SignedDuration::from_nanos(clock.ahead_ns).as_secs().abs());
+            let direction = if clock.ahead_ns < 0 { "behind" } else { "ahead of" };
+            let predicate = format!("has a clock that is {offset:#} {direction} that of the managers");
+            (finding(node, ConditionKind::ClockDiffers, &predicate).hint(on(node, "timedatectl set-ntp true")), None)
+        }
+        Fault::Certificate(certificate) => {
+            let time = Timestamp::from_nanosecond(certificate.expires_ns.into()).unwrap_or_default();
+            let predicate = format!("has not renewed its certificate, which is valid until {time:.0}");
+            let is_urgent = UnixTime::from_ns(certificate.expires_ns).since(now) < Duration::from_hours(24);
+            let found = finding(node, ConditionKind::CertificateExpires, &predicate).critical_if(is_urgent);
+            (found.hint(on(node, "journalctl -u skep")), None)
+        }
+        Fault::Network(network) => {
+            let predicate = format!("can't configure its networks: {}{effect}", network.error);
+            (
+                finding(node, ConditionKind::NetworkError, &predicate).critical().hint(on(node, "skep doctor")),
+                Some(Danger::Network),
+            )
+        }
+        Fault::Overlay(overlay) => {
+            // An isolated node has a finding of its own, which explains why it does not answer this one.
+            peers = silent_peers(state, overlay);
+            peers.retain(|peer| overlay.isolated || !isolated.contains(peer.id()));
+            if peers.is_empty() {
+                return;
+            }
+            (self::overlay(state, node, overlay, &peers), Some(Danger::Network))
+        }
+        Fault::Backup(backup) => {
+            let message = format!("volume {} on {} is not backed up: {}", backup.volume, node.name(), backup.error);
+            let found = Finding::new(&volume_subject(state, &backup.volume), ConditionKind::BackupFailed, message);
+            (found.hint(format!("skep volume backup {} --node {}", backup.volume, node.name())), None)
+        }
+    };
+    // A fault that the managers could not store has the time of this request.
+    let found = found.since(Some(UnixTime::from_ns(fault.since_ns)).filter(|since| *since < now).unwrap_or_default());
+    let id = if danger.is_some() { causes.add_harm(node, found, danger, findings) } else { findings.add(found) };
+    if !isolated.contains(node.id()) {
+        peers.iter().for_each(|peer| causes.of(peer.id()).dangers.push((id, Danger::Network)));
+    }
+}
+
+fn volume_subject(state: &State, name: &str) -> ConditionSubject {
+    volumes::subject(name, state.volume(VolumeId::new(name)).as_deref())
+}
+
+fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding, Option<Danger>) {
+    let free = match disk.inodes {
+        true => format!("{} of {} inodes are free", disk.free, disk.total),
+        false => format!("{} of {} are free", size(disk.free), size(disk.total)),
+    };
+    let usage = format!("skep system df --verbose --filter node={}", node.name());
+    let (kind, predicate, hint) = match disk.state() {
+        DiskState::Low => (ConditionKind::DiskLow, format!("has a disk that is nearly full: {free}"), usage),
+        DiskState::Full | DiskState::Exhausted => (ConditionKind::DiskFull, format!("has a full disk: {free}"), usage),
+        DiskState::Failed => {
+            (ConditionKind::DiskError, explained("has a disk that fails", &disk.error), on(node, "dmesg"))
+        }
+        DiskState::Stalled => {
+            (ConditionKind::DiskHangs, "has a disk that does not answer".to_owned(), on(node, "dmesg"))
+        }
+    };
+    let (found, danger) = match disk.volume.as_str() {
+        "" => (finding(node, kind, &format!("{predicate}{effect}")), Danger::Disk),
+        volume => {
+            let message = format!("volume {volume} on {} {predicate}", node.name());
+            (Finding::new(&volume_subject(state, volume), kind, message), Danger::Volume(volume.to_owned()))
+        }
+    };
+    let refuses_writes = disk.state() != DiskState::Low;
+    (found.critical_if(refuses_writes).hint(hint), refuses_writes.then_some(danger))
+}
+
+fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]) -> Finding {
+    let is_plain = peers.iter().any(|peer| fault.node_ids.contains(&peer.id));
+    let port = defaults::data_path_port(state);
+    let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
+    let predicate =
+        format!("gets no answer over {networks} networks from {}", names(peers.iter().map(|peer| peer.name())));
+    let hint = format!("open {port}/udp between the nodes; {}", on(node, "skep doctor"));
+    finding(node, ConditionKind::OverlayDown, &predicate).critical().hint(hint)
+}
+
+/// The nodes that do not answer over an overlay although they are not down.
+fn silent_peers(state: &State, fault: &OverlayFault) -> Vec<Arc<Node>> {
+    let peers = fault.node_ids.iter().chain(&fault.encrypted_node_ids).filter_map(|id| state.node(NodeId::new(id)));
+    peers.filter(|peer| peer.status().state() != NodeState::Down).collect()
+}
+
+/// The nodes that report that no other node answers them.
+fn isolated_nodes(state: &State) -> BTreeSet<&NodeId> {
+    let says_so = |fault: &NodeFault| matches!(&fault.kind, Some(Fault::Overlay(overlay)) if overlay.isolated && !silent_peers(state, overlay).is_empty());
+    let is_isolated = |node: &&Arc<Node>| {
+        matches!(report(state, node), NodeReport::Stored(facts) if facts.faults.iter().any(says_so))
+            && absence(node).is_none()
+    };
+    state.nodes().filter(is_isolated).map(|node| node.id()).collect()
+}
+
+/// Bytes in the largest unit that leaves two digits: nodes report approximate figures.
+fn size(bytes: u64) -> String {
+    let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| bytes / unit >= 10).unwrap_or((1, "B"));
+    format!("{} {name}", bytes / unit)
+}

@@ -1,0 +1,105 @@
+//! Finds the objects that a user asks about.
+
+use std::collections::BTreeMap;
+
+use skep_proto::id::{NodeId, ServiceId, StackId, VolumeId};
+use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
+use skep_state::{FindError, State};
+
+use super::finding::{Finding, Findings};
+use super::{count_tasks, listed_services, nodes, services, stacks, volumes};
+
+/// A shorter reference is only a name: `n1` would often be the start of an id by chance.
+const MIN_PREFIX: usize = 4;
+
+/// One object, or a stack with its services.
+pub(super) struct Selected {
+    subjects: Vec<ConditionSubject>,
+    /// Selects the conditions of the stack itself and of its volumes, too.
+    stack: Option<String>,
+}
+
+/// Names have precedence over prefixes of ids. Among names: services, nodes, stacks, volumes.
+pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError> {
+    let one = |subject| Ok(Selected { subjects: vec![subject], stack: None });
+    if let Some(service) = listed_services(state).find(|service| service.name() == reference) {
+        return one(services::subject(service));
+    }
+    if state.nodes().any(|node| node.name() == reference) {
+        return one(nodes::subject(state.find_node(reference)?.as_ref()));
+    }
+    let mut subjects: Vec<_> = listed_services(state).map(|service| services::subject(service)).collect();
+    subjects.retain(|subject| subject.stack == reference);
+    subjects.sort_by(|a, b| a.name.cmp(&b.name));
+    if subjects.is_empty() && state.stack(StackId::new(reference)).is_some() {
+        subjects.push(stacks::subject(reference));
+    }
+    if !subjects.is_empty() {
+        return Ok(Selected { subjects, stack: Some(reference.to_owned()) });
+    }
+    if let Some(volume) = state.volume(VolumeId::new(reference)) {
+        return one(volumes::subject(reference, Some(&volume)));
+    }
+    if reference.len() < MIN_PREFIX {
+        return Err(FindError::NotFound);
+    }
+    match state.find_service(reference) {
+        Ok(service) if !service.removing && service.attached_container().is_none() => one(services::subject(&service)),
+        Ok(_) | Err(FindError::NotFound) => one(nodes::subject(state.find_node(reference)?.as_ref())),
+        Err(error) => Err(error),
+    }
+}
+
+impl Selected {
+    /// Whether a finding is about these objects. One that makes the whole state doubtful is about all objects.
+    pub(super) fn includes(&self, finding: &Finding) -> bool {
+        use ConditionKind::{NoLeader, NoQuorum, NotStoring, TwoSwarms};
+        self.subjects.contains(&finding.subject)
+            || self.stack.as_ref() == Some(&finding.subject.stack)
+            || matches!(finding.kind, NoQuorum | NoLeader | NotStoring | TwoSwarms)
+    }
+
+    pub(super) fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.subjects
+            .iter()
+            .filter(|subject| subject.kind() == SubjectKind::Service)
+            .map(|subject| subject.name.as_str())
+    }
+
+    /// A word for each object without conditions, and the tasks of a node.
+    pub(super) fn states(&self, state: &State, findings: &Findings, is_current: bool) -> Vec<ObjectState> {
+        let describe = |subject: &ConditionSubject| {
+            let word = match findings.iter().any(|(_, finding)| finding.subject == *subject) {
+                true => "",
+                false if is_current => word_without_conditions(state, subject),
+                false => "unknown",
+            };
+            ObjectState { subject: Some(subject.clone()), state: word.to_owned(), tasks: tasks_of_node(state, subject) }
+        };
+        self.subjects.iter().map(describe).collect()
+    }
+}
+
+fn word_without_conditions(state: &State, subject: &ConditionSubject) -> &'static str {
+    match subject.kind() {
+        SubjectKind::Node | SubjectKind::Volume => "ready",
+        SubjectKind::Service => {
+            let service = state.service(ServiceId::new(&subject.id)).filter(|service| !service.is_job());
+            if service.is_some_and(|service| count_tasks(state, &service).desired == 0) { "stopped" } else { "healthy" }
+        }
+        SubjectKind::Stack | SubjectKind::Swarm => "healthy",
+    }
+}
+
+/// The number of tasks that should run on a node, by the name of the service.
+fn tasks_of_node(state: &State, subject: &ConditionSubject) -> BTreeMap<String, u64> {
+    let mut counts = BTreeMap::new();
+    if subject.kind() == SubjectKind::Node {
+        let tasks = state.tasks_of_node(NodeId::new(&subject.id)).filter(|task| task.in_service());
+        let services = tasks.filter_map(|task| state.service(task.service_id()));
+        for service in services.filter(|service| service.attached_container().is_none()) {
+            *counts.entry(service.name().to_owned()).or_default() += 1;
+        }
+    }
+    counts
+}

@@ -1,0 +1,227 @@
+//! Conditions of services: their tasks, their updates and runs, and the nodes that endanger tasks which still run.
+
+mod tasks;
+
+use std::collections::BTreeMap;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    ConditionKind, ConditionSubject, JobRunState, Service, SubjectKind, Task, TaskState, UpdateState, service_spec,
+};
+use skep_state::State;
+
+use super::finding::{Finding, FindingId, Findings};
+use super::nodes::{Danger, NodeCauses};
+use super::volumes::VolumeCauses;
+use super::{RECENT, explained, failures, listed_services};
+use crate::nodes::is_lost;
+use crate::orchestrate::update::waits_for_nodes;
+
+/// The numbers of tasks that lists show for a service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TaskCounts {
+    /// Tasks that run and should run.
+    pub running: u64,
+    /// Tasks that should run now.
+    pub desired: u64,
+    /// Tasks that have ended successfully.
+    pub completed: u64,
+}
+
+/// Counts the tasks of a service; of a job, those of its current run.
+pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
+    let mut counts = TaskCounts::default();
+    for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
+        // A task that can't move, such as one of a global service, stays in service while its node is down.
+        counts.running += u64::from(serves(state, task));
+        counts.completed += u64::from(task.observed() == TaskState::Complete);
+        counts.desired += u64::from(task.in_service());
+    }
+    match service.spec().mode {
+        Some(service_spec::Mode::Replicated(replicated)) => counts.desired = replicated.replicas,
+        _ if service.has_run => counts.desired = 0,
+        // Between two runs, no task should run.
+        Some(service_spec::Mode::ReplicatedJob(_))
+            if service.runs.is_some() && service.runs().running().next().is_none() =>
+        {
+            counts.desired = 0;
+        }
+        Some(service_spec::Mode::ReplicatedJob(job)) => counts.desired = job.max_concurrent,
+        _ => {}
+    }
+    counts
+}
+
+fn serves(state: &State, task: &Task) -> bool {
+    task.is_ready() && !is_lost(state, task)
+}
+
+pub(super) fn subject(service: &Service) -> ConditionSubject {
+    ConditionSubject {
+        kind: SubjectKind::Service.into(),
+        id: service.id.clone(),
+        name: service.name().to_owned(),
+        stack: service.spec().annotations().stack().unwrap_or_default().to_owned(),
+    }
+}
+
+/// The name of a task for messages: `web.1`, or `web.n2` in a global service.
+pub(super) fn task_name(state: &State, service: &Service, task: &Task) -> String {
+    match task.slot {
+        0 => format!("{}.{}", service.name(), node_name(state, task)),
+        slot => format!("{}.{slot}", service.name()),
+    }
+}
+
+fn node_name(state: &State, task: &Task) -> String {
+    state.node_of(task).map_or_else(|| task.node_id.clone(), |node| node.name().to_owned())
+}
+
+pub(super) fn derive(
+    state: &State,
+    now: UnixTime,
+    nodes: &NodeCauses,
+    volumes: &VolumeCauses,
+    findings: &mut Findings,
+) {
+    for service in listed_services(state) {
+        let examined = ExaminedService {
+            state,
+            now,
+            nodes,
+            volumes,
+            service,
+            subject: subject(service),
+            counts: count_tasks(state, service),
+        };
+        let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
+        for finding in [examined.update(of_tasks), examined.last_run()].into_iter().flatten().chain(examined.dangers())
+        {
+            findings.add(finding);
+        }
+    }
+}
+
+/// A service, with all that its conditions depend on.
+struct ExaminedService<'a> {
+    state: &'a State,
+    now: UnixTime,
+    nodes: &'a NodeCauses,
+    volumes: &'a VolumeCauses,
+    service: &'a Service,
+    subject: ConditionSubject,
+    counts: TaskCounts,
+}
+
+impl ExaminedService<'_> {
+    /// A warning. `predicate` follows the name of the service.
+    fn finding(&self, kind: ConditionKind, predicate: &str) -> Finding {
+        Finding::new(&self.subject, kind, format!("service {} {predicate}", self.subject.name))
+    }
+
+    /// `skep service VERB NAME`.
+    fn command(&self, verb: &str) -> String {
+        format!("skep service {verb} {}", self.subject.name)
+    }
+
+    fn count(&self) -> String {
+        format!("{} of {} tasks run", self.counts.running, self.counts.desired)
+    }
+
+    fn is_updating(&self) -> bool {
+        matches!(self.service.update_status().state(), UpdateState::Updating | UpdateState::RollbackStarted)
+    }
+
+    /// `of_tasks`: what is wrong with the tasks, which is why an update does not go on.
+    fn update(&self, of_tasks: Option<FindingId>) -> Option<Finding> {
+        let status = self.service.update_status();
+        let found = match status.state() {
+            UpdateState::Unknown | UpdateState::Completed => return None,
+            UpdateState::Updating => self.finding(ConditionKind::Updating, "is being updated").notice(),
+            UpdateState::RollbackStarted => {
+                self.finding(ConditionKind::Updating, &explained("is being rolled back", &status.message)).notice()
+            }
+            UpdateState::Paused | UpdateState::RollbackPaused => {
+                let (error, verb) = match (waits_for_nodes(status), status.state()) {
+                    (true, _) => (String::new(), "ps"),
+                    (false, UpdateState::Paused) if of_tasks.is_none() => {
+                        (self.error_since(status.started_at()), "rollback")
+                    }
+                    (false, UpdateState::Paused) => (String::new(), "rollback"),
+                    (false, _) => (self.error_since(status.started_at()), "history"),
+                };
+                let predicate = explained(&explained("is half updated", &status.message), &error);
+                self.finding(ConditionKind::UpdatePaused, &predicate).hint(self.command(verb))
+            }
+            UpdateState::RollbackCompleted => {
+                let is_recent = self.now.since(UnixTime::from_ns(status.completed_ns)) < RECENT;
+                // A rollback that a user has requested needs no mention.
+                if self.service.failed_revision == 0 || !is_recent {
+                    return None;
+                }
+                let found = self.finding(ConditionKind::RolledBack, "was rolled back, because its update failed");
+                return Some(found.notice().since(status.started_at()).hint(self.command("history")));
+            }
+        };
+        Some(found.since(status.started_at()).caused_by(of_tasks))
+    }
+
+    /// The error of the newest task that has failed after a moment; empty if there is none.
+    fn error_since(&self, since: UnixTime) -> String {
+        let kept =
+            self.state.failed_tasks(self.service.id()).map(|task| (task.status().at_ns, task.status().error.clone()));
+        let recorded = failures::newest(self.state, std::iter::once(self.service.name()));
+        let errors = kept.chain(recorded.map(|failure| (failure.at_ns, failure.error)));
+        errors.filter(|(at_ns, _)| *at_ns >= since.as_ns()).max().map(|(_, error)| error).unwrap_or_default()
+    }
+
+    /// Of a job with a schedule. A failure stays until a later run succeeds.
+    fn last_run(&self) -> Option<Finding> {
+        let runs = &self.service.runs().runs;
+        let ended = runs.iter().find(|run| matches!(run.state(), JobRunState::Succeeded | JobRunState::Failed));
+        let found = match ended.filter(|run| run.state() == JobRunState::Failed) {
+            Some(run) => {
+                let predicate = explained("has failed in its last run", &run.message);
+                self.finding(ConditionKind::JobFailed, &predicate).since(UnixTime::from_ns(run.ended_ns))
+            }
+            None => {
+                let run =
+                    runs.first().filter(|run| matches!(run.state(), JobRunState::Missed | JobRunState::Skipped))?;
+                let predicate = explained("has not run when it was due", &run.message);
+                self.finding(ConditionKind::RunMissed, &predicate).notice().since(UnixTime::from_ns(run.started_ns))
+            }
+        };
+        Some(found.hint(self.command("runs")))
+    }
+
+    /// One finding for each kind of danger to tasks which still count as running.
+    fn dangers(&self) -> Vec<Finding> {
+        let mut found: BTreeMap<&Danger, Finding> = BTreeMap::new();
+        for task in self.state.tasks_of_service(self.service.id()).filter(|task| serves(self.state, task)) {
+            for (cause, danger) in task.node_id().into_iter().flat_map(|node| self.nodes.dangers(node)) {
+                if !found.contains_key(danger) {
+                    found.extend(self.danger(task, danger).map(|finding| (danger, finding.caused_by(Some(*cause)))));
+                }
+            }
+        }
+        found.into_values().collect()
+    }
+
+    fn danger(&self, task: &Task, danger: &Danger) -> Option<Finding> {
+        let spec = self.state.spec_of(task)?;
+        let place =
+            format!("task {} runs on {}", task_name(self.state, self.service, task), node_name(self.state, task));
+        let mut written = spec.container().volumes_of_node().filter(|mount| !mount.read_only);
+        let (effect, is_critical) = match danger {
+            Danger::Volume(name) if written.any(|mount| mount.source == *name) => ("can't write its data", true),
+            Danger::Volume(_) => return None,
+            Danger::Disk if written.next().is_some() => ("can't write its data", true),
+            Danger::Disk => ("may fail to write files and logs", false),
+            Danger::Network if task.networks.is_empty() => return None,
+            Danger::Network => ("may lose requests", false),
+            Danger::Memory => ("may be slow, or be killed", false),
+            Danger::Silence => ("is not monitored", false),
+        };
+        Some(self.finding(ConditionKind::AtRisk, &format!("{effect}: {place}")).critical_if(is_critical))
+    }
+}

@@ -1,0 +1,205 @@
+//! Finds the one most important thing that is wrong with the tasks of a service.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{ConditionKind, Task, TaskState};
+
+use super::{ExaminedService, node_name, serves, task_name};
+use crate::conditions::explained;
+use crate::conditions::finding::{Finding, FindingId};
+use crate::nodes::{is_lost, node_problem};
+use crate::orchestrate::restart::{SHORT_RUN, delay_if_allowed, run_time};
+use crate::progress::shown_state;
+use crate::slot_key::SlotKey;
+
+/// So many consecutive ends in a slot are a crash loop. One end may be an accident.
+const LOOP_ENDS: usize = 2;
+/// A task that has run for longer did not end as part of a loop.
+const LOOP_RUN: Duration = Duration::from_secs(600);
+/// A loop is over when a task has run twice as long as those before it, and at least for this time.
+const MIN_PROOF: Duration = Duration::from_secs(10);
+/// How long a task may wait for a node while nothing is missing: a successor waits for the end of its predecessor.
+const PLACEMENT_GRACE: Duration = Duration::from_secs(10);
+/// How long the task of an update or a job may take to start. It may have to fetch a large image.
+const START_GRACE: Duration = Duration::from_secs(300);
+
+/// The tasks of a slot that say something about its present.
+struct SlotHistory<'a> {
+    /// The newest task that should run.
+    live: Option<&'a Task>,
+    /// The tasks directly before it that have ended by themselves, the newest first.
+    ended: Vec<&'a Task>,
+}
+
+impl<'a> SlotHistory<'a> {
+    fn new(mut tasks: Vec<&'a Task>) -> Self {
+        tasks.sort_by_key(|&task| Reverse((task.meta().created_ns, &task.id)));
+        let is_live = |task: &&Task| task.in_service() && !task.observed().is_terminal();
+        let version = tasks.first().map(|task| task.spec_version);
+        let has_ended = |task: &&Task| {
+            let by_itself = task.observed() == TaskState::Complete || task.has_failed();
+            by_itself && task.drain_version == 0 && Some(task.spec_version) == version
+        };
+        let ended = tasks.iter().copied().skip_while(is_live).take_while(has_ended).collect();
+        Self { live: tasks.iter().copied().find(is_live), ended }
+    }
+
+    /// The live task, and the number of consecutive ends before it, unless it has run long enough to end the loop.
+    fn crash_loop(&self, now: UnixTime) -> Option<(&'a Task, usize)> {
+        let live = self.live?;
+        let history = live.history();
+        let kept = self.ended.iter().take_while(|task| run_time(task) < LOOP_RUN).count();
+        // The cluster may keep no ended tasks, but each task counts the short runs before it.
+        let ends = kept.min(usize::try_from(history.restarts).unwrap_or(usize::MAX)).max(history.short_runs as usize);
+        let longest = self.ended.iter().take(LOOP_ENDS).map(|task| run_time(task)).max();
+        let proof = longest.map_or(SHORT_RUN, |longest| (longest * 2).max(MIN_PROOF));
+        let is_over = live.counts_as_running() && now.since(live.meta().updated_at()) >= proof;
+        (ends >= LOOP_ENDS && !is_over).then_some((live, ends))
+    }
+}
+
+pub(super) fn derive(examined: &ExaminedService<'_>) -> Option<Finding> {
+    let ExaminedService { state, service, .. } = examined;
+    let mut by_slot: BTreeMap<SlotKey<'_>, Vec<&Task>> = BTreeMap::new();
+    for task in state.tasks_of_service(service.id()).filter(|task| !task.job || service.is_in_run(task)) {
+        by_slot.entry(SlotKey::of(task)).or_default().push(task);
+    }
+    let slots: Vec<SlotHistory<'_>> = by_slot.into_values().map(SlotHistory::new).collect();
+    let in_any_slot = |find: &dyn Fn(&SlotHistory<'_>) -> Option<Finding>| slots.iter().find_map(find);
+    in_any_slot(&|slot| examined.given_up(slot))
+        .or_else(|| in_any_slot(&|slot| examined.unplaced(slot)))
+        .or_else(|| in_any_slot(&|slot| examined.crash_loop(slot)))
+        .or_else(|| in_any_slot(&|slot| examined.unhealthy(slot)))
+        .or_else(|| examined.missing(&slots))
+}
+
+impl ExaminedService<'_> {
+    fn is_out(&self) -> bool {
+        self.counts.running == 0 && !self.service.is_job()
+    }
+
+    /// `is failed` or `is degraded`, with the numbers of tasks and the reason.
+    fn shortage(&self, reason: &str) -> Finding {
+        let (kind, word) =
+            if self.is_out() { (ConditionKind::Failed, "failed") } else { (ConditionKind::Degraded, "degraded") };
+        let separator = if reason.is_empty() { "" } else { "; " };
+        self.finding(kind, &format!("is {word}: {}{separator}{reason}", self.count())).critical_if(self.is_out())
+    }
+
+    fn name_of(&self, task: &Task) -> String {
+        task_name(self.state, self.service, task)
+    }
+
+    fn cause_on_node(&self, task: &Task) -> Option<FindingId> {
+        self.nodes.harm(task.node_id()?)
+    }
+
+    /// The last task of a slot, if the restart policy allows no other one.
+    fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
+        let last = *slot.ended.first().filter(|_| slot.live.is_none())?;
+        delay_if_allowed(self.service.spec().task().restart(), last).is_none().then_some(last)
+    }
+
+    /// A job with a schedule has a list of runs for this.
+    fn given_up(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
+        let task = self.final_task(slot).filter(|task| task.has_failed() && self.service.runs.is_none())?;
+        let (name, node) = (self.name_of(task), node_name(self.state, task));
+        let reason =
+            explained(&format!("task {name} has failed on {node}, and is not started again"), &task.status().error);
+        let found = match self.service.is_job() {
+            true => self.finding(ConditionKind::JobFailed, &format!("has not completed: {reason}")),
+            false => self.shortage(&reason),
+        };
+        Some(found.since(task.status().at()).hint(self.command("failures")).caused_by(self.cause_on_node(task)))
+    }
+
+    fn unplaced(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
+        let task = slot.live.filter(|task| task.observed() < TaskState::Assigned && !task.status().error.is_empty())?;
+        let is_missed = self.counts.running < self.counts.desired && !self.is_updating();
+        if !is_missed && self.now.since(task.meta().created_at()) < PLACEMENT_GRACE {
+            return None;
+        }
+        let predicate = format!("can't place task {}: {}; {}", self.name_of(task), self.count(), task.status().error);
+        let cause = self.volumes.obstacle(self.service).or_else(|| self.nodes.obstacle(task.node_id()?));
+        let found = self.finding(ConditionKind::Unplaced, &predicate).critical_if(self.is_out());
+        Some(found.since(task.meta().created_at()).hint(self.command("ps")).caused_by(cause))
+    }
+
+    fn crash_loop(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
+        let (live, ends) = slot.crash_loop(self.now).filter(|(live, _)| !is_lost(self.state, live))?;
+        let last = slot.ended.first().copied();
+        let (error, verb) = match last {
+            Some(task) if task.observed() == TaskState::Complete => ("its program exits with 0".to_owned(), "logs"),
+            Some(task) => (task.status().error.clone(), "failures"),
+            None => (self.error_since(self.now - LOOP_RUN), "failures"),
+        };
+        let place = last.map(|task| format!(", last on {}", node_name(self.state, task))).unwrap_or_default();
+        let predicate = format!("keeps failing: task {} has ended {ends} times in a row{place}", self.name_of(live));
+        let first = slot.ended.iter().take(ends).next_back();
+        let found = self.finding(ConditionKind::CrashLoop, &explained(&predicate, &error));
+        let found =
+            found.critical_if(self.counts.running <= u64::from(live.counts_as_running()) && !self.service.is_job());
+        let found = found.since(first.map_or(UnixTime::EPOCH, |task| task.status().at())).hint(self.command(verb));
+        Some(found.caused_by(self.cause_on_node(last.unwrap_or(live))))
+    }
+
+    fn unhealthy(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
+        let task = slot.live.filter(|task| task.status().unhealthy && !is_lost(self.state, task))?;
+        let (name, node) = (self.name_of(task), node_name(self.state, task));
+        let predicate =
+            explained(&format!("is unhealthy: the check of task {name} on {node} fails"), &task.status().error);
+        let found = self.finding(ConditionKind::Unhealthy, &predicate).critical_if(self.is_out());
+        Some(found.since(task.meta().updated_at()).hint(self.command("logs")).caused_by(self.cause_on_node(task)))
+    }
+
+    /// Tasks that should run and do not. Those of an update or a job may take some time, unless something is wrong with their node.
+    fn missing(&self, slots: &[SlotHistory<'_>]) -> Option<Finding> {
+        let finished =
+            slots.iter().filter_map(|slot| self.final_task(slot)).filter(|task| task.slot != 0).count() as u64;
+        let is_short = self.counts.running + finished < self.counts.desired;
+        let is_expected = self.service.is_job() || (self.is_updating() && !self.is_out());
+        let absent = slots.iter().filter_map(|slot| Some((slot, slot.live.filter(|task| !serves(self.state, task))?)));
+        let is_overdue =
+            |task: &Task| self.cause_on_node(task).is_some() || self.now.since(start_of(task)) > START_GRACE;
+        let worst = absent.min_by_key(|(slot, task)| (!is_overdue(task), slot.ended.is_empty()));
+        if !worst.is_some_and(|(_, task)| is_overdue(task)) && (is_expected || !is_short) {
+            return None;
+        }
+        let Some((slot, task)) = worst else { return Some(self.starting("").hint(self.command("ps"))) };
+        let name = self.name_of(task);
+        let progress = match task.node_id() {
+            Some(_) => format!("task {name} is {} on {}", shown_state(task).word(), node_name(self.state, task)),
+            None => format!("task {name} is {}", shown_state(task).word()),
+        };
+        let progress = explained(&progress, &task.status().error);
+        let failed = slot.ended.first().copied().filter(|last| last.has_failed());
+        let (found, verb) = match (node_problem(self.state, task), failed) {
+            (Some(problem), _) => (self.shortage(&problem), "ps"),
+            (None, _) if is_overdue(task) => (self.shortage(&progress), "ps"),
+            (None, Some(last)) => {
+                let reason = format!("task {name} has failed on {}, and is started again", node_name(self.state, last));
+                (self.shortage(&explained(&reason, &last.status().error)), "failures")
+            }
+            (None, None) => (self.starting(&progress), "ps"),
+        };
+        let since = match self.state.node_of(task).filter(|_| is_lost(self.state, task)) {
+            Some(node) => node.status().since(),
+            None => task.meta().created_at(),
+        };
+        let cause = self.cause_on_node(task).or_else(|| self.cause_on_node(failed?));
+        Some(found.since(since).hint(self.command(verb)).caused_by(cause))
+    }
+
+    fn starting(&self, progress: &str) -> Finding {
+        let separator = if progress.is_empty() { "" } else { "; " };
+        self.finding(ConditionKind::Starting, &format!("is starting: {}{separator}{progress}", self.count()))
+    }
+}
+
+/// When a task was allowed to start.
+fn start_of(task: &Task) -> UnixTime {
+    task.meta().created_at().max(task.not_before())
+}

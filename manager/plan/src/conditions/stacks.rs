@@ -1,0 +1,72 @@
+//! Conditions of the deployments of stacks. Services and volumes name their stack in their own conditions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{ConditionKind, ConditionSubject, Severity, SubjectKind};
+use skep_state::State;
+
+use super::finding::{Finding, FindingId, Findings};
+use super::{RECENT, explained};
+use crate::stack::{StackState, state_of};
+
+/// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.
+const SLOW_DEPLOYMENT: Duration = Duration::from_mins(30);
+
+pub(super) fn subject(name: &str) -> ConditionSubject {
+    ConditionSubject {
+        kind: SubjectKind::Stack.into(),
+        id: name.to_owned(),
+        name: name.to_owned(),
+        stack: name.to_owned(),
+    }
+}
+
+pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
+    let mut obstacles: BTreeMap<String, FindingId> = BTreeMap::new();
+    for (id, found) in findings.iter().filter(|(_, found)| is_obstacle(found)) {
+        obstacles.entry(found.subject.stack.clone()).or_insert(id);
+    }
+    for stack in state.stacks() {
+        let name = &stack.id;
+        let finding = |kind, predicate: &str| Finding::new(&subject(name), kind, format!("stack {name} {predicate}"));
+        let obstacle = obstacles.get(name).copied();
+        let in_progress = |activity: &str, since: UnixTime| {
+            let found = match obstacle.is_some() || now.since(since) > SLOW_DEPLOYMENT {
+                true => finding(ConditionKind::HalfDeployed, &format!("is half deployed: it is still {activity}")),
+                false => finding(ConditionKind::Deploying, &format!("is {activity}")).notice(),
+            };
+            found.since(since).hint(format!("skep stack wait {name}")).caused_by(obstacle)
+        };
+        findings.add(match state_of(stack) {
+            StackState::Deployed => continue,
+            StackState::Deploying { revision, since } => in_progress(&format!("deploying revision {revision}"), since),
+            StackState::RollingBack { failed, cause, since } => {
+                let predicate = explained(&format!("is rolling back, because revision {failed} has failed"), cause);
+                finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(format!("skep stack wait {name}"))
+            }
+            StackState::RolledBack { since, .. } if now.since(since) > RECENT => continue,
+            StackState::RolledBack { failed, cause, since } => {
+                let predicate = explained(&format!("was rolled back, because revision {failed} has failed"), cause);
+                finding(ConditionKind::RolledBack, &predicate)
+                    .notice()
+                    .since(since)
+                    .hint(format!("skep stack history {name}"))
+            }
+            StackState::HalfDeployed { revision, cause, since } => {
+                let predicate = explained(&format!("is half deployed, because revision {revision} has failed"), cause);
+                let hint = format!("deploy it again, or: skep stack rollback {name}");
+                finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(hint).caused_by(obstacle)
+            }
+            StackState::Removing => finding(ConditionKind::Removing, "is being removed").notice(),
+        });
+    }
+}
+
+/// Whether a finding says that a service does not get its tasks.
+fn is_obstacle(found: &Finding) -> bool {
+    found.subject.kind() == SubjectKind::Service
+        && found.severity > Severity::Notice
+        && !matches!(found.kind, ConditionKind::Starting | ConditionKind::AtRisk)
+}

@@ -1,0 +1,102 @@
+//! Conditions of volumes. Failed backups and the disks of single volumes are faults that nodes report: see `nodes`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_proto::id::{NodeId, VolumeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    ConditionKind, ConditionSubject, MovePhase, NodeState, Service, SubjectKind, Volume, VolumeKind, VolumeState,
+};
+use skep_state::State;
+
+use super::explained;
+use super::finding::{Finding, FindingId, Findings};
+use super::nodes::{Danger, NodeCauses};
+use crate::volumes::{VolumeProblem, problems};
+
+/// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a failed move is mentioned. The data is safe, and the command that began the move has shown the error.
+const FAILED_MOVE_SHOWN: Duration = Duration::from_hours(1);
+
+/// The findings for which tasks can't use their volumes.
+#[derive(Debug, Default)]
+pub(super) struct VolumeCauses {
+    by_service: BTreeMap<String, FindingId>,
+}
+
+impl VolumeCauses {
+    /// Why a task of the service may wait for one of its volumes.
+    pub(super) fn obstacle(&self, service: &Service) -> Option<FindingId> {
+        self.by_service.get(service.name()).copied()
+    }
+}
+
+/// `volume`: `None` if only nodes know the name.
+pub(super) fn subject(name: &str, volume: Option<&Volume>) -> ConditionSubject {
+    let stack = volume.map(|volume| volume.stack.clone()).unwrap_or_default();
+    ConditionSubject { kind: SubjectKind::Volume.into(), id: name.to_owned(), name: name.to_owned(), stack }
+}
+
+pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) -> VolumeCauses {
+    let mut causes = VolumeCauses::default();
+    for VolumeProblem { volume, state: problem, services, text, .. } in problems(state) {
+        let kind = if problem == VolumeState::Split { ConditionKind::Ambiguous } else { ConditionKind::Missing };
+        let subject = subject(&volume, state.volume(VolumeId::new(&volume)).as_deref());
+        let id =
+            findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));
+        causes.by_service.extend(services.into_iter().map(|service| (service, id)));
+    }
+    for volume in state.volumes() {
+        let Some(node) = state.node(NodeId::new(&volume.node_id)) else { continue };
+        let mut obstacle = nodes.obstacle(node.id());
+        // Directories and the copies of single services are described by the conditions of their services.
+        if volume.kind() == VolumeKind::Named {
+            let finding = |kind, predicate: &str| {
+                let message = format!("volume {} on {} {predicate}", volume.id, node.name());
+                Finding::new(&subject(&volume.id, Some(volume)), kind, message)
+            };
+            if node.status().state() == NodeState::Down {
+                findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle));
+            }
+            if let Some((cause, _)) = nodes.dangers(node.id()).iter().find(|(_, danger)| *danger == Danger::Disk) {
+                findings.add(finding(ConditionKind::AtRisk, "can't be written").caused_by(Some(*cause)));
+            }
+            let of_move = last_move(state, volume, now, finding).map(|found| findings.add(found));
+            obstacle = obstacle.or(of_move.filter(|_| volume.moving.is_some()));
+        }
+        for service in &volume.services {
+            if let Some(obstacle) = obstacle {
+                causes.by_service.entry(service.clone()).or_insert(obstacle);
+            }
+        }
+    }
+    causes
+}
+
+/// Finds a move that is in progress, is stuck, or has just failed.
+fn last_move(
+    state: &State,
+    volume: &Volume,
+    now: UnixTime,
+    finding: impl Fn(ConditionKind, &str) -> Finding,
+) -> Option<Finding> {
+    if let Some(moving) = &volume.moving {
+        let target = state.node(NodeId::new(&moving.target_node_id));
+        let target = target.as_ref().map_or("another node", |node| node.name());
+        let is_late = now.since(UnixTime::from_ns(moving.checked_ns)) > CONFIRMATION_TIMEOUT;
+        let found = match moving.phase() == MovePhase::Switched && is_late {
+            true => finding(ConditionKind::Moving, "has moved, but its new node has not confirmed that")
+                .critical()
+                .hint(format!("on {target}: skep info")),
+            false => finding(ConditionKind::Moving, &format!("is moving to {target}")).notice(),
+        };
+        return Some(found.since(UnixTime::from_ns(moving.started_ns)));
+    }
+    let failed = volume.last_move.as_ref().filter(|last| last.phase() == MovePhase::Failed)?;
+    let at = UnixTime::from_ns(failed.checked_ns);
+    let found =
+        finding(ConditionKind::MoveFailed, &explained("stays there, because its move has failed", &failed.error));
+    (now.since(at) < FAILED_MOVE_SHOWN).then(|| found.notice().since(at))
+}

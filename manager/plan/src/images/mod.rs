@@ -1,0 +1,55 @@
+//! The images of a swarm: what their names mean, which of them are in use, and which nodes get them without a task.
+
+pub(crate) mod copies;
+pub mod names;
+pub(crate) mod requests;
+
+use std::collections::BTreeSet;
+
+use skep_proto::id::{ImageNameId, NodeId};
+use skep_proto::image;
+use skep_proto::v1::{ContainerSpec, ServiceSpec};
+use skep_state::State;
+
+/// The digits of an id or a digest that lists show.
+const SHORT_DIGITS: usize = 12;
+const ALGORITHM: &str = "sha256:";
+
+/// The images of services, of their previous specifications, and of the kept revisions of stacks. Each is given by its digest, or
+/// by its name if the specification has no digest.
+pub fn used(state: &State) -> BTreeSet<String> {
+    let of_services = state.services().flat_map(|service| service.spec.iter().chain(&service.previous_spec));
+    let of_stacks = state.stack_revisions().flat_map(|revision| &revision.services).flat_map(|service| &service.spec);
+    let containers = of_services.chain(of_stacks).filter_map(|spec: &ServiceSpec| spec.task().container.as_ref());
+    containers.flat_map(references).collect()
+}
+
+/// The digest of each image of a container, or else its name.
+pub fn references(container: &ContainerSpec) -> impl Iterator<Item = String> + use<> {
+    let reference =
+        |spec: ContainerSpec| image::digest(&spec).map_or_else(|| image::tagged_name(&spec.image), str::to_owned);
+    image::all(container).into_iter().map(reference)
+}
+
+/// Whether a node may get an image from other nodes. Managers may get all images. A worker gets those of its tasks, those of the
+/// tasks that an update or a move is about to give it, and those of which it keeps a copy.
+pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
+    let has_digest = |container: &ContainerSpec| references(container).any(|reference| reference == digest);
+    let is_copy = |name: &String| name.split_once('@').is_some_and(|(_, of_copy)| of_copy == digest);
+    state.managers().any(|node| node.id() == node_id)
+        || state.tasks_of_node(node_id).filter_map(|task| state.spec_of(task)).any(|spec| has_digest(spec.container()))
+        || requests::of_node(state, node_id).iter().flat_map(|request| &request.images).any(has_digest)
+        || copies::of_node(state, node_id).iter().any(is_copy)
+        || crate::moves::needs_image(state, node_id, digest)
+}
+
+/// How `docker images` shows the image of a container: its id if the swarm knows it, else the start of its digest, which
+/// `--digests` shows. Empty if the name was not resolved.
+pub fn label(state: &State, container: &ContainerSpec) -> String {
+    let Some(digest) = image::digest(container) else { return String::new() };
+    let name = state.image_name(ImageNameId::new(&image::tagged_name(&container.image)));
+    match name.as_ref().and_then(|name| name.id_of(digest)) {
+        Some(id) => id.trim_start_matches(ALGORITHM).chars().take(SHORT_DIGITS).collect(),
+        None => digest.chars().take(ALGORITHM.len() + SHORT_DIGITS).collect(),
+    }
+}

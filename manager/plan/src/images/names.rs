@@ -1,0 +1,76 @@
+//! Stores which image a name means in the whole swarm: the one that got the name last on any manager. The order is that of the
+//! log, so no clock and no date in an image decides. Called by the cluster API, which workers can't call.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::id::ImageNameId;
+use skep_proto::image::tagged_name;
+use skep_proto::v1::{Action, ImageName, ImageNameChange, ImageNaming, NamedImage};
+use skep_state::State;
+
+use crate::cluster::wire_version::has_applications;
+
+/// The most names in the state. A pipeline that tags each commit adds names for ever.
+pub const MAX_NAMES: usize = 2000;
+/// The most earlier images of a name that are kept although nothing uses them: more than the history of a service shows.
+const MAX_UNUSED: usize = 12;
+/// The most earlier images of a name.
+const MAX_EARLIER: usize = 100;
+
+/// The actions that store these changes. There are none if nothing changes, or while the managers are being upgraded.
+pub fn change(state: &State, changes: &[ImageNameChange]) -> Vec<Action> {
+    if !has_applications(state) {
+        return Vec::new();
+    }
+    let used = super::used(state);
+    let mut changed: BTreeMap<String, ImageName> = BTreeMap::new();
+    for change in changes {
+        let id = tagged_name(&change.name);
+        let stored = || state.image_name(ImageNameId::new(&id)).map(|name| name.as_ref().clone());
+        let old = changed.get(&id).cloned().or_else(stored);
+        let old = old.unwrap_or_else(|| ImageName { id: id.clone(), ..ImageName::default() });
+        if let Some(next) = change.image.as_ref().and_then(|image| renamed(old, image, change.naming(), &used)) {
+            changed.insert(id, next);
+        }
+    }
+    let mut actions = make_room(state, &changed, &used);
+    actions.extend(changed.into_values().map(Action::put));
+    actions
+}
+
+/// The name after something has happened to an image with it. `None`: it does not change.
+fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &BTreeSet<String>) -> Option<ImageName> {
+    let in_registry = naming == ImageNaming::Registry;
+    let is_same = name.newest.as_ref().is_some_and(|old| old.digest == image.digest && old.in_registry == in_registry);
+    let applies = match naming {
+        ImageNaming::Made => !is_same,
+        ImageNaming::Registry => name.newest.is_some() && !is_same,
+        ImageNaming::Found => name.newest.is_none(),
+        // Other nodes keep an image that is in use. Without its name, a deployment would return to an older one.
+        ImageNaming::Removed => is_same && !used.contains(&image.digest),
+    };
+    if !applies {
+        return None;
+    }
+    let newest = (naming != ImageNaming::Removed).then(|| NamedImage { in_registry, ..image.clone() });
+    let earlier = name.newest.take().into_iter().chain(std::mem::take(&mut name.earlier));
+    // A push changes the digest, so an image that services use by its former digest is still in no registry.
+    let is_newest = |old: &NamedImage| {
+        newest.as_ref().is_some_and(|new| new.digest == old.digest && (old.in_registry || !in_registry))
+    };
+    let kept = earlier.filter(|old| !is_newest(old)).enumerate();
+    let kept = kept.filter(|(age, old)| *age < MAX_UNUSED || used.contains(&old.digest));
+    let earlier = kept.map(|(_, old)| old).take(MAX_EARLIER).collect();
+    Some(ImageName { newest, earlier, ..name })
+}
+
+/// Removes the names that exceed the limit: first those whose images nothing uses, the oldest first.
+fn make_room(state: &State, changed: &BTreeMap<String, ImageName>, used: &BTreeSet<String>) -> Vec<Action> {
+    let mut others: Vec<_> = state.image_names().filter(|name| !changed.contains_key(&name.id)).collect();
+    let surplus = (others.len() + changed.len()).saturating_sub(MAX_NAMES);
+    if surplus > 0 {
+        others
+            .sort_by_cached_key(|name| (name.images().any(|image| used.contains(&image.digest)), name.meta().version));
+    }
+    others.into_iter().take(surplus).map(|name| Action::remove(name.id(), name.meta().version)).collect()
+}

@@ -1,0 +1,157 @@
+//! Moves volumes between nodes, while their services run for as long as possible.
+//!
+//! A request stores a [`VolumeMove`] in each volume that has to move ([`start`]). The planner's step takes it through its phases,
+//! from the reports of the two nodes, which get their [`orders`] from the same record. So a new leader continues a move.
+//!
+//! The change of a volume's node is the point of no return: until then every failure ends the move, and the tasks start on the
+//! source again.
+
+mod drain;
+mod group;
+mod machine;
+mod orders;
+mod request;
+mod views;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_proto::id::{NodeFactsId, NodeId};
+use skep_proto::v1::{MovePhase, MoveReport, NodeChange, NodeState, Task, Volume, VolumeMove};
+use skep_state::State;
+
+pub use drain::{forecast, start_drain};
+pub use orders::orders;
+pub(crate) use orders::{affected_nodes, needs_image};
+pub use request::{MoveError, cancel, start};
+pub use views::{find, view};
+
+use crate::defaults;
+use crate::draft::Draft;
+use crate::drain::stop;
+use crate::nodes::node_state;
+use crate::volumes::{self, Mounters};
+use machine::{MoveSituation, Party, Transition};
+
+/// The most moves from and to one node at a time. It limits the node's threads and reports.
+pub(crate) const MAX_MOVES: usize = 32;
+/// The most volumes in one move.
+pub(crate) const MAX_VOLUMES: usize = 32;
+
+/// A move that has not ended, and the volumes that take part in it.
+struct ActiveMove<'a> {
+    /// The most advanced of their records. They differ if the log has refused a part of a round.
+    record: &'a VolumeMove,
+    volumes: Vec<&'a Arc<Volume>>,
+}
+
+/// All moves that have not ended, by id.
+fn active(state: &State) -> BTreeMap<&str, ActiveMove<'_>> {
+    let mut moves: BTreeMap<&str, ActiveMove<'_>> = BTreeMap::new();
+    for (volume, record) in state.moving_volumes().filter_map(|volume| Some((volume, volume.moving.as_ref()?))) {
+        let active = moves.entry(&record.id).or_insert(ActiveMove { record, volumes: Vec::new() });
+        if (record.phase, record.pass) > (active.record.phase, active.record.pass) {
+            active.record = record;
+        }
+        active.volumes.push(volume);
+    }
+    moves
+}
+
+impl ActiveMove<'_> {
+    /// The tasks that mount the volumes and have not ended.
+    fn users<'s>(&self, state: &'s State) -> Vec<&'s Arc<Task>> {
+        let users = self.volumes.iter().flat_map(|volume| volumes::users(state, volume));
+        users.map(|task| (task.id(), task)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+}
+
+/// What a node says about a move.
+fn report(state: &State, node_id: &str, move_id: &str) -> MoveReport {
+    let facts = state.node_facts(NodeFactsId::new(node_id));
+    let reports = facts.iter().filter_map(|facts| facts.moves.as_ref()).flat_map(|moves| &moves.reports);
+    reports.into_iter().find(|report| report.id == move_id).cloned().unwrap_or_default()
+}
+
+fn node_name(state: &State, node_id: &str) -> String {
+    state.node(NodeId::new(node_id)).map_or_else(|| node_id.to_owned(), |node| node.name().to_owned())
+}
+
+/// A volume with another record of its move. From the switch on it belongs to the target, unless the move has failed after all.
+fn with_record(volume: &Volume, record: &VolumeMove) -> Volume {
+    let owner = match record.phase() {
+        MovePhase::Switched | MovePhase::Done => &record.target_node_id,
+        _ if record.source_node_id.is_empty() => &volume.node_id,
+        _ => &record.source_node_id,
+    };
+    let (moving, last_move) = match record.phase() {
+        MovePhase::Done | MovePhase::Failed | MovePhase::Cancelled => (None, Some(record.clone())),
+        _ => (Some(record.clone()), None),
+    };
+    Volume { node_id: owner.clone(), moving, last_move, ..volume.clone() }
+}
+
+/// Advances all moves by one step. There are few, so no changes are tracked.
+pub(crate) fn run(draft: &mut Draft<'_>) {
+    let view = draft.state.clone();
+    let mounters = Mounters::new(&view);
+    for active in active(&view).into_values() {
+        let users = active.users(&view);
+        let is_uniform = active.volumes.iter().all(|volume| volume.moving.as_ref() == Some(active.record));
+        let obstacle = || request::obstacle(&view, &mounters, active.record);
+        let next = match machine::next(active.record, &situation(&view, &active, &users), &obstacle, draft.now) {
+            // All volumes pass each phase together.
+            _ if !is_uniform => active.record.clone(),
+            Transition::To(next) => *next,
+            Transition::Wait(until) => {
+                until.into_iter().for_each(|until| draft.wake_at(until));
+                active.record.clone()
+            }
+        };
+        for volume in active.volumes.iter().filter(|volume| volume.moving.as_ref() != Some(&next)) {
+            draft.put_record(with_record(volume, &next));
+        }
+        match next.phase() {
+            MovePhase::Stopping => users.iter().for_each(|task| stop(draft, task, "its volume moves to another node")),
+            MovePhase::Done if !next.drain_id.is_empty() => complete_drain(draft, &next),
+            _ => {}
+        }
+    }
+}
+
+fn situation(state: &State, active: &ActiveMove<'_>, users: &[&Arc<Task>]) -> MoveSituation {
+    let party = |node_id: &str| Party {
+        name: node_name(state, node_id),
+        state: state.node(NodeId::new(node_id)).map(|node| node_state(&node)),
+        report: report(state, node_id, &active.record.id),
+    };
+    let services = users.iter().filter_map(|task| state.service(task.service_id()));
+    MoveSituation {
+        source: party(&active.record.source_node_id),
+        target: party(&active.record.target_node_id),
+        has_all_volumes: active.volumes.len() == active.record.volumes.len(),
+        user: users.first().map(|task| task.name.clone()),
+        stop_grace: services.map(|service| defaults::stop_grace(&service)).max().unwrap_or_default(),
+        is_listed: active.volumes.iter().all(|volume| !volumes::is_absent(state, volume)),
+    }
+}
+
+/// Drains the source when the last move of its drain is done. After a failure it keeps its tasks.
+fn complete_drain(draft: &mut Draft<'_>, done: &VolumeMove) {
+    let records = draft.state.volumes().filter_map(|volume| volume.moving.as_ref().or(volume.last_move.as_ref()));
+    let is_open = |record: &VolumeMove| record.drain_id == done.drain_id && record.phase() != MovePhase::Done;
+    if !records.into_iter().any(is_open) {
+        let (id, drain_start_first) = (done.source_node_id.clone(), done.drain_start_first);
+        draft.change_node(NodeChange { id, drain: true, drain_start_first, ..NodeChange::default() });
+    }
+}
+
+/// Why a node can't take part in a move now: the end of a sentence about it. `None`: it can.
+fn absence(state: Option<NodeState>) -> Option<&'static str> {
+    match state {
+        Some(NodeState::Ready) => None,
+        Some(NodeState::Disconnected) => Some("is disconnected"),
+        Some(NodeState::Down | NodeState::Unknown) => Some("is down"),
+        None => Some("was removed"),
+    }
+}

@@ -1,0 +1,96 @@
+//! What the two nodes of a move are told. No other node learns of it.
+
+use std::collections::BTreeSet;
+
+use skep_proto::id::{NodeFactsId, NodeId, OwnedNodeId, VolumeId};
+use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolume, NodeFacts, Volume, VolumeMove};
+use skep_state::{Difference, State};
+
+use super::{ActiveMove, active};
+
+/// The orders of a node. `None`: it has none.
+pub fn orders(state: &State, node_id: &NodeId) -> Option<MoveOrders> {
+    let mut orders = MoveOrders::default();
+    for running in active(state).into_values() {
+        let VolumeMove { source_node_id: source, target_node_id: target, adopt, .. } = running.record;
+        if target == node_id.as_str() {
+            orders.incoming.push(MoveOrder { images: images(state, &running), ..order(state, &running, source) });
+        } else if source == node_id.as_str() && !adopt {
+            orders.outgoing.push(order(state, &running, target));
+        }
+    }
+    let facts = state.node_facts(NodeFactsId::new(node_id.as_str()));
+    for name in facts.iter().flat_map(|facts| frozen(facts)) {
+        match state.volume(VolumeId::new(name)) {
+            Some(volume) if stays_frozen(&volume, node_id) => {}
+            Some(volume) if volume.node_id() != node_id => orders.retire.push(name.clone()),
+            // Without an object, this may be the only copy.
+            _ => orders.thaw.push(name.clone()),
+        }
+    }
+    (orders != MoveOrders::default()).then_some(orders)
+}
+
+fn frozen(facts: &NodeFacts) -> &[String] {
+    facts.moves.as_ref().map_or(&[], |moves| &moves.frozen_volumes)
+}
+
+/// Also after the switch, so that the source's day begins when the target has confirmed that it has the data.
+fn stays_frozen(volume: &Volume, node_id: &NodeId) -> bool {
+    volume.moving.as_ref().is_some_and(|record| {
+        record.source_node_id == node_id.as_str() && record.phase() >= MovePhase::LastCopy && !record.adopt
+    })
+}
+
+fn order(state: &State, running: &ActiveMove<'_>, peer_id: &str) -> MoveOrder {
+    // A node takes a step only when the log has it for all volumes.
+    let records = running.volumes.iter().filter_map(|volume| volume.moving.as_ref());
+    let record = records.min_by_key(|record| (record.phase, record.pass)).unwrap_or(running.record);
+    let peer = state.node(NodeId::new(peer_id));
+    let moved = |volume: &Volume| MovedVolume { name: volume.id.clone(), labels: volume.labels.clone() };
+    MoveOrder {
+        id: record.id.clone(),
+        phase: record.phase,
+        pass: record.pass,
+        adopt: record.adopt,
+        volumes: running.volumes.iter().map(|volume| moved(volume)).collect(),
+        peer_node_id: peer_id.to_owned(),
+        peer_address: peer.map(|peer| peer.description().data_path_address.clone()).unwrap_or_default(),
+        images: Vec::new(),
+    }
+}
+
+/// The images that the target needs before the users stop: those of their successors.
+fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
+    if running.record.adopt || running.record.phase() != MovePhase::Copying {
+        return Vec::new();
+    }
+    let services: BTreeSet<_> = running.users(state).into_iter().map(|task| task.service_id()).collect();
+    let mut images = Vec::new();
+    for service in services.into_iter().filter_map(|id| state.service(id)) {
+        images.extend(skep_proto::image::all(service.spec().task().container()));
+    }
+    images
+}
+
+/// Whether a node is the target of a move whose users need an image.
+pub(crate) fn needs_image(state: &State, node_id: &NodeId, digest: &str) -> bool {
+    let incoming = active(state).into_values().filter(|running| running.record.target_node_id == node_id.as_str());
+    incoming.flat_map(|running| images(state, &running)).any(|image| skep_proto::image::digest(&image) == Some(digest))
+}
+
+/// The nodes whose orders may differ after a change. `state`: the new one.
+pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet<OwnedNodeId> {
+    let changed = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
+    // Any change may be about a user or the other node of a move.
+    let records =
+        changed.chain(state.moving_volumes()).flat_map(|volume| volume.moving.iter().chain(&volume.last_move));
+    let mut nodes: BTreeSet<&str> = BTreeSet::new();
+    nodes.extend(records.flat_map(|record| [record.source_node_id.as_str(), record.target_node_id.as_str()]));
+    for facts in difference.node_facts.iter().flat_map(|(old, new)| old.iter().chain(new)) {
+        if !frozen(facts).is_empty() {
+            nodes.insert(&facts.id);
+        }
+    }
+    nodes.into_iter().map(OwnedNodeId::from).collect()
+}

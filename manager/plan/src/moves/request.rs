@@ -1,0 +1,266 @@
+//! Starts and cancels moves. Everything that the managers can know is checked before anything changes.
+
+use skep_common::Hinted;
+use skep_proto::id::VolumeId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Action, MovePhase, Node, Volume, VolumeMove};
+use skep_state::State;
+
+use super::group::{VolumeGroup, locate};
+use super::{ActiveMove, MAX_MOVES, MAX_VOLUMES, absence, active, node_name, with_record};
+use crate::cluster::wire_version::has_applications;
+use crate::nodes::{is_lost, node_state};
+use crate::schedule::{NoVacancy, Vacancies};
+use crate::volumes::{self, Mounters};
+
+/// The first version of the wire format whose nodes move volumes.
+const MOVES_SINCE: u32 = 3;
+
+/// Why a move can't start, go on or be cancelled.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the message of each variant describes it")]
+pub enum MoveError {
+    #[error("{}", Hinted::new("volumes can't move while a manager has an older version", UPGRADE))]
+    OldManagers,
+    #[error("{}", Hinted::new(format!("node {} has a version that can't move volumes", .0), UPGRADE))]
+    OldNode(String),
+    #[error("{}", Hinted::new(format!("volume {} not found", .0), "\"skep volume ls --all\" lists the volumes"))]
+    NotFound(String),
+    #[error("volume {0} is shared, so tasks can use it on all nodes")]
+    Shared(String),
+    #[error("{}", Hinted::new(format!("volume {volume} exists on several nodes: {nodes}"), adopt_hint(volume)))]
+    Split { volume: String, nodes: String },
+    #[error("service {service} has one volume {volume} on each node, and these can't move")]
+    OnEachNode { volume: String, service: String },
+    #[error("service {service} also uses {data} of node {node}, which can't move")]
+    Tied { service: String, data: String, node: String },
+    #[error("services tie volume {0} to more than {MAX_VOLUMES} others")]
+    TooManyVolumes(String),
+    #[error("{}", Hinted::new(format!("node {} takes part in {MAX_MOVES} moves", .0), "wait until one has ended"))]
+    TooManyMoves(String),
+    #[error("volume {volume} is on node {node} already")]
+    SameNode { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("volume {volume} is being moved to node {node}"), cancel_hint(volume)))]
+    Moving { volume: String, node: String },
+    #[error("node {node} {absence}")]
+    TargetAway { node: String, absence: &'static str },
+    #[error("{}", Hinted::new(format!("node {node} of volume {volume} {absence}"), restore_hint(volume)))]
+    SourceAway { volume: String, node: String, absence: &'static str },
+    #[error("{}", Hinted::new(format!("node {node} has no volume {volume}"), restore_hint(volume)))]
+    NoCopy { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]
+    NoPlace { service: String, node: String, reason: String },
+    #[error("{}", Hinted::new(format!("a service has begun to use volume {}, too", .0), "move the volumes again"))]
+    Grown(String),
+    #[error("volume {0} is not being moved")]
+    NotMoving(String),
+    #[error("{}", Hinted::new(format!("volume {volume} belongs to node {node} already"), adopt_hint(volume)))]
+    TooLate { volume: String, node: String },
+}
+
+const UPGRADE: &str = "complete the upgrade";
+const PLACE: &str =
+    "choose another node, or let the service run on both: a constraint can be added again after the move";
+
+fn adopt_hint(volume: &str) -> String {
+    format!("choose the data to use: skep volume move --adopt {volume} NODE")
+}
+
+fn cancel_hint(volume: &str) -> String {
+    format!("wait for that, or end it: skep volume move --cancel {volume}")
+}
+
+fn restore_hint(volume: &str) -> String {
+    format!("restore a backup on a node that runs, and use it: skep volume move --adopt {volume} NODE")
+}
+
+/// The actions that start a move with the id `id`, and its record. If the volume is on its way to that node or has moved there,
+/// there are no actions, and the record is that of this move.
+///
+/// # Errors
+/// The move would fail, or leave a service without a node.
+pub fn start(
+    state: &State,
+    name: &str,
+    target: &Node,
+    adopt: bool,
+    id: &str,
+    now: UnixTime,
+) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    if !has_applications(state) {
+        return Err(MoveError::OldManagers);
+    }
+    let record = VolumeMove { adopt, ..new_record(id, target, now) };
+    if let Some(running) = running_move(state, name) {
+        let earlier = running.record;
+        match (adopt, earlier.phase(), earlier.adopt) {
+            _ if (&earlier.target_node_id, earlier.adopt) == (&target.id, adopt) => {
+                return Ok((Vec::new(), earlier.clone()));
+            }
+            (true, MovePhase::Switched, true) => {}
+            // No task has run on the target, and the source's copy is still frozen.
+            (true, MovePhase::Switched, false) if earlier.source_node_id == target.id => {
+                let (volumes, source_node_id) = (earlier.volumes.clone(), earlier.target_node_id.clone());
+                let record = VolumeMove { phase: MovePhase::Done.into(), volumes, source_node_id, ..record };
+                return Ok((put(running.volumes.iter().map(|volume| volume.as_ref()), &record), record));
+            }
+            _ => return Err(moving(state, name, earlier)),
+        }
+    }
+    require_usable(state, target)?;
+    let mounters = Mounters::new(state);
+    if adopt {
+        return adoption(state, &mounters, name, record);
+    }
+    let volume = locate(state, name)?;
+    if volume.node_id == target.id {
+        // A client that was interrupted repeats its request.
+        let is_present = !volumes::is_absent(state, &volume);
+        let done = volume.last_move.filter(|last| last.phase() == MovePhase::Done && is_present);
+        let same = MoveError::SameNode { volume: volume.id, node: target.name().to_owned() };
+        return done.map(|done| (Vec::new(), done)).ok_or(same);
+    }
+    let group = VolumeGroup::of(state, &mounters, volume)?;
+    let record = for_group(state, &group, record)?;
+    require_place(state, &group, &target.id)?;
+    Ok((put(group.volumes.values(), &record), record))
+}
+
+pub(super) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
+    VolumeMove {
+        id: id.to_owned(),
+        target_node_id: target.id.clone(),
+        pass: 1,
+        started_ns: now.as_ns(),
+        checked_ns: now.as_ns(),
+        ..VolumeMove::default()
+    }
+}
+
+/// Adds the volumes and their node to a new record, if they can leave that node.
+pub(super) fn for_group(state: &State, group: &VolumeGroup, mut record: VolumeMove) -> Result<VolumeMove, MoveError> {
+    for (name, volume) in &group.volumes {
+        if let Some(other) = &volume.moving {
+            return Err(moving(state, name, other));
+        }
+        let source = state.node(volume.node_id());
+        if let Some(absence) = absence(source.as_ref().map(|node| node_state(node))) {
+            let node = source.map_or_else(|| volume.hostname.clone(), |node| node.name().to_owned());
+            return Err(MoveError::SourceAway { volume: name.clone(), node, absence });
+        }
+        source.iter().try_for_each(|source| require_usable(state, source))?;
+        if volumes::is_absent(state, volume) {
+            return Err(MoveError::NoCopy { volume: name.clone(), node: node_name(state, &volume.node_id) });
+        }
+        record.source_node_id.clone_from(&volume.node_id);
+        record.volumes.push(name.clone());
+    }
+    Ok(record)
+}
+
+/// An adoption is about one volume, because the user chooses the copy of each.
+fn adoption(
+    state: &State,
+    mounters: &Mounters<'_>,
+    name: &str,
+    record: VolumeMove,
+) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    let mut record = VolumeMove { volumes: vec![name.to_owned()], ..record };
+    let volume = if state.volume(VolumeId::new(name)).is_some() {
+        // The target is asked whether it has a copy: it may be one that it keeps from before a move.
+        let volume = locate(state, name)?;
+        record.source_node_id.clone_from(&volume.node_id);
+        volume
+    } else {
+        let copies = volumes::copies(state, name);
+        match copies.iter().find(|(node, _)| node.id == record.target_node_id) {
+            Some((_, copy)) if copy.shared => return Err(MoveError::Shared(name.to_owned())),
+            Some(_) => record.set_phase(MovePhase::Switched),
+            None => {
+                return Err(MoveError::NoCopy {
+                    volume: name.to_owned(),
+                    node: node_name(state, &record.target_node_id),
+                });
+            }
+        }
+        Volume { id: name.to_owned(), ..Volume::default() }
+    };
+    obstacle(state, mounters, &record).map_or(Ok(()), Err)?;
+    Ok((put([&volume], &record), record))
+}
+
+/// Why the users of a move's volumes could not run on its target.
+pub(super) fn obstacle(state: &State, mounters: &Mounters<'_>, record: &VolumeMove) -> Option<MoveError> {
+    let group = VolumeGroup::exactly(state, mounters, &record.volumes);
+    if record.adopt {
+        // A service that is down has nothing to lose. Its constraints may still name the node that was lost.
+        let mut tasks = group.slots().into_iter().flat_map(|(service, slot)| state.tasks_of_slot(service.id(), slot));
+        let stops_task =
+            tasks.any(|task| task.is_ready() && !is_lost(state, task) && task.node_id != record.target_node_id);
+        return require_place(state, &group, &record.target_node_id).err().filter(|_| stops_task);
+    }
+    let check = || {
+        for volume in group.volumes.values() {
+            let tied = VolumeGroup::of(state, mounters, volume.clone())?;
+            if let Some(added) = tied.volumes.into_keys().find(|name| !record.volumes.contains(name)) {
+                return Err(MoveError::Grown(added));
+            }
+        }
+        require_place(state, &group, &record.target_node_id)
+    };
+    check().err()
+}
+
+fn require_place(state: &State, group: &VolumeGroup, target_id: &str) -> Result<(), MoveError> {
+    let mut slots = group.slots();
+    let runs_there =
+        |id, slot| state.tasks_of_slot(id, slot).any(|task| task.node_id == target_id && task.occupies_node());
+    slots.retain(|(service, slot)| !runs_there(service.id(), *slot));
+    match Vacancies::of(state).take(&slots, |node| node.id == target_id) {
+        Ok(_) => Ok(()),
+        Err(NoVacancy { service, reason }) => {
+            Err(MoveError::NoPlace { service, node: node_name(state, target_id), reason })
+        }
+    }
+}
+
+/// Checks that a node can take part in another move.
+pub(super) fn require_usable(state: &State, node: &Node) -> Result<(), MoveError> {
+    let name = || node.name().to_owned();
+    let takes_part = |record: &&VolumeMove| [&record.source_node_id, &record.target_node_id].contains(&&node.id);
+    match absence(Some(node_state(node))) {
+        Some(absence) => Err(MoveError::TargetAway { node: name(), absence }),
+        None if node.description().wire_version < MOVES_SINCE => Err(MoveError::OldNode(name())),
+        None if active(state).values().map(|running| running.record).filter(takes_part).count() >= MAX_MOVES => {
+            Err(MoveError::TooManyMoves(name()))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The actions that end the move of a volume before its switch, and its last record.
+///
+/// # Errors
+/// The volume does not move, or has switched.
+pub fn cancel(state: &State, name: &str) -> Result<(Vec<Action>, VolumeMove), MoveError> {
+    let ActiveMove { record, volumes } =
+        running_move(state, name).ok_or_else(|| MoveError::NotMoving(name.to_owned()))?;
+    if record.phase() == MovePhase::Switched {
+        let node = node_name(state, &record.target_node_id);
+        return Err(MoveError::TooLate { volume: name.to_owned(), node });
+    }
+    let record = VolumeMove { phase: MovePhase::Cancelled.into(), ..record.clone() };
+    Ok((put(volumes.iter().map(|volume| volume.as_ref()), &record), record))
+}
+
+pub(super) fn running_move<'a>(state: &'a State, name: &str) -> Option<ActiveMove<'a>> {
+    active(state).into_values().find(|running| running.volumes.iter().any(|volume| volume.id == name))
+}
+
+fn moving(state: &State, name: &str, record: &VolumeMove) -> MoveError {
+    MoveError::Moving { volume: name.to_owned(), node: node_name(state, &record.target_node_id) }
+}
+
+pub(super) fn put<'a>(volumes: impl IntoIterator<Item = &'a Volume>, record: &VolumeMove) -> Vec<Action> {
+    volumes.into_iter().map(|volume| Action::put(with_record(volume, record))).collect()
+}

@@ -1,0 +1,82 @@
+//! What clients see of a move, and of the services that it or a drain has interrupted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_proto::id::{NodeId, VolumeId};
+use skep_proto::v1::{MovePhase, Service, Shortfall, Task, TaskState, VolumeMove, VolumeMoveView, service_spec::Mode};
+use skep_state::State;
+
+use super::group::VolumeGroup;
+use super::request::running_move;
+use super::{absence, node_name, report};
+use crate::nodes::{is_lost, node_state};
+use crate::orchestrate::restart;
+use crate::volumes::Mounters;
+
+/// The move of a volume that is in progress, or else its last one.
+pub fn find(state: &State, name: &str) -> Option<VolumeMove> {
+    let last = || state.volume(VolumeId::new(name))?.last_move.clone();
+    running_move(state, name).map(|running| running.record.clone()).or_else(last)
+}
+
+/// A move with its progress.
+pub fn view(state: &State, record: VolumeMove) -> VolumeMoveView {
+    let (target, report) =
+        (node_name(state, &record.target_node_id), report(state, &record.target_node_id, &record.id));
+    let waits_for = match absence(state.node(NodeId::new(&record.target_node_id)).map(|node| node_state(&node))) {
+        _ if record.phase() != MovePhase::Switched => String::new(),
+        Some(absence) => format!("node {target} {absence}"),
+        None if report.error.is_empty() => String::new(),
+        None => format!("node {target}: {}", report.error),
+    };
+    let group = VolumeGroup::exactly(state, &Mounters::new(state), &record.volumes);
+    let services: BTreeMap<&str, &Service> = group.slots().into_iter().map(|(one, _)| (one.name(), one)).collect();
+    let has_ended = record.phase() > MovePhase::Switched;
+    VolumeMoveView {
+        source: node_name(state, &record.source_node_id),
+        target,
+        total_bytes: report.total_bytes,
+        examined_bytes: report.examined_bytes.min(report.total_bytes),
+        waits_for,
+        services: services.keys().map(|name| (*name).to_owned()).collect(),
+        shortfalls: services.values().filter(|_| has_ended).filter_map(|service| shortfall(state, service)).collect(),
+        record: Some(record),
+    }
+}
+
+/// What a replicated service lacks. `None`: each replica has a task that runs, whatever its specification, or that has succeeded.
+pub(super) fn shortfall(state: &State, service: &Service) -> Option<Shortfall> {
+    let Some(Mode::Replicated(replicated)) = service.spec().mode else { return None };
+    let mut newest: BTreeMap<u64, &Task> = BTreeMap::new();
+    let mut served = BTreeSet::new();
+    for task in state.tasks_of_service(service.id()) {
+        let known = newest.entry(task.slot).or_insert(task);
+        if task.meta().created_ns > known.meta().created_ns {
+            *known = task;
+        }
+        if task.is_ready() && !is_lost(state, task) {
+            served.insert(task.slot);
+        }
+    }
+    let is_final = |task: &Task| {
+        task.observed().is_terminal()
+            && task.drain_version == 0
+            && restart::delay_if_allowed(service.spec().task().restart(), task).is_none()
+    };
+    served.extend(newest.values().filter(|task| is_final(task) && !task.has_failed()).map(|task| task.slot));
+    let (running, wanted) = (served.len() as u64, replicated.replicas);
+    if running >= wanted || service.removing {
+        return None;
+    }
+    let is_unplaced = |task: &Task| task.observed() == TaskState::Pending && !task.status().error.is_empty();
+    let stuck = newest.values().find(|task| !served.contains(&task.slot) && (is_unplaced(task) || is_final(task)));
+    let failed = state.tasks_of_service(service.id()).filter(|task| task.has_failed() && !served.contains(&task.slot));
+    let explaining = stuck.copied().or_else(|| failed.max_by_key(|task| task.status().at_ns).map(|task| &**task));
+    Some(Shortfall {
+        service: service.name().to_owned(),
+        running,
+        wanted,
+        reason: explaining.map(|task| task.status().error.clone()).unwrap_or_default(),
+        is_stuck: stuck.is_some(),
+    })
+}

@@ -1,0 +1,241 @@
+//! Rolling updates: replaces tasks that do not match the current specification, `parallelism` at a time. If too many new tasks
+//! fail, the update pauses or is rolled back.
+//!
+//! The progress of an update is derived from `Service.update_status` and the tasks. A slot is *outdated* while its task does
+//! not match the specification, and *settled* when its new task has run for the configured delay. A new task that failed counts
+//! as one that runs: the next slot follows, and the failure ratio decides what becomes of the update.
+//!
+//! A slot whose new task has no node does not hold up the others. That is safe because a task that works is only stopped if its
+//! successor will have a node. Otherwise it is *kept*, and the update pauses after all other slots until a node is available.
+//! It is also only stopped when that node has the image: see `preparation`.
+
+mod preparation;
+mod status;
+mod survey;
+mod target;
+mod unplaced;
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use skep_common::phrases::DUE_TO_FAILED_TASK;
+use skep_proto::v1::{FailureAction, Service, Task, UpdateConfig, UpdateOrder, UpdateState};
+use skep_state::State;
+
+use crate::draft::{Draft, PROVISIONAL};
+use crate::drain::stop;
+use crate::nodes::{is_lost, is_unreachable};
+use crate::orchestrate::restart;
+use crate::orchestrate::slots::{Ids, Slot, SlotState, Slots, back_off, create_task};
+use crate::orchestrate::update_config::config_of;
+use crate::schedule::{Places, is_refused};
+use crate::slot_key::SlotKey;
+pub use status::waits_for_nodes;
+use survey::{Survey, current_task};
+use target::Target;
+pub(crate) use target::is_displaced;
+pub use target::{is_current, tasks_to_replace};
+pub(crate) use unplaced::unplaced_tasks;
+
+/// Why an update stops a task.
+const OUTDATED: &str = "its specification is outdated";
+
+/// The next step of an update. Slots are indexes in the list of replicas.
+#[derive(Debug, Default)]
+struct UpdateStep {
+    /// Outdated slots whose task is replaced now, and how.
+    chosen: Vec<(usize, UpdateOrder)>,
+    /// Outdated slots whose task keeps running, because its successor would have no node.
+    kept: Vec<usize>,
+    /// Slots whose new task has no node.
+    unplaced: Vec<usize>,
+}
+
+/// Continues the update of a service, or starts one if tasks are outdated.
+pub(crate) fn run(draft: &mut Draft<'_>, service: &Arc<Service>, slots: &mut Slots<'_>, ids: &mut Ids<'_>) {
+    let state = service.update_status().state();
+    let rollback = matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused);
+    let active = matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
+    let waits = waits_for_nodes(service.update_status());
+    if service.spec_version == PROVISIONAL || (is_paused(service) && !waits) {
+        return;
+    }
+    let (config, view) = (config_of(service, rollback), draft.state.clone());
+    let mut target = Target::new(&view, service);
+    let mut list: Vec<&mut Slot<'_>> = slots.values_mut().filter(|s| s.is_replica()).collect();
+    let mut survey = Survey::of(&mut target, &config, &list, draft.now);
+    let is_needed = active || waits || survey.has_outdated();
+    if let Some(settled) = survey.next_settled.filter(|_| is_needed) {
+        draft.wake_at(settled);
+    }
+    if active && survey.has_failed(&config) && config.failure_action() != FailureAction::Continue {
+        let cause = format!("{DUE_TO_FAILED_TASK} {}", survey.failed_task);
+        return status::fail(draft, service, &config, rollback, &cause);
+    }
+    let missing_images = preparation::take_failures(&view, service, &list, &mut survey.outdated, draft.now);
+    if let Some(cause) = &missing_images.of_image {
+        return status::fail(draft, service, &config, rollback, cause);
+    }
+    for at in &survey.to_restart {
+        restart_beside(draft, service, list[*at], ids);
+    }
+    if !is_needed {
+        return;
+    }
+    // Most rounds of an update only wait for a task, and need no table of nodes.
+    let mut places = LazyCell::new(|| Places::of(&view, service));
+    let step = next_step(&view, &config, &survey, &list, &mut places);
+    // These serve nothing, so the parallelism does not limit them.
+    for at in &survey.refused {
+        list[*at].live.pop().into_iter().for_each(|task| stop(draft, task, OUTDATED));
+    }
+    let started = if active { service.update_status().started_at() } else { draft.now };
+    for (at, order) in preparation::prepare(draft, service, &list, &step.chosen, started) {
+        replace(draft, service, order, list[at], ids);
+    }
+    let blocked: Vec<&Slot<'_>> = step.kept.iter().chain(&step.unplaced).map(|at| &*list[*at]).collect();
+    if waits || !blocked.is_empty() {
+        // Any change of a node or of another service may make room.
+        draft.look_again();
+    }
+    let has_old_tasks = blocked.iter().any(|slot| slot.live.iter().any(|task| target.is_outdated(task)));
+    // If no new task has a node, nothing has shown that the specification works.
+    let is_unfinished = has_old_tasks || (!blocked.is_empty() && blocked.len() == list.len());
+    let replaces = !step.chosen.is_empty() || !survey.refused.is_empty();
+    let has_turns_left = step.kept.len() < survey.outdated.len();
+    if !active {
+        if !waits || replaces || !(is_unfinished || has_turns_left) {
+            status::start(draft, service, rollback);
+        }
+        return;
+    }
+    let is_busy = replaces || has_turns_left || survey.starting > step.unplaced.len() as u64;
+    if !is_busy && !blocked.iter().any(|slot| places.opens_soon(slot.key, &on_nodes(slot))) {
+        if let Some(cause) = &missing_images.of_node {
+            return status::fail(draft, service, &config, rollback, cause);
+        }
+        let end = status::End { rollback, without_node: blocked.len(), is_unfinished };
+        status::end(draft, service, &survey, &config, end);
+    }
+}
+
+/// Whether an update has to start because of outdated tasks in these slots.
+pub(crate) fn is_due(state: &State, service: &Service, slots: &Slots<'_>) -> bool {
+    let mut target = Target::new(state, service);
+    !is_paused(service) && slots.values().filter_map(current_task).any(|task| target.is_outdated(task))
+}
+
+fn is_paused(service: &Service) -> bool {
+    matches!(service.update_status().state(), UpdateState::Paused | UpdateState::RollbackPaused)
+}
+
+/// Chooses as many outdated slots as the parallelism allows.
+fn next_step<'v>(
+    view: &State,
+    config: &UpdateConfig,
+    survey: &Survey,
+    list: &[&mut Slot<'_>],
+    places: &mut LazyCell<Places<'v>, impl FnOnce() -> Places<'v>>,
+) -> UpdateStep {
+    let limit = if config.parallelism == 0 { u64::MAX } else { config.parallelism };
+    let mut step = UpdateStep { unplaced: survey.lost.clone(), ..UpdateStep::default() };
+    let was_refused = |slot: &Slot<'_>| current_task(slot).is_some_and(|task| is_refused(task));
+    let in_flight = |step: &UpdateStep| {
+        survey.unsettled + (survey.refused.len() + step.chosen.len()) as u64 - step.unplaced.len() as u64
+    };
+    let has_room = !survey.outdated.is_empty() && in_flight(&step) < limit;
+    if has_room || survey.unassigned.iter().any(|at| was_refused(list[*at])) {
+        // A task that was refused although a node has room waits for something else, which may hit each further task too.
+        for at in &survey.unassigned {
+            let leaving: Vec<_> = list[*at].stopping.iter().copied().filter(|task| task.occupies_node()).collect();
+            if places.reserve(list[*at].key, &leaving).is_none() && was_refused(list[*at]) {
+                step.unplaced.push(*at);
+            }
+        }
+    }
+    let has_spare_replica = list.iter().filter(|slot| is_ready(slot)).count() > 1;
+    for at in &survey.outdated {
+        if in_flight(&step) >= limit {
+            break;
+        }
+        let may_stop_first = has_spare_replica && in_flight(&step) == 0;
+        match order_for(view, config, list[*at], places, may_stop_first) {
+            Some(order) => step.chosen.push((*at, order)),
+            None => step.kept.push(*at),
+        }
+    }
+    step
+}
+
+/// The order in which the task of an outdated slot is replaced, after room is reserved for its successor. `None`: the task is kept.
+/// `may_stop_first`: other replicas serve, so the order start-first can be given up if only the old task's resources are missing.
+fn order_for(
+    state: &State,
+    config: &UpdateConfig,
+    slot: &Slot<'_>,
+    places: &mut Places<'_>,
+    may_stop_first: bool,
+) -> Option<UpdateOrder> {
+    let (key, old) = (slot.key, on_nodes(slot));
+    let is_reachable = |task: &Task| match key {
+        // A node may stay down for good while its host answers. That must not leave the update of a global service paused.
+        SlotKey::Node(_) => !is_lost(state, task),
+        SlotKey::Number(_) => state.node_of(task).is_some_and(|node| !is_unreachable(&node)),
+    };
+    let works = slot.live.iter().any(|task| task.occupies_node() && is_reachable(task));
+    if config.order() == UpdateOrder::StartFirst && is_ready(slot) && matches!(key, SlotKey::Number(_)) {
+        let makes_way = |places: &Places<'_>| old.iter().any(|task| places.is_in_the_way(task));
+        if places.reserve(key, &[]).is_some() || (makes_way(places) && places.reserve(key, &old).is_some()) {
+            return Some(UpdateOrder::StartFirst);
+        }
+        if works && !(may_stop_first && places.has_node(key, &old) && !places.opens_soon(key, &[])) {
+            return None;
+        }
+    }
+    (places.reserve(key, &old).is_some() || !works).then_some(UpdateOrder::StopFirst)
+}
+
+fn is_ready(slot: &Slot<'_>) -> bool {
+    slot.live.iter().any(|task| task.is_ready())
+}
+
+/// The tasks of a slot that use resources of nodes.
+fn on_nodes<'a>(slot: &Slot<'a>) -> Vec<&'a Arc<Task>> {
+    slot.live.iter().chain(&slot.stopping).copied().filter(|task| task.occupies_node()).collect()
+}
+
+/// Replaces the task of a slot. With the order start-first, creates the new task; the orchestrator stops the old one when the
+/// new one runs. With stop-first, stops the old task; the orchestrator creates the new one when the old one has ended.
+fn replace(draft: &mut Draft<'_>, service: &Service, order: UpdateOrder, slot: &mut Slot<'_>, ids: &mut Ids<'_>) {
+    if slot.state == SlotState::Done {
+        create_task(draft, service, slot, None, ids);
+    } else if order == UpdateOrder::StartFirst {
+        debug_assert!(
+            service.spec().task().container().exclusive_mounts().next().is_none(),
+            "two tasks of service {} would write to one volume",
+            service.id
+        );
+        // Of several old tasks, the newest ready one stays until its successor is ready.
+        let keep = slot.live.iter().rposition(|t| t.is_ready());
+        for (at, task) in std::mem::take(&mut slot.live).into_iter().enumerate() {
+            if Some(at) == keep { slot.live.push(task) } else { stop(draft, task, OUTDATED) }
+        }
+        let not_before = back_off(draft, service, slot);
+        create_task(draft, service, slot, not_before, ids);
+    } else {
+        for task in slot.live.drain(..) {
+            stop(draft, task, OUTDATED);
+        }
+        slot.state = SlotState::Stopping;
+    }
+}
+
+/// Creates the next new task of a slot whose old task still runs, if the restart policy allows one.
+fn restart_beside(draft: &mut Draft<'_>, service: &Service, slot: &mut Slot<'_>, ids: &mut Ids<'_>) {
+    let failed = slot.newest.filter(|newest| newest.observed().is_terminal());
+    let delay = failed.and_then(|failed| restart::delay_if_allowed(service.spec().task().restart(), failed));
+    if let Some(delay) = delay {
+        let not_before = draft.now + delay;
+        create_task(draft, service, slot, Some(not_before), ids);
+    }
+}

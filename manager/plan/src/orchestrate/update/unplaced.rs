@@ -1,0 +1,138 @@
+//! Names the tasks that keep a service from converging because no node is suitable for them.
+
+use std::sync::Arc;
+
+use skep_proto::v1::{Availability, NodeState, Service, Task, TaskProgress, UpdateState, service_spec::Mode};
+use skep_state::State;
+
+use super::target::Target;
+use super::{on_nodes, waits_for_nodes};
+use crate::constraint::Class;
+use crate::nodes::{is_lost, node_problem, node_state};
+use crate::orchestrate::restart;
+use crate::orchestrate::slots::{self, Slot};
+use crate::schedule::{Places, is_refused};
+use crate::slot_key::SlotKey;
+
+/// What keeps a slot from having a ready task with the current specification.
+enum Standing<'a> {
+    /// Nothing: the task is ready, or has ended for good.
+    Done,
+    /// Nothing: the slot should have no task.
+    Unused,
+    /// The managers or a node still work on it.
+    Changing,
+    /// The scheduler has found no node for the task.
+    Refused(&'a Task),
+    /// The outdated task runs on, because its successor would have no node.
+    Kept(&'a Task),
+    /// The task is tied to a node that is down.
+    Lost(&'a Task),
+}
+
+/// At most `limit` tasks that have no node. Empty while anything else still changes, or a node is about to become suitable: clients
+/// take this as the result of a change.
+pub(crate) fn unplaced_tasks(state: &State, service: &Service, limit: usize) -> Vec<TaskProgress> {
+    let status = service.update_status();
+    let waits = waits_for_nodes(status);
+    if !waits
+        && !matches!(status.state(), UpdateState::Unknown | UpdateState::Completed | UpdateState::RollbackCompleted)
+    {
+        return Vec::new();
+    }
+    let in_run = |task: &&Arc<Task>| !service.is_job() || service.is_in_run(task);
+    let tasks: Vec<&Arc<Task>> = state.tasks_of_service(service.id()).filter(in_run).collect();
+    let (slots, mut target) = (slots::group(&tasks), Target::new(state, service));
+    let (mut present, mut blocked) = (0, Vec::new());
+    for slot in slots.values() {
+        match standing(&mut target, slot) {
+            Standing::Changing => return Vec::new(),
+            Standing::Kept(_) if !waits => return Vec::new(),
+            Standing::Unused => continue,
+            Standing::Done => {}
+            standing => blocked.push((slot, standing)),
+        }
+        present += 1;
+    }
+    if present == 0 && service.is_global() {
+        return without_any_node(state, service).into_iter().collect();
+    }
+    if blocked.is_empty() || matches!(service.spec().mode, Some(Mode::Replicated(wanted)) if wanted.replicas != present)
+    {
+        return Vec::new();
+    }
+    let mut places = Places::of(state, service);
+    let mut unplaced = Vec::new();
+    for (slot, standing) in blocked {
+        let old = on_nodes(slot);
+        let is_placed_next = matches!(standing, Standing::Refused(_)) && places.has_node(slot.key, &slot.stopping);
+        if is_placed_next || places.opens_soon(slot.key, &old) {
+            return Vec::new();
+        }
+        let (task, error) = match standing {
+            _ if unplaced.len() == limit => continue,
+            Standing::Refused(task) => (task, task.status().error.clone()),
+            Standing::Kept(task) => (task, format!("keeps its former specification: {}", places.explain(slot.key))),
+            Standing::Lost(task) => (task, node_problem(state, task).unwrap_or_else(|| "its node is down".to_owned())),
+            Standing::Done | Standing::Unused | Standing::Changing => continue,
+        };
+        unplaced.push(TaskProgress {
+            slot: task.slot,
+            state: task.observed().into(),
+            error,
+            name: short_name(state, service, task),
+        });
+    }
+    unplaced
+}
+
+fn standing<'a>(target: &mut Target<'_>, slot: &Slot<'a>) -> Standing<'a> {
+    let (state, service) = (target.state, target.service);
+    let mut is_outdated = |task: &Task| !service.is_job() && target.is_outdated(task);
+    let is_global = matches!(slot.key, SlotKey::Node(_));
+    let Some(task) = slot.live.last().copied() else {
+        let ended = slot.newest.filter(|task| task.drain_version == 0 && task.observed().is_terminal());
+        return match (slot.stopping.last().copied(), ended) {
+            (Some(task), _) if !is_lost(state, task) => Standing::Changing,
+            // The container of the former specification may still run.
+            (Some(task), _) if is_global && state.node_of(task).is_some() && is_outdated(task) => Standing::Lost(task),
+            (_, Some(task)) if restart::delay_if_allowed(service.spec().task().restart(), task).is_none() => {
+                if is_outdated(task) {
+                    Standing::Changing
+                } else {
+                    Standing::Done
+                }
+            }
+            _ => Standing::Unused,
+        };
+    };
+    match (is_outdated(task), is_refused(task)) {
+        (true, true) => Standing::Changing,
+        (true, false) => Standing::Kept(task),
+        (false, true) => Standing::Refused(task),
+        _ if is_lost(state, task) && is_global && task.counts_as_running() => Standing::Unused,
+        _ if is_lost(state, task) => Standing::Lost(task),
+        _ if task.counts_as_running() && !service.is_job() => Standing::Done,
+        _ => Standing::Changing,
+    }
+}
+
+/// Says why a global service gets no task at all.
+fn without_any_node(state: &State, service: &Service) -> Option<TaskProgress> {
+    let class = Class::of(service.spec().task().placement());
+    let has_node = state.nodes().any(|node| {
+        node.spec().availability() == Availability::Active
+            && node_state(node) != NodeState::Down
+            && class.check(node).is_ok()
+    });
+    let reason = || Places::of(state, service).explain(SlotKey::Number(1));
+    (!has_node).then(|| TaskProgress { name: service.name().to_owned(), error: reason(), ..TaskProgress::default() })
+}
+
+/// `web.4`, or `agent.n2` in a global service.
+fn short_name(state: &State, service: &Service, task: &Task) -> String {
+    match state.node_of(task).filter(|_| task.slot == 0) {
+        Some(node) => format!("{}.{}", service.name(), node.name()),
+        None => format!("{}.{}", service.name(), task.slot),
+    }
+}

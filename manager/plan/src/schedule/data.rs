@@ -1,0 +1,148 @@
+//! Places the tasks that have data on a node. [`crate::volumes`] decides where they may run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::Hinted;
+use skep_proto::id::{NetworkId, NodeId, OwnedNodeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, Task};
+use skep_state::State;
+
+use super::group::Group;
+use super::{Round, explain, set_reason};
+use crate::cluster::wire_version::has_applications;
+use crate::draft::Draft;
+use crate::images::requests;
+use crate::volumes::{self, FirstPlacement, Mounters, Site};
+
+/// How long a task with a new volume waits for nodes that have not reported their volumes. They need milliseconds, and one that
+/// never reports must not block the others.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of volumes in `Service.volume_nodes` before unused ones are removed.
+const MAX_VOLUMES: usize = 10_000;
+
+/// Where a task may run. `state` has the decisions of this round.
+pub(super) fn site(state: &State, mounters: &Mounters<'_>, group: &Group<'_>, task: &Task) -> Site {
+    if !group.has_data {
+        return Site::Anywhere;
+    }
+    if has_applications(state) {
+        return Site::of_task(state, mounters, task);
+    }
+    // Until all managers know volumes as objects, each service has its own list. Volumes on removed nodes are lost.
+    let stored = |name: &String| {
+        let service = state.service(task.service_id())?;
+        let node = state.node(NodeId::new(service.volume_nodes.get(&volume_key(task.slot, name))?))?;
+        Some(Site::Node(node.id().to_owned(), name.clone()))
+    };
+    group.volumes.iter().find_map(stored).unwrap_or(Site::Anywhere)
+}
+
+/// Why a task can run on no node.
+pub(super) fn obstacle(site: &Site) -> Option<String> {
+    match site {
+        Site::Moving(volume) => Some(format!("volume {volume} is being moved")),
+        Site::Blocked(Hinted { message, hint }) => Some(format!("{message}; {hint}")),
+        Site::Anywhere | Site::Node(..) | Site::First(_) => None,
+    }
+}
+
+impl<'v> Round<'v> {
+    /// Places the tasks of a group with their data, and stores the nodes of new volumes.
+    pub(super) fn place_with_data(
+        &mut self,
+        draft: &mut Draft<'_>,
+        view: &State,
+        mounters: &Mounters<'_>,
+        mut group: Group<'v>,
+        full: &[&NetworkId],
+    ) {
+        let global = std::mem::take(&mut group.bound).into_iter().map(|(task, _)| task);
+        let tasks: Vec<&'v Arc<Task>> = global.chain(std::mem::take(&mut group.unbound)).collect();
+        let (mut bound, mut unbound, mut ties) = (Vec::new(), Vec::new(), BTreeMap::new());
+        self.table.count_service(view, &group, draft.now);
+        let service = view.service(group.service_id);
+        let prepared = service.as_ref().map(|service| requests::chosen_nodes(view, service)).unwrap_or_default();
+        for &task in &tasks {
+            let until = task.meta().created_at() + REPORT_TIMEOUT;
+            if draft.now < until && has_applications(view) && volumes::awaits_reports(&draft.state, task) {
+                draft.wake_at(until);
+                continue;
+            }
+            let site = site(&draft.state, mounters, &group, task);
+            match (obstacle(&site), task.node_id(), site) {
+                (Some(why), ..) => set_reason(draft, task, &why),
+                (None, Some(node), _) => bound.push((task, node.to_owned())),
+                (None, None, Site::Node(node, name)) => {
+                    ties.insert(task.slot, name);
+                    bound.push((task, node));
+                }
+                (None, None, Site::First(first)) => {
+                    match self.choose(view, &group, full, &first, prepared.get(&task.slot).copied(), draft.now) {
+                        // The next slot has to see the load of this one.
+                        Some(node) => {
+                            self.place_group(draft, view, &Group { bound: vec![(task, node)], ..group.clone() }, full)
+                        }
+                        None => set_reason(draft, task, &explain::among(&self.table, &first.nodes, &group, full)),
+                    }
+                }
+                (None, None, _) => unbound.push(task),
+            }
+        }
+        (group.bound, group.unbound, group.ties) = (bound, unbound, ties);
+        self.bind_successors(view, &mut group, full, draft.now);
+        self.place_group(draft, view, &group, full);
+        let assigned = tasks.iter().filter_map(|task| draft.state.task(task.id())).filter(|task| task.occupies_node());
+        let assigned: Vec<Arc<Task>> = assigned.collect();
+        match has_applications(view) {
+            true => assigned.iter().for_each(|task| volumes::record_task(draft, mounters, task)),
+            false => record_in_service(draft, &group, &assigned),
+        }
+    }
+
+    /// The best node for data that several services share. One with room for all of them comes first. `prepared`: the node
+    /// that has got the images for an update.
+    fn choose(
+        &self,
+        view: &State,
+        group: &Group<'_>,
+        full: &[&NetworkId],
+        first: &FirstPlacement,
+        prepared: Option<&NodeId>,
+        now: UnixTime,
+    ) -> Option<OwnedNodeId> {
+        let (table, all) = (&self.table, Group { reserved: first.reserved, ..group.clone() });
+        let failing = table.failing(view, group.service_id, now);
+        let suitable = first.nodes.iter().filter_map(|id| table.index_of(id));
+        let best = suitable.filter(|at| table.refusal(*at, group, full).is_none()).min_by_key(|at| {
+            let is_preferred = first.preferred.as_deref() == Some(table.node(*at).id());
+            let (is_prepared, has_room) =
+                (prepared == Some(table.node(*at).id()), table.refusal(*at, &all, full).is_none());
+            (failing.contains(at), !is_preferred, !has_room, !is_prepared, table.rank(*at, false))
+        });
+        best.map(|at| table.node(at).id().to_owned())
+    }
+}
+
+/// The key of a volume in `Service.volume_nodes`.
+fn volume_key(slot: u64, name: &str) -> String {
+    format!("{slot}/{name}")
+}
+
+/// Stores the nodes of the volumes of a service in the form that older managers know.
+fn record_in_service(draft: &mut Draft<'_>, group: &Group<'_>, assigned: &[Arc<Task>]) {
+    let Some(service) = draft.state.service(group.service_id) else { return };
+    let mut known = service.volume_nodes.clone();
+    if known.len() > MAX_VOLUMES {
+        // Remove volumes that the service no longer uses.
+        known.retain(|key, _| group.volumes.iter().any(|name| key.split_once('/').is_some_and(|(_, of)| of == name)));
+    }
+    for task in assigned.iter().filter(|task| task.slot != 0) {
+        known.extend(group.volumes.iter().map(|name| (volume_key(task.slot, name), task.node_id.clone())));
+    }
+    if known != service.volume_nodes {
+        draft.put_service(Service { volume_nodes: known, ..service.as_ref().clone() });
+    }
+}

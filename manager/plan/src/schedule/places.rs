@@ -1,0 +1,140 @@
+//! Tells whether the scheduler would find a node for the next task of a slot. Updates ask this before they stop a task that works.
+
+use std::sync::Arc;
+
+use skep_proto::id::NodeId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Service, Task};
+use skep_state::State;
+
+use super::group::{Group, group_of};
+use super::table::NodeTable;
+use super::{data, explain};
+use crate::allocate::host_ports;
+use crate::slot_key::SlotKey;
+use crate::volumes::{Mounters, Site};
+
+/// The nodes on which tasks with the current specification of a service could run.
+///
+/// In all methods, `leaving` are the tasks of the slot that end before its next task starts.
+pub(crate) struct Places<'v> {
+    view: &'v State,
+    service: &'v Service,
+    table: NodeTable<'v>,
+    mounters: Mounters<'v>,
+    /// No node before this index has room for another task.
+    first_free: usize,
+    /// Whether some node is about to have room. Computed once, because that looks at all tasks.
+    opens_somewhere: Option<bool>,
+}
+
+impl<'v> Places<'v> {
+    pub(crate) fn of(view: &'v State, service: &'v Service) -> Self {
+        let mut table = NodeTable::of(view);
+        if let Some(group) = group_of(view, &successor(service, SlotKey::Number(1))) {
+            // Recent failures only change the ranks of nodes, so the time does not matter.
+            table.count_service(view, &group, UnixTime::EPOCH);
+        }
+        Self { view, service, table, mounters: Mounters::new(view), first_free: 0, opens_somewhere: None }
+    }
+
+    /// Whether a node has room for the next task of a slot.
+    pub(crate) fn has_node(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> bool {
+        let task = successor(self.service, slot);
+        group_of(self.view, &task).and_then(|group| self.find(&task, &group, leaving)).is_some()
+    }
+
+    /// Takes room for the next task of a slot, so that other slots do not count on it. Returns a node that has this room.
+    pub(crate) fn reserve(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> Option<&'v NodeId> {
+        let task = successor(self.service, slot);
+        let group = group_of(self.view, &task)?;
+        let at = self.find(&task, &group, leaving)?;
+        leaving.iter().for_each(|old| self.table.vacate(self.view, old));
+        self.table.occupy(at, &group);
+        Some(self.table.node(at).id())
+    }
+
+    /// Whether the scheduler would stop this task for its successor, because of a port or the limit of replicas on its node.
+    pub(crate) fn is_in_the_way(&self, old: &Task) -> bool {
+        let task = successor(self.service, SlotKey::of(old));
+        group_of(self.view, &task).is_some_and(|group| self.table.is_in_the_way(self.view, old, &group, &[]))
+    }
+
+    /// Whether the next task of a slot is about to have a node without an action of a user: one whose tasks are stopping, or
+    /// that is expected to answer again.
+    pub(crate) fn opens_soon(&mut self, slot: SlotKey<'_>, leaving: &[&Arc<Task>]) -> bool {
+        let (view, table, task) = (self.view, &self.table, successor(self.service, slot));
+        let Some(group) = group_of(view, &task) else { return false };
+        let opens = |at: usize, leaving: &[&Arc<Task>]| {
+            group.class.check(table.node(at)).is_ok() && table.opens_soon(at, view, leaving, &group)
+        };
+        match self.site(&group, &task) {
+            Site::Node(node, _) => table.index_of(&node).is_some_and(|at| opens(at, leaving)),
+            Site::First(first) => {
+                first.nodes.iter().filter_map(|node| table.index_of(node)).any(|at| opens(at, leaving))
+            }
+            Site::Moving(_) => true,
+            Site::Blocked(_) => false,
+            Site::Anywhere => {
+                leaving.iter().filter_map(|old| table.index_of_task(old)).any(|at| opens(at, leaving))
+                    || *self.opens_somewhere.get_or_insert_with(|| (0..table.len()).any(|at| opens(at, &[])))
+            }
+        }
+    }
+
+    /// Why no node is suitable for the next task of a slot, in the words of the scheduler.
+    pub(crate) fn explain(&self, slot: SlotKey<'_>) -> String {
+        let task = successor(self.service, slot);
+        let why = group_of(self.view, &task).map(|group| match self.site(&group, &task) {
+            Site::Node(node, name) => {
+                let group = Group { ties: [(task.slot, name)].into(), ..group };
+                explain::bound(&self.table, self.table.index_of(&node), &group, &[], &task, None)
+            }
+            Site::First(first) => explain::among(&self.table, &first.nodes, &group, &[]),
+            site => data::obstacle(&site).unwrap_or_else(|| explain::unbound(&self.table, &group, &[])),
+        });
+        explain::no_suitable_node(&why.unwrap_or_default())
+    }
+
+    /// Where a task may run. That of a global service has its node from the start.
+    fn site(&self, group: &Group<'_>, task: &Task) -> Site {
+        match task.node_id() {
+            Some(node) => Site::Node(node.to_owned(), String::new()),
+            None => data::site(self.view, &self.mounters, group, task),
+        }
+    }
+
+    fn find(&mut self, task: &Task, group: &Group<'_>, leaving: &[&Arc<Task>]) -> Option<usize> {
+        let (view, table) = (self.view, &self.table);
+        let fits =
+            |at: &usize| group.class.check(table.node(*at)).is_ok() && table.fits_after(*at, view, leaving, group);
+        match self.site(group, task) {
+            Site::Node(node, _) => return table.index_of(&node).filter(fits),
+            Site::First(first) => return first.nodes.iter().filter_map(|node| table.index_of(node)).find(fits),
+            Site::Moving(_) | Site::Blocked(_) => return None,
+            Site::Anywhere => {}
+        }
+        if let Some(own) = leaving.iter().filter_map(|old| table.index_of_task(old)).find(fits) {
+            return Some(own);
+        }
+        let found = (self.first_free..table.len()).find(fits);
+        self.first_free = found.unwrap_or(table.len());
+        found
+    }
+}
+
+/// The next task of a slot, as far as the scheduler looks at it. A host port without a number conflicts with no other one.
+pub(super) fn successor(service: &Service, slot: SlotKey<'_>) -> Task {
+    let (slot, node_id) = match slot {
+        SlotKey::Number(number) => (number, String::new()),
+        SlotKey::Node(node) => (0, node.to_string()),
+    };
+    Task {
+        service_id: service.id.clone(),
+        spec_version: service.spec_version,
+        slot,
+        node_id,
+        host_ports: host_ports::in_spec(service).cloned().collect(),
+        ..Task::default()
+    }
+}

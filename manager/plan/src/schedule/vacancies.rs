@@ -1,0 +1,76 @@
+//! Tells where tasks could run if they left their node. Moves of volumes and drains ask this before anything stops.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Node, Resources, Service, Task};
+use skep_state::State;
+
+use super::explain;
+use super::group::{Group, group_of};
+use super::places::successor;
+use super::table::NodeTable;
+use crate::slot_key::SlotKey;
+
+/// The room that nodes have left, after the tasks that were given a node so far.
+pub(crate) struct Vacancies<'v> {
+    view: &'v State,
+    table: NodeTable<'v>,
+}
+
+/// Why tasks that belong together have no node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NoVacancy {
+    /// The name of the first service that fits nowhere.
+    pub(crate) service: String,
+    /// In the words of the scheduler.
+    pub(crate) reason: String,
+}
+
+impl<'v> Vacancies<'v> {
+    pub(crate) fn of(view: &'v State) -> Self {
+        Self { view, table: NodeTable::of(view) }
+    }
+
+    /// Takes room for the next tasks of these slots on one node: the allowed one with the fewest tasks.
+    pub(crate) fn take(
+        &mut self,
+        slots: &[(&Service, u64)],
+        is_allowed: impl Fn(&Node) -> bool,
+    ) -> Result<&'v Node, NoVacancy> {
+        let view = self.view;
+        let tasks: Vec<Task> = slots.iter().map(|(service, slot)| successor(service, SlotKey::Number(*slot))).collect();
+        let mut groups: Vec<Group<'_>> = tasks.iter().filter_map(|task| group_for(view, task)).collect();
+        let mut total = Resources::default();
+        for group in &groups {
+            total.nano_cpus = total.nano_cpus.saturating_add(group.reserved.nano_cpus);
+            total.memory_bytes = total.memory_bytes.saturating_add(group.reserved.memory_bytes);
+        }
+        let mut nodes: Vec<usize> = (0..self.table.len()).filter(|at| is_allowed(self.table.node(*at))).collect();
+        for group in &mut groups {
+            // Recent failures only change the ranks of nodes, so the time does not matter.
+            self.table.count_service(view, group, UnixTime::EPOCH);
+            let (table, own) = (&self.table, std::mem::replace(&mut group.reserved, total));
+            let fits =
+                |at: &usize| group.class.check(table.node(*at)).is_ok() && table.refusal(*at, group, &[]).is_none();
+            if !nodes.is_empty() && !nodes.iter().any(fits) {
+                let service = view.service(group.service_id).map(|service| service.name().to_owned());
+                let reason = explain::on_nodes(table, nodes.iter().copied(), group, &[]);
+                return Err(NoVacancy { service: service.unwrap_or_default(), reason });
+            }
+            nodes.retain(fits);
+            group.reserved = own;
+        }
+        let Some(at) = nodes.into_iter().min_by_key(|at| self.table.load(*at)) else {
+            let service = slots.first().map(|(service, _)| service.name().to_owned()).unwrap_or_default();
+            return Err(NoVacancy { service, reason: "there is no other node".to_owned() });
+        };
+        groups.iter().for_each(|group| self.table.occupy(at, group));
+        Ok(self.table.node(at))
+    }
+}
+
+/// What the next task of a slot needs. A slot without a task, such as that of a job that has ended, needs no room now.
+fn group_for<'a>(view: &State, next: &'a Task) -> Option<Group<'a>> {
+    let group = group_of(view, next)?;
+    let has_task = view.tasks_of_slot(next.service_id(), next.slot).any(|task| !task.observed().is_terminal());
+    Some(if has_task { group } else { Group { reserved: Resources::default(), host_ports: &[], ..group } })
+}

@@ -1,0 +1,215 @@
+//! Takes the next steps of a deployment, and ends it with its result.
+
+use std::collections::BTreeMap;
+
+use skep_proto::id::ServiceId;
+use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::{
+    DependencyCondition, DeploymentResult, Service, Stack, StackDeployment, StackService, StackStep, StackWork,
+};
+use skep_state::State;
+
+use super::apply::{self, Goal};
+use super::batch::{StepBatch, Stop};
+use super::verdict::{self, DeploymentFailure, Verdict, Watch};
+use super::{RoundTimes, content, history};
+use crate::orchestrate::replaces_tasks;
+
+/// The author of what the managers do without a request.
+const MANAGERS: &str = "managers";
+
+/// Why a deployment is not complete after a round.
+enum Halt {
+    /// It continues in a later round, at this time at the latest.
+    Waits(Option<UnixTime>),
+    Failed(DeploymentFailure),
+    /// Someone else has changed what it deploys.
+    Replaced(String),
+}
+
+impl From<Stop> for Halt {
+    fn from(stop: Stop) -> Self {
+        match stop {
+            Stop::Full => Self::Waits(None),
+            Stop::Refused(error) => {
+                Self::Failed(DeploymentFailure { cause: error.cause(), ..DeploymentFailure::default() })
+            }
+        }
+    }
+}
+
+/// Takes the steps that are due, and records them in `stack`. Returns when to look again if nothing changes before.
+pub(super) fn advance(
+    batch: &mut StepBatch,
+    stack: &mut Stack,
+    times: RoundTimes,
+    ids: &mut dyn FnMut() -> String,
+) -> Option<UnixTime> {
+    let (work, deployment) = (stack.work.get_or_insert_default(), stack.deployments.first_mut()?);
+    match take_steps(batch, &stack.id, (deployment, work), times, ids) {
+        Ok(()) => history::end(stack, DeploymentResult::Deployed, "", times.now),
+        Err(Halt::Waits(wake)) => return wake,
+        Err(Halt::Replaced(cause)) => history::end(stack, DeploymentResult::Replaced, &cause, times.now),
+        Err(Halt::Failed(failure)) => fail(&batch.state, stack, failure, times.now, ids),
+    }
+    None
+}
+
+fn take_steps(
+    batch: &mut StepBatch,
+    stack: &str,
+    (deployment, work): (&mut StackDeployment, &mut StackWork),
+    times: RoundTimes,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<(), Halt> {
+    let content = content::without(content::of(&batch.state, deployment), &work.skipped);
+    if content.services.len() != work.steps.len() {
+        let cause = "the content of the revision is missing".to_owned();
+        return Err(Halt::Failed(DeploymentFailure { cause, ..DeploymentFailure::default() }));
+    }
+    let (author, is_rollback) = (deployment.author.clone(), deployment.restores != 0);
+    let goal = Goal { stack, content: &content, removals: &work.removals, author: &author, is_rollback };
+    let timeout = Some(duration(deployment.timeout_ns)).filter(|timeout| !timeout.is_zero());
+    let judge = |state: &State, step: &StackStep| {
+        let service = state.service(ServiceId::new(&step.service_id)).unwrap_or_default();
+        verdict::of(state, &service, Watch::of_step(step, timeout, times))
+    };
+    let mut verdicts = BTreeMap::new();
+    for step in &mut work.steps {
+        notice_changes(&batch.state, step, &mut deployment.notes)?;
+        if step.applied_ns != 0 {
+            verdicts.insert(step.name.clone(), judge(&batch.state, step));
+        }
+    }
+    // A rollback returns all that it can, so that one failure does not leave the other services at the broken revision.
+    if !is_rollback {
+        check_failures(&work.steps, &verdicts)?;
+    }
+    if !work.has_objects {
+        goal.put_objects(batch, ids)?;
+        work.has_objects = true;
+    }
+    for (step, service) in work.steps.iter_mut().zip(&content.services).filter(|(step, _)| step.applied_ns == 0) {
+        if is_due(service, &verdicts, step.is_changed && !is_rollback)? {
+            let applied = goal.put_service(batch, service.spec(), ids)?;
+            step.service_id.clone_from(&applied.id);
+            (step.service_revision, step.applied_ns) = (applied.revision, times.now.as_ns());
+            verdicts.insert(step.name.clone(), judge(&batch.state, step));
+        }
+    }
+    let wake = verdicts.values().filter_map(Verdict::next_look).min();
+    // The tasks of a service that has just changed are not planned yet.
+    if wake.is_some() || verdicts.len() < work.steps.len() || !batch.is_empty() {
+        return Err(Halt::Waits(wake));
+    }
+    check_failures(&work.steps, &verdicts)?;
+    for object in &work.removals {
+        if let Some(stays) = apply::remove(batch, stack, object)? {
+            history::list(&mut deployment.problems, &stays);
+        }
+    }
+    for verdict in verdicts.values() {
+        match verdict {
+            Verdict::Ready { .. } | Verdict::Converging { .. } => {}
+            Verdict::Incomplete(text) => history::list(&mut deployment.problems, text),
+            Verdict::Failed(failure) => history::list(&mut deployment.problems, &failure.cause),
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments: it is a problem
+/// in the result.
+fn check_failures(steps: &[StackStep], verdicts: &BTreeMap<String, Verdict>) -> Result<(), Halt> {
+    let mut changed = steps.iter().filter(|step| step.is_changed).filter_map(|step| verdicts.get(&step.name));
+    changed.try_for_each(|verdict| match verdict {
+        Verdict::Failed(failure) => Err(Halt::Failed(failure.clone())),
+        _ => Ok(()),
+    })
+}
+
+/// Whether the dependencies of a service allow its step. `is_strict`: a condition that will never hold fails the deployment.
+fn is_due(service: &StackService, verdicts: &BTreeMap<String, Verdict>, is_strict: bool) -> Result<bool, Halt> {
+    let mut is_due = true;
+    for dependency in &service.depends_on {
+        let (name, other) = (service.name(), &dependency.service);
+        let unmet = |failure: DeploymentFailure| {
+            let cause = format!("service {name} depends on {other}: {}", failure.cause);
+            if is_strict { Err(Halt::Failed(DeploymentFailure { cause, ..failure })) } else { Ok(true) }
+        };
+        let because = |cause: String| unmet(DeploymentFailure { cause, service: other.clone(), task: None });
+        is_due &= match (verdicts.get(other), dependency.condition()) {
+            (None, _) => false,
+            (Some(Verdict::Converging { has_started, .. }), DependencyCondition::Started) => *has_started,
+            (Some(Verdict::Converging { is_healthy, .. }), DependencyCondition::Healthy) => *is_healthy,
+            (Some(Verdict::Converging { .. }), DependencyCondition::Completed) => false,
+            (Some(_), DependencyCondition::Started) => true,
+            (Some(Verdict::Failed(failure)), _) => unmet(failure.clone())?,
+            (Some(Verdict::Incomplete(text)), DependencyCondition::Completed) => because(text.clone())?,
+            (Some(Verdict::Ready { has_ended: true }), DependencyCondition::Healthy) => because(format!(
+                "service {other} is not healthy: its tasks have ended, and its restart policy starts no others"
+            ))?,
+            (Some(Verdict::Ready { .. } | Verdict::Incomplete(_)), _) => true,
+        };
+    }
+    Ok(is_due)
+}
+
+/// Reacts to what others have done to the service of a step since the last round.
+fn notice_changes(state: &State, step: &mut StackStep, notes: &mut Vec<String>) -> Result<(), Halt> {
+    if step.service_id.is_empty() {
+        return Ok(());
+    }
+    let name = &step.name;
+    // A rollback would bring back what the user has removed.
+    let Some(service) = state.service(ServiceId::new(&step.service_id)).filter(|service| !service.removing) else {
+        return Err(Halt::Replaced(format!("service {name} was removed during the deployment")));
+    };
+    // The verdict reports a rollback by the service's own policy.
+    if service.revision == step.service_revision || service.failed_revision != 0 {
+        return Ok(());
+    }
+    let by = if service.changed_by.is_empty() { String::new() } else { format!(" by {}", service.changed_by) };
+    let changed = format!("service {name} was changed{by} during the deployment");
+    if step.applied_ns == 0 {
+        history::list(notes, &format!("{changed}; the deployment has replaced that change"));
+    } else if has_other_tasks(&service, step.service_revision) {
+        return Err(Halt::Replaced(changed));
+    } else {
+        history::list(notes, &format!("{changed}; it keeps that change, and differs from the revision"));
+    }
+    step.service_revision = service.revision;
+    Ok(())
+}
+
+/// Whether the tasks of a service differ from those that it had in one of its revisions.
+fn has_other_tasks(service: &Service, revision: u64) -> bool {
+    let earlier = service.history.iter().find(|earlier| earlier.revision == revision);
+    earlier.and_then(|earlier| earlier.spec.as_ref()).is_none_or(|earlier| replaces_tasks(earlier, service.spec()))
+}
+
+/// Ends the deployment, and starts the rollback if one follows.
+fn fail(state: &State, stack: &mut Stack, failure: DeploymentFailure, now: UnixTime, ids: &mut dyn FnMut() -> String) {
+    history::end(stack, DeploymentResult::Failed, &failure.cause, now);
+    let target = history::rollback_target(stack).map(|target| (target.number, target.origin));
+    let Some(failed) = stack.deployments.first_mut() else { return };
+    failed.failed_service = failure.service;
+    failed.failed_task_id = failure.task.map(|id| id.to_string()).unwrap_or_default();
+    let is_wanted = !failed.keeps_failure && failed.undoes == 0;
+    let Some((restores, _)) = target.filter(|(_, origin)| is_wanted && *origin != failed.origin) else { return };
+    let rollback = StackDeployment {
+        author: MANAGERS.to_owned(),
+        started_ns: now.as_ns(),
+        restores,
+        undoes: failed.number,
+        ..StackDeployment::default()
+    };
+    if let Err(error) = history::roll_back(state, stack, rollback, ids)
+        && let Some(failed) = stack.deployments.first_mut()
+    {
+        history::list(
+            &mut failed.problems,
+            &format!("a rollback to revision {restores} is not possible: {}", error.cause()),
+        );
+    }
+}

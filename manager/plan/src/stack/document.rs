@@ -1,0 +1,154 @@
+//! Checks the document of a request, and converts it to the content of a revision.
+
+use std::collections::BTreeSet;
+
+use skep_proto::id::VolumeId;
+use skep_proto::v1::StackObjectKind as Kind;
+use skep_proto::v1::{
+    Config, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision, StackService,
+    service_spec::Mode,
+};
+use skep_state::State;
+
+use super::Error;
+use super::apply::invalid;
+use super::content::{self, FileVersion};
+use crate::constraint::Class;
+use crate::validate;
+
+/// The most objects of a stack. Its record lists them, and is a part of each command of a deployment.
+const MAX_OBJECTS: usize = 1000;
+
+/// The content that a document describes, and the new versions of secrets and configs to which it refers. These are former versions
+/// until the deployment gives them their names.
+pub(super) fn read(
+    state: &State,
+    stack: &Stack,
+    document: &StackDocument,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<(StackRevision, Vec<FileVersion>), Error> {
+    let StackDocument { services, networks, secrets, configs, external_volumes } = document;
+    let count = services.len() + networks.len() + secrets.len() + configs.len();
+    if count > MAX_OBJECTS {
+        let message = format!("the stack has {count} objects; {MAX_OBJECTS} are allowed");
+        return Err(Error::refused(message, "split it into several stacks"));
+    }
+    if services.is_empty() {
+        return Err(Error::refused("the stack has no services", "\"skep stack rm\" removes a stack"));
+    }
+    if let Some(name) = external_volumes.iter().find(|name| !has_volume(state, name)) {
+        let message = format!("volume {name} is external, and no node has it");
+        return Err(Error::refused(message, format!("create it first: skep volume create {name}")));
+    }
+    let mut content = StackRevision { services: in_order(services.clone())?, ..StackRevision::default() };
+    for service in &mut content.services {
+        service.is_leftover = false;
+        service.spec.get_or_insert_default().annotations.get_or_insert_default().set_stack(&stack.id);
+    }
+    for mut spec in networks.iter().cloned() {
+        spec.annotations.get_or_insert_default().set_stack(&stack.id);
+        content.networks.push(StackNetwork { spec: Some(spec), is_leftover: false });
+    }
+    let secrets = secrets.iter().map(|spec| Secret { spec: Some(spec.clone()), ..Secret::default() });
+    let configs = configs.iter().map(|spec| Config { spec: Some(spec.clone()), ..Config::default() });
+    let kept: Vec<StackFile> = stack.deployments.iter().flat_map(|kept| content::of(state, kept).files).collect();
+    let mut versions = Vec::new();
+    for mut given in secrets.map(FileVersion::of_secret).chain(configs.map(FileVersion::of_config)) {
+        given.annotations.set_stack(&stack.id);
+        check_file(state, &given)?;
+        let (kind, annotations) = (given.kind.into(), Some(given.annotations.clone()));
+        let version_id = known_version(state, &kept, &given).unwrap_or_else(|| {
+            let id = ids();
+            versions.push(FileVersion { id: id.clone(), ..given }.into_former());
+            id
+        });
+        content.files.push(StackFile { kind, annotations, version_id, is_leftover: false });
+    }
+    content.networks.sort_by_cached_key(|network| content::network_object(network).name);
+    content.files.sort_by_cached_key(|file| (file.kind, file.annotations().name.clone()));
+    let mut names = BTreeSet::new();
+    let mut objects = content::objects(&content).into_iter().map(|(object, _)| object);
+    if let Some(twice) = objects.find(|object| !names.insert((object.kind, object.name.clone()))) {
+        return Err(Error::refused(format!("the stack has {twice} twice"), "give one of them another name"));
+    }
+    Ok((content, versions))
+}
+
+fn has_volume(state: &State, name: &str) -> bool {
+    state.volume(VolumeId::new(name)).is_some() || !crate::volumes::copies(state, name).is_empty()
+}
+
+fn check_file(state: &State, given: &FileVersion) -> Result<(), Error> {
+    let current = FileVersion::current(state, given.kind, &given.annotations.name);
+    // An earlier version may have accepted more.
+    if current.is_some_and(|current| current.annotations == given.annotations && has_same_content(&current, given)) {
+        return Ok(());
+    }
+    let FileVersion { annotations, data, templating, .. } = given.clone();
+    let annotations = Some(annotations);
+    let checked = if given.kind == Kind::Secret {
+        validate::secret(state, skep_proto::v1::SecretSpec { annotations, data, templating }).map(drop)
+    } else {
+        validate::config(state, skep_proto::v1::ConfigSpec { annotations, data, templating }).map(drop)
+    };
+    match checked {
+        // The name is checked last, and the deployment checks who has it.
+        Ok(()) | Err(validate::Error::NameInUse { .. }) => Ok(()),
+        Err(why) => Err(invalid(&given.object(), why)),
+    }
+}
+
+/// The id of a version with the same content: the current one, or one of a kept revision.
+fn known_version(state: &State, kept: &[StackFile], given: &FileVersion) -> Option<String> {
+    let object = given.object();
+    let kept = kept.iter().filter(|file| content::file_object(file) == object);
+    let kept = kept.filter_map(|file| FileVersion::by_id(state, given.kind, &file.version_id));
+    let mut versions = FileVersion::current(state, given.kind, &object.name).into_iter().chain(kept);
+    versions.find(|version| has_same_content(version, given)).map(|version| version.id)
+}
+
+fn has_same_content(a: &FileVersion, b: &FileVersion) -> bool {
+    a.data == b.data && a.templating == b.templating
+}
+
+/// Sorts services so that each comes after those that it depends on, and otherwise by name. Dependencies on other services are dropped.
+fn in_order(mut rest: Vec<StackService>) -> Result<Vec<StackService>, Error> {
+    let mut unsorted: BTreeSet<String> = rest.iter().map(|service| service.name().to_owned()).collect();
+    for service in &mut rest {
+        service.depends_on.retain(|dependency| unsorted.contains(&dependency.service));
+        service.depends_on.sort_by(|a, b| (&a.service, a.condition).cmp(&(&b.service, b.condition)));
+    }
+    rest.sort_by(|a, b| a.name().cmp(b.name()));
+    let mut sorted = Vec::with_capacity(rest.len());
+    while !rest.is_empty() {
+        let waits = |service: &StackService| service.depends_on.iter().any(|other| unsorted.contains(&other.service));
+        let Some(next) = rest.iter().position(|service| !waits(service)) else {
+            let names: Vec<&str> = rest.iter().map(StackService::name).collect();
+            let message = format!("these services wait for each other: {}", names.join(", "));
+            return Err(Error::refused(message, "remove one of the dependencies"));
+        };
+        let service = rest.remove(next);
+        unsorted.remove(service.name());
+        sorted.push(service);
+    }
+    Ok(sorted)
+}
+
+/// Refuses a service whose new constraints exclude all nodes: its tasks would stop, and no others could start.
+pub(super) fn check_place(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
+    let (name, class) = (&spec.annotations().name, Class::of(spec.task().placement()));
+    let has_tasks = match spec.mode {
+        Some(Mode::Replicated(replicated)) => replicated.replicas > 0,
+        Some(Mode::ReplicatedJob(job)) => job.total_completions > 0,
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) | None => false,
+    };
+    let is_new = content::service(state, name).is_none_or(|old| Class::of(old.spec().task().placement()) != class);
+    if !has_tasks || !is_new || state.nodes().any(|node| class.check(node).is_ok()) {
+        return Ok(());
+    }
+    let constraints = spec.task().placement().constraints.join(", ");
+    Err(Error::refused(
+        format!("service {name}: no node satisfies its placement: {constraints}"),
+        "correct the constraints, or give a node the labels first: skep node update --label-add",
+    ))
+}

@@ -1,0 +1,140 @@
+//! The revisions of a stack: how a deployment starts and ends, and where a rollback leads.
+
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{
+    DeploymentResult, Stack, StackChange, StackDeployment, StackObject, StackRevision, StackStep, StackWork,
+};
+use skep_state::State;
+
+use super::apply::Goal;
+use super::preview::{self, Preview};
+use super::{Error, content};
+
+/// The number of revisions that a stack keeps.
+const MAX_REVISIONS: usize = 10;
+/// The most changes, notes and problems that a revision lists. With [`MAX_TEXT`], ten revisions have less than 400 kB.
+const MAX_LISTED: usize = 20;
+/// The most characters of a cause, note or problem.
+const MAX_TEXT: usize = 500;
+
+pub(super) fn next_number(stack: &Stack) -> u64 {
+    stack.newest().map_or(0, |newest| newest.number) + 1
+}
+
+/// Makes a deployment the newest one of a stack. `content`: the objects that it applies. `skipped`: the others of its revision.
+pub(super) fn start(
+    state: &State,
+    stack: &mut Stack,
+    mut deployment: StackDeployment,
+    (content, skipped): (&StackRevision, Vec<StackObject>),
+    preview: &Preview,
+) {
+    // What an unsuccessful deployment has changed has not proven to work yet.
+    let earlier =
+        if stack.newest().is_some_and(StackDeployment::is_good) { &[] } else { stack.work().steps.as_slice() };
+    let is_unproven = |name: &str| earlier.iter().any(|it| it.name == name && it.is_changed && it.applied_ns != 0);
+    let steps = content.services.iter().map(|service| {
+        let (name, existing) = (service.name(), content::service(state, service.name()).unwrap_or_default());
+        StackStep {
+            name: name.to_owned(),
+            service_id: existing.id.clone(),
+            service_revision: existing.revision,
+            is_changed: preview.changes_service(name) || is_unproven(name),
+            applied_ns: 0,
+        }
+    });
+    let work = StackWork { has_objects: false, steps: steps.collect(), removals: preview.removals.clone(), skipped };
+    stack.work = Some(work);
+    let summary = |change: &StackChange| StackChange {
+        kind: change.kind,
+        name: change.name.clone(),
+        action: change.action,
+        replaces_tasks: change.replaces_tasks,
+        digests: change.digests.clone(),
+        ..StackChange::default()
+    };
+    deployment.changes = preview.changes.iter().take(MAX_LISTED).map(summary).collect();
+    deployment.more_changes = preview.changes.len().saturating_sub(MAX_LISTED) as u64;
+    preview.lasting_notes.iter().for_each(|note| list(&mut deployment.notes, note));
+    let by = if deployment.author.is_empty() { String::new() } else { format!(" by {}", deployment.author) };
+    let cause = format!("revision {}{by} has replaced it", deployment.number);
+    end(stack, DeploymentResult::Replaced, &cause, deployment.started_at());
+    stack.deployments.insert(0, deployment);
+    if stack.deployments.len() > MAX_REVISIONS {
+        // The last good revision stays, however many have failed since.
+        let last_good = stack.deployments.iter().position(StackDeployment::is_good);
+        stack.deployments.remove(if last_good == Some(MAX_REVISIONS) { MAX_REVISIONS - 1 } else { MAX_REVISIONS });
+    }
+}
+
+/// Ends the deployment in progress, if there is one.
+pub(super) fn end(stack: &mut Stack, result: DeploymentResult, cause: &str, now: UnixTime) {
+    let newest = stack.deployments.first_mut();
+    let Some(deployment) = newest.filter(|newest| newest.result() == DeploymentResult::Deploying) else { return };
+    deployment.set_result(result);
+    deployment.ended_ns = now.as_ns();
+    deployment.cause = skep_common::shortened(cause, MAX_TEXT);
+    let undone = deployment.undoes;
+    if result == DeploymentResult::Deployed
+        && let Some(failed) = stack.deployments.iter_mut().find(|failed| failed.number == undone)
+    {
+        failed.set_result(DeploymentResult::RolledBack);
+    }
+}
+
+/// Adds a note or problem to its list.
+pub(super) fn list(texts: &mut Vec<String>, text: &str) {
+    let text = skep_common::shortened(text, MAX_TEXT);
+    if texts.len() < MAX_LISTED && !texts.contains(&text) {
+        texts.push(text);
+    }
+}
+
+/// The last good revision before the current one. After a rollback, that is one before the revision that it has restored: the user
+/// has left those in between.
+pub(super) fn rollback_target(stack: &Stack) -> Option<&StackDeployment> {
+    let newest = stack.newest()?;
+    let before = if newest.is_good() { newest.origin } else { newest.number };
+    stack.deployments.iter().find(|earlier| earlier.is_good() && earlier.number < before)
+}
+
+/// Starts a deployment with the content of an earlier revision. `deployment` has the request: author, time, `restores` and `undoes`.
+pub(super) fn roll_back(
+    state: &State,
+    stack: &mut Stack,
+    mut deployment: StackDeployment,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<Preview, Error> {
+    let Some(target) = stack.deployment(deployment.restores) else {
+        let message = format!("stack {} does not have revision {}", stack.id, deployment.restores);
+        return Err(Error::refused(message, format!("\"skep stack history {}\" lists those that are kept", stack.id)));
+    };
+    (deployment.number, deployment.origin) = (next_number(stack), target.origin);
+    deployment.parts.clone_from(&target.parts);
+    let whole = content::of(state, target);
+    let restored = content::objects(&whole);
+    let later = stack.deployments.iter().take_while(|later| later.number > target.number);
+    let defined = later.flat_map(|later| content::objects(&content::of(state, later)));
+    let defined: Vec<StackObject> = defined.filter(|(_, is_leftover)| !is_leftover).map(|(object, _)| object).collect();
+    let members = content::members(state, &stack.id);
+    // Objects that no later revision has touched stay as their users have left them.
+    let is_added = |object: &&StackObject| defined.contains(object) && restored.iter().all(|(own, _)| own != *object);
+    let removals: Vec<StackObject> = members.iter().filter(is_added).cloned().collect();
+    let is_pruned = |object: &StackObject| {
+        !members.contains(object) && (deployment.undoes == 0 || stack.work().removals.contains(object))
+    };
+    let leftovers = restored.into_iter().filter(|(_, is_leftover)| *is_leftover).map(|(object, _)| object);
+    let skipped: Vec<StackObject> =
+        leftovers.filter(|object| !defined.contains(object) && !is_pruned(object)).collect();
+    let content = content::without(whole, &skipped);
+    let goal = Goal {
+        stack: &stack.id,
+        content: &content,
+        removals: &removals,
+        author: &deployment.author,
+        is_rollback: true,
+    };
+    let preview = preview::run(state, goal, deployment.started_at(), ids)?;
+    start(state, stack, deployment, (&content, skipped), &preview);
+    Ok(preview)
+}

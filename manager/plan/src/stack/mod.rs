@@ -1,0 +1,222 @@
+//! Stacks: applications whose revisions the leader deploys.
+//!
+//! The cluster API calls [`prepare`] for a deployment or rollback. It deploys the request on a copy of the state, which validates all
+//! of it and gives the plan, and returns the actions that store the revision. The leader's loop calls [`plan`], which takes the same
+//! steps on the real state: networks, secrets and configs, then each service after those that it depends on, then the removals.
+//!
+//! Each command of [`plan`] is atomic, and records its steps in the stack. So a new leader continues where the last one has stopped,
+//! and no step is taken twice, which would undo what a user has changed since.
+
+mod apply;
+mod batch;
+mod content;
+mod deploy;
+mod document;
+mod history;
+mod preview;
+mod removal;
+mod request;
+mod verdict;
+mod view;
+
+use std::time::Duration;
+
+use skep_common::Hinted;
+use skep_proto::id::StackId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{Action, DeploymentResult, Stack, StackObject, StackRevision};
+use skep_state::State;
+
+pub(crate) use content::keeps_version;
+pub use removal::remove;
+pub use request::{Prepared, prepare};
+pub use view::{list, view};
+
+use crate::validate;
+use batch::StepBatch;
+
+/// How long the parts of a large request are kept although no revision refers to them. They are stored before the revision, and a
+/// request has 30 s.
+pub(crate) const STAGING_TIME: Duration = Duration::from_secs(120);
+
+/// Why a request for a stack is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// One object of the stack is not valid.
+    #[error("{object}: {why}")]
+    Object {
+        /// The object.
+        object: StackObject,
+        /// What is wrong with it.
+        why: validate::Error,
+    },
+    /// The request can't be carried out.
+    #[error("{0}")]
+    Refused(Hinted),
+    /// No object has the label of the stack.
+    #[error("{}", Hinted::new(format!("there is no stack {_0}"), "\"skep stack ls\" lists the stacks"))]
+    NotFound(String),
+    /// The removal of the stack has just begun. The request can be repeated in a moment.
+    #[error("{}", Hinted::new(format!("stack {_0} is being removed"), "try again in a moment"))]
+    Removing(String),
+}
+
+impl Error {
+    fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self::Refused(Hinted::new(message, hint))
+    }
+
+    /// Whether the request only has to wait for objects that are being removed.
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Removing(_) | Self::Object { why: validate::Error::Draining(_), .. })
+    }
+
+    /// The message without its hint, which is for the user who has sent a request.
+    fn cause(&self) -> String {
+        self.to_string().lines().next().unwrap_or_default().to_owned()
+    }
+}
+
+/// The times of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RoundTimes {
+    /// The current time.
+    pub now: UnixTime,
+    /// When this leader was elected. The time before does not count against a service: nodes may have had nobody to report to.
+    pub elected_at: UnixTime,
+}
+
+/// The next steps of all stacks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct StackRound {
+    /// Commands to propose in this order. The actions of each succeed or fail together. The next round replaces a refused one.
+    pub commands: Vec<Vec<Action>>,
+    /// When to plan again if nothing changes before.
+    pub next_wake: Option<UnixTime>,
+    /// A command had no room for all steps that are due. The next round should follow before tasks are planned, so that those
+    /// do not follow an intermediate specification.
+    pub continues: bool,
+}
+
+/// Plans the next steps of all stacks. `ids` generates unique ids. Call it after each round of the [`Planner`](crate::Planner).
+pub fn plan(state: &State, times: RoundTimes, ids: &mut dyn FnMut() -> String) -> StackRound {
+    let mut round = StackRound::default();
+    // Each stack sees the steps of those before it, so that their new networks get different subnets.
+    let mut latest = state.clone();
+    for stack in state.stacks() {
+        if !stack.removing && stack.deploying().is_none() && !removal::is_abandoned(state, stack) {
+            continue;
+        }
+        let (mut batch, mut next) = (StepBatch::of_command(latest, times.now), stack.as_ref().clone());
+        let exists = if stack.deploying().is_some() {
+            let wake = deploy::advance(&mut batch, &mut next, times, ids);
+            round.next_wake = round.next_wake.into_iter().chain(wake).min();
+            true
+        } else {
+            removal::advance(&mut batch, &mut next)
+        };
+        round.continues |= batch.is_full();
+        let (after, mut actions) = batch.finish();
+        latest = after;
+        if next.deployments.is_empty() || !exists {
+            let parts = state.stack_revisions().filter(|part| is_kept(stack, part));
+            actions.extend(parts.map(|part| Action::remove(part.id(), part.meta().version)));
+        }
+        if !exists {
+            actions.push(Action::remove(stack.id(), stack.meta().version));
+        } else if !actions.is_empty() || next != **stack {
+            // Also if only other objects change: a newer request then refuses the whole command.
+            actions.push(Action::put(next));
+        }
+        round.commands.extend((!actions.is_empty()).then_some(actions));
+    }
+    if round.commands.is_empty() {
+        let unused = state.stack_revisions().filter(|part| is_unused(state, part, times.now));
+        let removals: Vec<Action> = unused.map(|part| Action::remove(part.id(), part.meta().version)).collect();
+        round.commands.extend((!removals.is_empty()).then_some(removals));
+    }
+    round
+}
+
+/// Whether no kept revision has this content, and no request is about to refer to it.
+fn is_unused(state: &State, part: &StackRevision, now: UnixTime) -> bool {
+    now.since(part.meta().updated_at()) > STAGING_TIME
+        && !state.stack(StackId::new(&part.stack)).is_some_and(|stack| is_kept(&stack, part))
+}
+
+fn is_kept(stack: &Stack, part: &StackRevision) -> bool {
+    stack.deployments.iter().any(|deployment| deployment.parts.contains(&part.id))
+}
+
+/// What the newest deployment of a stack has left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StackState<'a> {
+    /// A revision is being deployed.
+    Deploying {
+        /// The number of the revision.
+        revision: u64,
+        /// When it was stored.
+        since: UnixTime,
+    },
+    /// A deployment has failed, and the managers return to the last good revision.
+    RollingBack {
+        /// The number of the revision that has failed.
+        failed: u64,
+        /// Why it has failed.
+        cause: &'a str,
+        /// When it has failed.
+        since: UnixTime,
+    },
+    /// The newest revision is deployed.
+    Deployed,
+    /// A deployment has failed, and the stack has the content of the last good revision again.
+    RolledBack {
+        /// The number of the revision that has failed.
+        failed: u64,
+        /// Why it has failed.
+        cause: &'a str,
+        /// When it has failed.
+        since: UnixTime,
+    },
+    /// A deployment or rollback has stopped before its end, and nothing continues it.
+    HalfDeployed {
+        /// The number of the revision.
+        revision: u64,
+        /// Why it has stopped.
+        cause: &'a str,
+        /// When it has stopped.
+        since: UnixTime,
+    },
+    /// The stack is being removed.
+    Removing,
+}
+
+/// What the newest deployment of a stack has left.
+pub fn state_of(stack: &Stack) -> StackState<'_> {
+    let Some(newest) = stack.newest().filter(|_| !stack.removing) else { return StackState::Removing };
+    let (revision, since) = (newest.number, newest.started_at());
+    match (newest.result(), stack.deployment(newest.undoes)) {
+        (DeploymentResult::Deploying, None) => StackState::Deploying { revision, since },
+        (DeploymentResult::Deploying, Some(failed)) => {
+            StackState::RollingBack { failed: failed.number, cause: &failed.cause, since }
+        }
+        (DeploymentResult::Deployed, None) => StackState::Deployed,
+        (DeploymentResult::Deployed, Some(failed)) => {
+            StackState::RolledBack { failed: failed.number, cause: &failed.cause, since }
+        }
+        (DeploymentResult::Failed | DeploymentResult::RolledBack | DeploymentResult::Replaced, _) => {
+            StackState::HalfDeployed { revision, cause: &newest.cause, since: newest.ended_at() }
+        }
+    }
+}
+
+/// Refuses a request while a manager would lose the stack.
+fn check_upgraded(state: &State) -> Result<(), Error> {
+    if crate::cluster::wire_version::has_applications(state) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        "a manager runs a version of Skep that does not know stacks",
+        "complete the upgrade with `skep upgrade`; until then, `docker stack` works",
+    ))
+}

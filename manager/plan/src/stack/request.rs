@@ -1,0 +1,257 @@
+//! Requests for a deployment or rollback: validates all of a request, and returns the actions that store its revision.
+
+use prost::Message;
+use skep_proto::id::StackId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::StackObjectKind as Kind;
+use skep_proto::v1::{
+    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, ServiceSpec, Stack,
+    StackDeployment, StackDocument, StackObject, StackRevision,
+};
+use skep_state::State;
+
+use super::apply::Goal;
+use super::batch::{COMMAND_BYTES, StepBatch, Stop};
+use super::preview::{self, Preview};
+use super::verdict::{self, Verdict, Watch};
+use super::{Error, content, document, history};
+
+/// Maximum length of the name of a stack, which is a part of the names of its services.
+const MAX_NAME: usize = 63;
+/// The most characters of the note of a revision: it is one line in the history.
+const MAX_NOTE: usize = 200;
+
+/// A request that was validated.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Prepared {
+    /// The parts of a revision that exceeds a log entry. They are proposed first, in any number of commands, and have no effect
+    /// without the commit.
+    pub staged: Vec<Action>,
+    /// The command that stores the revision. Empty: the request changes nothing.
+    pub commit: Vec<Action>,
+    /// The plan, and what was decided.
+    pub answer: DeployStackResponse,
+}
+
+/// Validates a deployment or rollback by a dry run. `author`: `NAME@NODE`. `ids` generates unique ids.
+///
+/// # Errors
+/// A step of the deployment is not possible, or the stack does not have the expected revision.
+pub fn prepare(
+    state: &State,
+    request: &DeployStackRequest,
+    author: &str,
+    now: UnixTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Result<Prepared, Error> {
+    super::check_upgraded(state)?;
+    let mut stack = stored(state, &request.name)?;
+    let newest = history::next_number(&stack) - 1;
+    if let Some(expected) = request.expected_revision.filter(|expected| *expected != newest) {
+        let message = format!("stack {} has revision {newest}, not {expected}; nothing was changed", stack.id);
+        return Err(Error::refused(message, "look at the plan again"));
+    }
+    let deployment = StackDeployment {
+        author: author.to_owned(),
+        note: skep_common::text::line(&request.note, MAX_NOTE),
+        started_ns: now.as_ns(),
+        keeps_failure: request.keeps_failure,
+        timeout_ns: request.timeout_ns,
+        ..StackDeployment::default()
+    };
+    let (mut staged, mut answer) = match &request.document {
+        Some(document) => deploy(state, &mut stack, deployment, (request, document), ids)?,
+        None => {
+            let restores = target(state, &stack, request.restores)?;
+            let preview = history::roll_back(state, &mut stack, StackDeployment { restores, ..deployment }, ids)?;
+            (Vec::new(), answer(preview, DeployDecision::Started))
+        }
+    };
+    if request.dry_run {
+        answer.set_decision(DeployDecision::Planned);
+    }
+    if answer.decision() != DeployDecision::Started {
+        return Ok(Prepared { answer: DeployStackResponse { revision: newest, ..answer }, ..Prepared::default() });
+    }
+    answer.revision = history::next_number(&stack) - 1;
+    let fits = staged.iter().map(Message::encoded_len).sum::<usize>() <= COMMAND_BYTES;
+    let mut commit = if fits { std::mem::take(&mut staged) } else { Vec::new() };
+    commit.push(Action::put(stack));
+    Ok(Prepared { staged, commit, answer })
+}
+
+/// The stack with this name, or a new one.
+fn stored(state: &State, name: &str) -> Result<Stack, Error> {
+    let Some(stack) = state.stack(StackId::new(name)) else {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if name.len() > MAX_NAME || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
+            let hint = format!("use at most {MAX_NAME} letters, digits, \"-\", \"_\" and \".\"");
+            return Err(Error::refused(format!("invalid name of a stack: {name:?}"), hint));
+        }
+        return Ok(Stack { id: name.to_owned(), ..Stack::default() });
+    };
+    match stack.removing {
+        false => Ok(stack.as_ref().clone()),
+        // Only tasks are left, and one on a node that hangs may never stop.
+        true if stack.work.is_none() => Ok(Stack { id: name.to_owned(), meta: stack.meta, ..Stack::default() }),
+        true => Err(Error::Removing(name.to_owned())),
+    }
+}
+
+/// The revision to which a rollback returns. `requested`: 0 for the default.
+fn target(state: &State, stack: &Stack, requested: u64) -> Result<u64, Error> {
+    let name = &stack.id;
+    if stack.deployments.is_empty() {
+        if content::members(state, name).is_empty() {
+            return Err(Error::NotFound(name.clone()));
+        }
+        let message = format!("stack {name} has no revisions, because \"skep stack deploy\" has never deployed it");
+        return Err(Error::refused(message, "\"skep service rollback\" returns one service"));
+    }
+    let found = if requested == 0 { history::rollback_target(stack).map(|it| it.number) } else { Some(requested) };
+    found.ok_or_else(|| {
+        let hint = format!("\"skep stack history {name}\" lists the revisions for \"skep stack rollback --to\"");
+        Error::refused(format!("stack {name} has no good revision before the current one"), hint)
+    })
+}
+
+/// Decides about a document. If its deployment starts, adds that to `stack`, and returns the actions that store its content.
+fn deploy(
+    state: &State,
+    stack: &mut Stack,
+    mut deployment: StackDeployment,
+    (request, document): (&DeployStackRequest, &StackDocument),
+    ids: &mut dyn FnMut() -> String,
+) -> Result<(Vec<Action>, DeployStackResponse), Error> {
+    let now = deployment.started_at();
+    let (given, versions) = document::read(state, stack, document, ids)?;
+    let mut batch = StepBatch::of_dry_run(state.clone(), now);
+    for version in versions {
+        if let Err(Stop::Refused(error)) = batch.put(&version.object(), None, version) {
+            return Err(error);
+        }
+    }
+    let (with_versions, mut actions) = batch.finish();
+    let defined: Vec<StackObject> = content::objects(&given).into_iter().map(|(object, _)| object).collect();
+    let members = content::members(state, &stack.id);
+    let mut others: Vec<StackObject> = members.iter().filter(|object| !defined.contains(object)).cloned().collect();
+    let removals = if request.prune { others.as_slice() } else { &[] };
+    let goal = Goal { stack: &stack.id, content: &given, removals, author: &deployment.author, is_rollback: false };
+    let mut preview = preview::run(&with_versions, goal, now, ids)?;
+    check_places(state, &given, &mut preview)?;
+    others.retain(|object| !preview.removals.contains(object));
+    if !request.prune {
+        preview
+            .notes
+            .extend(others.iter().map(|object| format!("{object} is not in the file, and stays without --prune")));
+    }
+    // The revision has the objects as they will be, so a rollback to it is exact, and equal files give equal revisions.
+    let mut content = StackRevision::default();
+    content::capture(&preview.after, &mut content, &defined, false);
+    for (service, given) in content.services.iter_mut().zip(&given.services) {
+        service.depends_on.clone_from(&given.depends_on);
+    }
+    if let Some(decision) = repetition(state, stack, &deployment, &content, &preview) {
+        let is_final = decision == DeployDecision::Unchanged;
+        let problems = if is_final { problems(state, &content, now) } else { Vec::new() };
+        return Ok((Vec::new(), DeployStackResponse { problems, ..answer(preview, decision) }));
+    }
+    if !preview.removals.is_empty() && !request.confirmed {
+        return Ok((Vec::new(), answer(preview, DeployDecision::Unconfirmed)));
+    }
+    let has_services = members.iter().any(|object| object.kind() == Kind::Service);
+    if stack.deployments.is_empty() && has_services && !preview.changes.is_empty() {
+        actions.extend(adopt(state, stack, &members, now));
+    }
+    let mut whole = content.clone();
+    content::capture(&preview.after, &mut whole, &others, true);
+    let number = history::next_number(stack);
+    let parts = content::split(state, &stack.id, number, whole);
+    (deployment.number, deployment.origin) = (number, number);
+    deployment.parts = parts.iter().map(|part| part.id.clone()).collect();
+    actions.extend(parts.into_iter().map(Action::put));
+    history::start(state, stack, deployment, (&content, others), &preview);
+    Ok((actions, answer(preview, DeployDecision::Started)))
+}
+
+/// Refuses services that no node can run, and adds where volumes take the others.
+fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> Result<(), Error> {
+    let services: Vec<_> = given.services.iter().filter_map(|it| content::service(&preview.after, it.name())).collect();
+    let specs: Vec<&ServiceSpec> = services.iter().map(|service| service.spec()).collect();
+    specs.iter().try_for_each(|spec| document::check_place(state, spec))?;
+    let findings = crate::volumes::check(state, &specs);
+    // A service that already waits for its volume does not prevent changes of the others.
+    if let Some(refusal) = findings.refusals.iter().find(|refusal| preview.changes_service(&refusal.service)) {
+        let message = format!("service {}: {}", refusal.service, refusal.text);
+        return Err(Error::refused(message, "nothing was changed; \"skep volume ls\" shows the nodes of volumes"));
+    }
+    let notes = findings.notes.iter().filter(|note| preview.changes_service(&note.service));
+    let notes: Vec<String> = notes.map(|note| format!("service {}: {}", note.service, note.text)).collect();
+    preview.notes.extend(notes);
+    Ok(())
+}
+
+/// The decision about a request for the content that the newest revision has. `None`: it needs a revision of its own.
+fn repetition(
+    state: &State,
+    stack: &Stack,
+    requested: &StackDeployment,
+    content: &StackRevision,
+    preview: &Preview,
+) -> Option<DeployDecision> {
+    // After a rollback by the managers, a revision records that the user has accepted its result.
+    let newest = stack.newest().filter(|newest| newest.undoes == 0)?;
+    let stored = content::of(state, newest);
+    let leftovers = content::objects(&stored).into_iter().filter(|(_, is_leftover)| *is_leftover);
+    let leftovers: Vec<StackObject> = leftovers.map(|(object, _)| object).collect();
+    if content::without(stored, &leftovers) != *content {
+        return None;
+    }
+    let work = stack.work();
+    let is_covered = || {
+        newest.restores == 0
+            && (newest.keeps_failure, newest.timeout_ns) == (requested.keeps_failure, requested.timeout_ns)
+            && work.removals == preview.removals
+            && work.steps.iter().all(|step| step.applied_ns == 0 || !preview.changes_service(&step.name))
+    };
+    match newest.result() {
+        DeploymentResult::Deployed if preview.changes.is_empty() => Some(DeployDecision::Unchanged),
+        DeploymentResult::Deploying if is_covered() => Some(DeployDecision::InProgress),
+        _ => None,
+    }
+}
+
+/// What is wrong with the services of an unchanged stack.
+fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String> {
+    let mut problems = Vec::new();
+    for service in content.services.iter().filter_map(|service| content::service(state, service.name())) {
+        match verdict::of(state, &service, Watch::of_present(now)) {
+            Verdict::Ready { .. } | Verdict::Converging { .. } => {}
+            Verdict::Incomplete(text) => history::list(&mut problems, &text),
+            Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
+        }
+    }
+    problems
+}
+
+/// Gives a stack that has only labels a first revision with what runs now, so that a failed deployment can return to it.
+fn adopt(state: &State, stack: &mut Stack, members: &[StackObject], now: UnixTime) -> Vec<Action> {
+    let mut content = StackRevision::default();
+    content::capture(state, &mut content, members, false);
+    let parts = content::split(state, &stack.id, 1, content);
+    stack.deployments.push(StackDeployment {
+        number: 1,
+        origin: 1,
+        parts: parts.iter().map(|part| part.id.clone()).collect(),
+        note: "adopted: the stack as it ran before".to_owned(),
+        started_ns: now.as_ns(),
+        ended_ns: now.as_ns(),
+        result: DeploymentResult::Deployed.into(),
+        ..StackDeployment::default()
+    });
+    parts.into_iter().map(Action::put).collect()
+}
+
+fn answer(Preview { changes, unchanged, notes, .. }: Preview, decision: DeployDecision) -> DeployStackResponse {
+    DeployStackResponse { decision: decision.into(), changes, unchanged, notes, ..DeployStackResponse::default() }
+}

@@ -1,0 +1,278 @@
+//! Decides whether a service of a deployment works, has failed, or needs more time. Each service gets a final verdict after a
+//! limited time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_proto::id::OwnedTaskId;
+use skep_proto::time::{UnixTime, duration};
+use skep_proto::v1::{Service, ServiceProgress, StackStep, Task, TaskState};
+use skep_state::State;
+
+use super::RoundTimes;
+use crate::orchestrate::update_config::config_of;
+use crate::slot_key::SlotKey;
+use crate::{defaults, progress};
+
+/// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not ready.
+const MAX_FAILURES: u64 = 3;
+/// How long a changed service may make no progress: enough to fetch a large image.
+const STALL_TIMEOUT: Duration = Duration::from_mins(15);
+/// The same for a service that the deployment does not change, and that must not hold up the result.
+const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
+/// The same for a job whose task runs: a migration may take hours.
+const JOB_TIMEOUT: Duration = Duration::from_hours(6);
+/// The most tasks without a node that a verdict names.
+const MAX_NAMED: usize = 5;
+
+/// The state of a service in a deployment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It needs more time.
+    Converging {
+        /// A container with the present specification has started.
+        has_started: bool,
+        /// All its tasks are ready, but not for long enough.
+        is_healthy: bool,
+        /// When the verdict changes if the state does not.
+        until: UnixTime,
+    },
+    /// Its tasks have been ready for the monitoring period, or have ended successfully.
+    Ready {
+        has_ended: bool,
+    },
+    /// Some of its tasks work. The text names the others, which have no node or fail as often as its policy tolerates.
+    Incomplete(String),
+    Failed(DeploymentFailure),
+}
+
+impl Verdict {
+    /// `None`: the verdict is final.
+    pub(super) fn next_look(&self) -> Option<UnixTime> {
+        if let Self::Converging { until, .. } = self { Some(*until) } else { None }
+    }
+}
+
+/// Why a deployment fails.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct DeploymentFailure {
+    /// A sentence that names the service.
+    pub(super) cause: String,
+    /// The name of the service.
+    pub(super) service: String,
+    /// The task whose log may say more.
+    pub(super) task: Option<OwnedTaskId>,
+}
+
+/// What counts for a verdict.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Watch {
+    /// When the service got its specification, and its revision then. Earlier failures do not count. `None`: there is no deployment.
+    applied: Option<(UnixTime, u64)>,
+    is_changed: bool,
+    /// Replaces the default for the time without progress.
+    timeout: Option<Duration>,
+    times: RoundTimes,
+}
+
+impl Watch {
+    pub(super) fn of_step(step: &StackStep, timeout: Option<Duration>, times: RoundTimes) -> Self {
+        let applied = Some((UnixTime::from_ns(step.applied_ns), step.service_revision));
+        Self { applied, is_changed: step.is_changed, timeout, times }
+    }
+
+    /// For a service as it is, without a deployment.
+    pub(super) fn of_present(now: UnixTime) -> Self {
+        Self { applied: None, is_changed: false, timeout: None, times: RoundTimes { now, elected_at: UnixTime::EPOCH } }
+    }
+
+    fn since(&self) -> UnixTime {
+        self.applied.map_or(UnixTime::EPOCH, |(at, _)| at)
+    }
+}
+
+pub(super) fn of(state: &State, service: &Service, watch: Watch) -> Verdict {
+    if state.settings(service).schedule.is_some() {
+        return Verdict::Ready { has_ended: false };
+    }
+    let tasks: Vec<&Task> = state.tasks_of_service(service.id()).map(Arc::as_ref).collect();
+    let judge = Judge { state, service, progress: progress::of(state, service), tasks, watch };
+    judge.stopped().or_else(|| judge.crash_loop()).or_else(|| judge.settled()).unwrap_or_else(|| judge.converging())
+}
+
+/// A service with what its verdict depends on.
+struct Judge<'a> {
+    state: &'a State,
+    service: &'a Service,
+    progress: ServiceProgress,
+    tasks: Vec<&'a Task>,
+    watch: Watch,
+}
+
+impl Judge<'_> {
+    /// The policies of the service have given up.
+    fn stopped(&self) -> Option<Verdict> {
+        let failed_revision = self.service.failed_revision;
+        let is_rolled_back = self.watch.applied.is_some_and(|(_, own)| failed_revision != 0 && failed_revision >= own);
+        let (what, reason) = if is_rolled_back {
+            let result = self.service.history.first().and_then(|failed| failed.result.as_ref());
+            ("has failed, and was rolled back by its update policy", result.map_or("", |status| &status.message))
+        } else if self.progress.stopped.is_empty() {
+            return None;
+        } else {
+            ("has failed", self.progress.stopped.trim_start_matches("service "))
+        };
+        Some(Verdict::Failed(self.failure(what, reason)))
+    }
+
+    /// The tasks of a slot end again and again.
+    fn crash_loop(&self) -> Option<Verdict> {
+        // A restart policy with more attempts gets them.
+        let limit = MAX_FAILURES.max(self.service.spec().task().restart().max_attempts.saturating_add(1));
+        let is_in_doubt = |task: &Task| match self.watch.applied {
+            Some((at, _)) => !task.counts_as_running() && task.meta().created_at() >= at,
+            None => !task.counts_as_running() || self.stable_at(task) > self.watch.times.now,
+        };
+        let looping = self.live().filter(|task| is_in_doubt(task) && self.failures_before(task) >= limit).count();
+        if looping == 0 {
+            return None;
+        }
+        let reason = "the reason is not known, because the swarm keeps no ended tasks";
+        let failure = self.failure("fails again and again", reason);
+        #[expect(clippy::cast_precision_loss, reason = "a ratio of counts far below 2^52")]
+        let ratio = looping as f64 / self.progress.wanted.max(1) as f64;
+        if self.progress.running == 0 || ratio > config_of(self.service, false).max_failure_ratio {
+            return Some(Verdict::Failed(failure));
+        }
+        (self.progress.running + looping as u64 >= self.progress.wanted).then_some(Verdict::Incomplete(failure.cause))
+    }
+
+    /// How many tasks have ended by themselves in the slot of a task, one after the other.
+    fn failures_before(&self, task: &Task) -> u64 {
+        let short_runs = u64::from(task.history().short_runs);
+        let Some((at, _)) = self.watch.applied.filter(|_| task.history.is_some()) else { return short_runs };
+        // A health check may need longer than a short run to fail. The count of restarts begins again with each specification.
+        let restarts = if self.service.spec_ns >= at.as_ns() { task.history().restarts } else { 0 };
+        let is_earlier =
+            |other: &&Arc<Task>| SlotKey::of(other) == SlotKey::of(task) && other.meta().created_at() >= at;
+        short_runs.max(restarts).max(self.state.failed_tasks(self.service.id()).filter(is_earlier).count() as u64)
+    }
+
+    /// All tasks that have a node are ready, or have ended for good.
+    fn settled(&self) -> Option<Verdict> {
+        let ServiceProgress { converged, running, completed, wanted, ref unplaced, .. } = self.progress;
+        if !converged && unplaced.is_empty() {
+            return None;
+        }
+        let monitored = self.live().filter(|task| self.watch.is_changed || task.history().short_runs > 0);
+        let stable_at = monitored.filter(|task| task.counts_as_running()).map(|task| self.stable_at(task)).max();
+        if let Some(until) = stable_at.filter(|at| *at > self.watch.times.now) {
+            return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
+        }
+        if converged {
+            return Some(Verdict::Ready { has_ended: completed > 0 && completed == wanted });
+        }
+        let named = unplaced.iter().take(MAX_NAMED).map(|task| format!("{}: {}", task.name, task.error));
+        let more = (unplaced.len() > MAX_NAMED).then(|| "and more".to_owned());
+        let (name, tasks) = (self.service.name(), named.chain(more).collect::<Vec<_>>().join("; "));
+        // A global service that has never had a task may be meant for nodes that join later.
+        Some(if running == 0 && !self.tasks.is_empty() {
+            let cause = format!("service {name} has no node for any task: {tasks}");
+            Verdict::Failed(DeploymentFailure { cause, service: name.to_owned(), task: None })
+        } else {
+            Verdict::Incomplete(format!("service {name} has tasks without a node: {tasks}"))
+        })
+    }
+
+    /// Waits for the service, unless nothing has happened for too long.
+    fn converging(&self) -> Verdict {
+        // Not the changes of a running task: its node could report them for ever.
+        let last_event = |task: &&Task| {
+            let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
+            task.meta().created_at().max(task.not_before()).max(task.drained_at()).max(ended)
+        };
+        let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
+        let timeout = self.stall_timeout();
+        let until = self.tasks.iter().map(last_event).fold(start, UnixTime::max) + timeout + self.configured_waits();
+        if until > self.watch.times.now {
+            let has_run = |task: &&Task| {
+                task.spec_version == self.service.spec_version
+                    && matches!(task.observed(), TaskState::Running | TaskState::Complete | TaskState::Failed)
+            };
+            let has_started = self.progress.running > 0 || self.tasks.iter().any(has_run);
+            return Verdict::Converging { has_started, is_healthy: false, until };
+        }
+        let (name, ServiceProgress { running, wanted, .. }) = (self.service.name(), &self.progress);
+        let stuck = self.live().find(|task| !task.counts_as_running() || self.service.is_job());
+        let details = match stuck {
+            Some(task) => {
+                let error = Some(&task.status().error).filter(|error| !error.is_empty());
+                let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+                format!("{} is still {}{error}", self.describe(task), progress::shown_state(task).word())
+            }
+            None => format!("{running} of {wanted} tasks run with its specification"),
+        };
+        let cause = format!("service {name} has made no progress for {} s: {details}", timeout.as_secs());
+        Verdict::Failed(DeploymentFailure {
+            cause,
+            service: name.to_owned(),
+            task: stuck.map(|task| task.id().to_owned()),
+        })
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        let default = if self.service.is_job() && self.live().any(Task::counts_as_running) {
+            JOB_TIMEOUT
+        } else if self.watch.is_changed {
+            STALL_TIMEOUT
+        } else {
+            UNCHANGED_STALL_TIMEOUT
+        };
+        self.watch.timeout.unwrap_or(default)
+    }
+
+    /// The time without progress that the specification itself asks for.
+    fn configured_waits(&self) -> Duration {
+        let of_policy =
+            |rollback| config_of(self.service, rollback).delay() + config_of(self.service, rollback).monitor();
+        let health = self.service.spec().task().container().healthcheck.as_ref();
+        let health = health.map_or(Duration::ZERO, |it| duration(it.start_period_ns) + duration(it.interval_ns));
+        of_policy(false).max(of_policy(true)) + health + defaults::stop_grace(self.service)
+    }
+
+    fn live(&self) -> impl Iterator<Item = &Task> {
+        self.tasks.iter().copied().filter(|task| task.in_service() && !task.observed().is_terminal())
+    }
+
+    /// When a task that is ready has been so for the monitoring period.
+    fn stable_at(&self, task: &Task) -> UnixTime {
+        let monitor = duration(self.progress.monitor_ns);
+        let at = task.meta().updated_at() + monitor;
+        // A node could report changes of a running task for ever.
+        at.min(task.meta().created_at().max(task.not_before()) + STALL_TIMEOUT + self.configured_waits())
+    }
+
+    /// A failure with the task that ended last by itself. `reason`: for the case that there is no such task.
+    fn failure(&self, what: &str, reason: &str) -> DeploymentFailure {
+        let has_ended = |task: &&Task| {
+            let is_early = task.observed() == TaskState::Complete && !self.service.is_job();
+            task.drain_version == 0 && (task.has_failed() || is_early) && task.meta().updated_at() >= self.watch.since()
+        };
+        let last = self.tasks.iter().copied().filter(has_ended).max_by_key(|task| task.meta().updated_ns);
+        let reason = match last {
+            Some(task) if task.has_failed() => format!("{}: {}", self.describe(task), task.status().error),
+            Some(task) => format!("{} has ended; a program that ends is a job", self.describe(task)),
+            None => reason.to_owned(),
+        };
+        let name = self.service.name();
+        let task = last.map(|task| task.id().to_owned());
+        DeploymentFailure { cause: format!("service {name} {what}: {reason}"), service: name.to_owned(), task }
+    }
+
+    /// `task web.1 on n2`.
+    fn describe(&self, task: &Task) -> String {
+        let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.slot) };
+        let node = self.state.node_of(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
+        format!("task {}{slot}{node}", self.service.name())
+    }
+}

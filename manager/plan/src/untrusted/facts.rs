@@ -1,0 +1,175 @@
+//! Validates the facts of a node. What is wrong is left out or cut, and never refused: facts travel with heartbeats.
+
+use skep_common::text;
+use skep_proto::id::NodeId;
+use skep_proto::v1::node_fault::Kind;
+use skep_proto::v1::{
+    BackupFault, CertificateFault, ClockFault, DiskFault, DiskState, ImageAnswer, MemoryFault, MoveFacts, MoveReport,
+    NetworkFault, NodeFacts, NodeFault, OverlayFault,
+};
+
+use super::{MAX_NAME_CHARS, Reporter};
+use crate::facts::subject;
+use crate::moves::{MAX_MOVES, MAX_VOLUMES};
+
+/// The most faults of a node. Honest nodes report those of 32 volumes and 32 backups.
+const MAX_FAULTS: usize = 100;
+/// The most characters of the error in a fault.
+const MAX_FAULT_CHARS: usize = 500;
+/// The most answers to requests for images: one for each service that is being updated.
+const MAX_IMAGE_ANSWERS: usize = 1000;
+/// The most characters of the id of such a request.
+const MAX_REQUEST_ID: usize = 100;
+/// The most nodes in each list of a fault of the overlay network.
+const MAX_SILENT_NODES: usize = 32;
+
+/// The facts, as those of the sender.
+pub(super) fn checked(facts: NodeFacts, source: &Reporter<'_>) -> NodeFacts {
+    let NodeFacts { id: _, meta: _, faults, volumes, moves, images } = facts;
+    NodeFacts {
+        id: source.node_id.to_string(),
+        meta: None,
+        faults: checked_faults(faults, source),
+        volumes: volumes.map(|report| super::volumes::volumes(report, source.now)),
+        moves: moves.map(checked_moves),
+        images: checked_image_answers(images),
+    }
+}
+
+/// An answer only counts for a request that its sender got, so its id needs no further check.
+fn checked_image_answers(answers: Vec<ImageAnswer>) -> Vec<ImageAnswer> {
+    let check = |ImageAnswer { request_id, error, disk_full }| ImageAnswer {
+        request_id: text::line(&request_id, MAX_REQUEST_ID),
+        error: text::line(&error, MAX_FAULT_CHARS),
+        disk_full,
+    };
+    answers.into_iter().take(MAX_IMAGE_ANSWERS).map(check).collect()
+}
+
+/// A report counts only for a move of its node, and only for the pass that the node was told to make.
+fn checked_moves(MoveFacts { reports, frozen_volumes }: MoveFacts) -> MoveFacts {
+    let check = |report| {
+        let MoveReport { id, completed_pass, was_full, sent_bytes, total_bytes, examined_bytes, installed, error } =
+            report;
+        let (id, error) = (text::line(&id, MAX_NAME_CHARS), text::message(&error, MAX_FAULT_CHARS));
+        MoveReport { id, completed_pass, was_full, sent_bytes, total_bytes, examined_bytes, installed, error }
+    };
+    MoveFacts {
+        // A drain may send more moves to a node than a user could start.
+        reports: reports.into_iter().take(4 * MAX_MOVES).map(check).collect(),
+        frozen_volumes: frozen_volumes.into_iter().take(MAX_MOVES * MAX_VOLUMES).filter_map(volume_name).collect(),
+    }
+}
+
+/// One fault for each subject, in a fixed order. The managers set the times.
+fn checked_faults(faults: Vec<NodeFault>, source: &Reporter<'_>) -> Vec<NodeFault> {
+    let check =
+        |NodeFault { since_ns: _, kind }| Some(NodeFault { since_ns: 0, kind: Some(checked_fault(kind?, source)?) });
+    let mut faults: Vec<NodeFault> = faults.into_iter().take(MAX_FAULTS).filter_map(check).collect();
+    faults.sort_by(|a, b| subject(a).cmp(&subject(b)));
+    faults.dedup_by(|a, b| subject(a) == subject(b));
+    faults
+}
+
+/// `None`: the fault says nothing that this version knows.
+fn checked_fault(kind: Kind, source: &Reporter<'_>) -> Option<Kind> {
+    let message = |error: String| text::message(&error, MAX_FAULT_CHARS);
+    Some(match kind {
+        Kind::Disk(DiskFault { volume, state, inodes, free, total, error }) => {
+            DiskState::try_from(state).ok()?;
+            let volume = volume_name(volume)?;
+            Kind::Disk(DiskFault { volume, state, inodes, free: free.min(total), total, error: message(error) })
+        }
+        Kind::Memory(MemoryFault { available_bytes, total_bytes }) => {
+            Kind::Memory(MemoryFault { available_bytes: available_bytes.min(total_bytes), total_bytes })
+        }
+        // The smallest number has no absolute value.
+        Kind::Clock(ClockFault { ahead_ns }) => Kind::Clock(ClockFault { ahead_ns: ahead_ns.max(-i64::MAX) }),
+        Kind::Certificate(CertificateFault { expires_ns }) => {
+            Kind::Certificate(CertificateFault { expires_ns: expires_ns.max(0) })
+        }
+        Kind::Network(NetworkFault { error }) => Kind::Network(NetworkFault { error: message(error) }),
+        Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated }) => {
+            let (node_ids, encrypted_node_ids) =
+                (other_nodes(node_ids, source), other_nodes(encrypted_node_ids, source));
+            if node_ids.is_empty() && encrypted_node_ids.is_empty() {
+                return None;
+            }
+            Kind::Overlay(OverlayFault { node_ids, encrypted_node_ids, isolated })
+        }
+        Kind::Backup(BackupFault { volume, at_ns, error }) => {
+            let volume = volume_name(volume).filter(|volume| !volume.is_empty())?;
+            Kind::Backup(BackupFault {
+                volume,
+                at_ns: at_ns.clamp(0, source.now.as_ns().max(0)),
+                error: message(error),
+            })
+        }
+    })
+}
+
+/// Names of volumes become parts of commands that users copy into a shell.
+fn volume_name(name: String) -> Option<String> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    (is_plain && name.len() <= MAX_NAME_CHARS && !name.starts_with('-')).then_some(name)
+}
+
+fn other_nodes(mut ids: Vec<String>, source: &Reporter<'_>) -> Vec<String> {
+    ids.truncate(MAX_SILENT_NODES);
+    ids.retain(|id| id != source.node_id.as_str() && source.state.node(NodeId::new(id)).is_some());
+    ids.sort();
+    ids.dedup();
+    ids
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::time::UnixTime;
+    use skep_proto::v1::{Action, Command, Node};
+    use skep_state::State;
+
+    use super::*;
+
+    fn faults(kinds: impl IntoIterator<Item = Kind>, since_ns: i64) -> Vec<NodeFault> {
+        kinds.into_iter().map(|kind| NodeFault { since_ns, kind: Some(kind) }).collect()
+    }
+
+    #[test]
+    fn facts_describe_only_their_sender() {
+        let (mut state, node) = (State::default(), |id: &str| Action::put(Node { id: id.into(), ..Node::default() }));
+        state.apply(1, &Command { actions: vec![node("own"), node("other")], ..Command::default() });
+        let source = Reporter { state: &state, node_id: NodeId::new("own"), address: None, now: UnixTime::from_ns(7) };
+        let overlay = |ids: &[&str]| {
+            Kind::Overlay(OverlayFault {
+                node_ids: ids.iter().map(ToString::to_string).collect(),
+                ..Default::default()
+            })
+        };
+        let backup = |volume: &str, at_ns, error: &str| {
+            Kind::Backup(BackupFault { volume: volume.into(), at_ns, error: error.into() })
+        };
+        let sent = [
+            backup("db", i64::MAX, "\x1b[2J"),
+            backup("db", 1, "a second one"),
+            backup("a; rm -rf /", 1, ""),
+            overlay(&["other", "own", "unknown", "other"]),
+            Kind::Disk(DiskFault { state: 99, ..DiskFault::default() }),
+        ];
+        let facts = checked(NodeFacts { id: "other".into(), faults: faults(sent, 1), ..NodeFacts::default() }, &source);
+        assert_eq!(facts.id, "own");
+        assert_eq!(facts.faults, faults([overlay(&["other"]), backup("db", 7, "\u{fffd}[2J")], 0));
+        let flood = faults((0..10_000).map(|n| backup(&format!("v{n}"), 1, "")), 0);
+        assert_eq!(checked_faults(flood, &source).len(), MAX_FAULTS);
+    }
+
+    #[test]
+    fn hostile_reports_about_moves_are_cut() {
+        let text = "\x1b[2J".repeat(1000);
+        let report = MoveReport { id: text.clone(), error: text.clone(), ..MoveReport::default() };
+        let frozen_volumes = vec![text, "../data".into(), "data".into()];
+        let checked = checked_moves(MoveFacts { reports: vec![report; 1000], frozen_volumes });
+        assert_eq!((checked.reports.len(), checked.frozen_volumes), (4 * MAX_MOVES, vec!["data".to_owned()]));
+        let MoveReport { id, error, .. } = &checked.reports[0];
+        assert!([id, error].iter().all(|text| text.chars().count() <= MAX_FAULT_CHARS && !text.contains('\x1b')));
+    }
+}

@@ -1,0 +1,153 @@
+//! What the mounts of a service mean for the place of its tasks.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use skep_common::template::{self, Field};
+use skep_proto::id::VolumeId;
+use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Volume, service_spec::Mode};
+use skep_state::State;
+
+use crate::constraint::Class;
+
+/// The label with the name of a service's stack.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// A service, or the specification of one that is about to be created.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Consumer<'a> {
+    /// Empty: the service does not exist yet.
+    pub(crate) id: &'a str,
+    pub(crate) spec: &'a ServiceSpec,
+}
+
+/// What a mount ties a task to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// The one volume with this name in the cluster.
+    Cluster,
+    /// A directory of the node on which the service has run.
+    Directory,
+    /// The volume of the node on which the slot has run. Other nodes have volumes of their own with this name.
+    Slot,
+    /// Nothing: the task uses the volume of any node that it gets.
+    Node,
+}
+
+/// A mount with data that is on one node only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Binding {
+    /// The name of the volume, or the path of the directory. A name that depends on the node or the task keeps its placeholders.
+    pub(crate) source: String,
+    pub(crate) reach: Reach,
+    /// Each slot has another name.
+    pub(crate) by_slot: bool,
+}
+
+impl<'a> Consumer<'a> {
+    pub(crate) fn of(service: &'a Service) -> Self {
+        Self { id: &service.id, spec: service.spec() }
+    }
+
+    pub(crate) fn name(self) -> &'a str {
+        &self.spec.annotations().name
+    }
+
+    pub(crate) fn stack(self) -> Option<&'a str> {
+        self.spec.annotations().labels.get(STACK_LABEL).map(String::as_str)
+    }
+
+    pub(crate) fn container(self) -> &'a ContainerSpec {
+        self.spec.task().container()
+    }
+
+    pub(crate) fn class(self) -> Class {
+        Class::of(self.spec.task().placement())
+    }
+
+    /// Whether the service runs one task at a time, or none.
+    pub(crate) fn is_single(self) -> bool {
+        match self.spec.mode {
+            Some(Mode::Replicated(replicated)) => replicated.replicas <= 1,
+            Some(Mode::ReplicatedJob(job)) => job.max_concurrent.min(job.total_completions) <= 1,
+            Some(Mode::Global(_) | Mode::GlobalJob(_)) | None => false,
+        }
+    }
+
+    /// The bindings of a task in a slot. `container`: that of the task, which may be older than the service's.
+    pub(crate) fn bindings(self, container: &ContainerSpec, slot: u64) -> Vec<Binding> {
+        container.exclusive_mounts().filter_map(|mount| self.binding(mount, slot)).collect()
+    }
+
+    /// The binding for one of the container's exclusive mounts. `None`: it has no data to follow.
+    pub(crate) fn binding(self, mount: &Mount, slot: u64) -> Option<Binding> {
+        if mount.r#type() == MountType::Bind {
+            let directory = Binding { source: mount.source.clone(), reach: Reach::Directory, by_slot: false };
+            return self.is_single().then_some(directory);
+        }
+        if mount.is_in_memory() {
+            return None;
+        }
+        let (by_slot, by_node) = (Cell::new(false), Cell::new(false));
+        let name = template::expand(&mount.source, |field| match field {
+            Field::ServiceId => self.id.to_owned(),
+            Field::ServiceName => self.name().to_owned(),
+            Field::ServiceLabel(name) => self.spec.annotations().labels.get(name).cloned().unwrap_or_default(),
+            Field::TaskSlot if !self.spec.is_global() => {
+                by_slot.set(true);
+                slot.to_string()
+            }
+            Field::TaskSlot
+            | Field::TaskId
+            | Field::TaskName
+            | Field::NodeId
+            | Field::NodeHostname
+            | Field::NodeOs
+            | Field::NodeArchitecture => {
+                by_node.set(true);
+                String::new()
+            }
+        });
+        let per_node = if self.spec.is_global() || self.spec.is_job() { Reach::Node } else { Reach::Slot };
+        Some(match name {
+            Ok(name) if !by_node.get() => {
+                let reach = if by_slot.get() || self.is_single() { Reach::Cluster } else { per_node };
+                Binding { source: name.into_owned(), reach, by_slot: by_slot.get() }
+            }
+            _ => Binding { source: mount.source.clone(), reach: per_node, by_slot: false },
+        })
+    }
+
+    /// The object that has the node of a binding.
+    pub(crate) fn volume(self, state: &State, binding: &Binding, slot: u64) -> Option<Arc<Volume>> {
+        let own = || state.volume(VolumeId::new(&own_id(self.name(), &binding.source)));
+        let of_slot = || {
+            let volume = state.volume(VolumeId::new(&slot_id(self.name(), slot, &binding.source)));
+            volume.filter(|volume| !super::is_lost(state, volume))
+        };
+        match binding.reach {
+            // The service may have had several replicas before.
+            Reach::Cluster => state.volume(VolumeId::new(&binding.source)).or_else(own).or_else(of_slot),
+            Reach::Directory => own(),
+            Reach::Slot => of_slot(),
+            Reach::Node => None,
+        }
+    }
+}
+
+/// Whether the successor of a task has to run on the same node.
+pub(crate) fn follows_data(spec: &ServiceSpec) -> bool {
+    let consumer = Consumer { id: "", spec };
+    let container = consumer.container();
+    container.stays_on_node() || consumer.is_single() && container.exclusive_mounts().next().is_some()
+}
+
+/// The id of a service's directory, or of its own copy of a volume. No name of a volume has a colon.
+pub(super) fn own_id(service: &str, source: &str) -> String {
+    format!("{service}:{source}")
+}
+
+/// The id of the volume of one slot.
+pub(super) fn slot_id(service: &str, slot: u64, source: &str) -> String {
+    format!("{service}.{slot}:{source}")
+}

@@ -1,0 +1,103 @@
+//! Says what new specifications mean for the place of their data, before they are stored.
+
+use skep_common::Hinted;
+use skep_proto::v1::{ServiceSpec, VolumeKind, service_spec::Mode};
+use skep_state::State;
+
+use super::binding::{Consumer, Reach};
+use super::explain::{self, described};
+use super::mounters::Mounters;
+use super::site::{self, Site};
+use crate::cluster::wire_version::has_applications;
+
+/// The most slots of a service that are checked.
+const MAX_SLOTS: u64 = 100;
+
+/// A statement about the data of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The name of the service.
+    pub service: String,
+    /// One line, without the name of the service: "runs on n2 with its volume db".
+    pub text: String,
+}
+
+/// What a plan shows about volumes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// Where tasks will run, and which volumes they get.
+    pub notes: Vec<Finding>,
+    /// Why tasks would wait until the user changes something. Each says what.
+    pub refusals: Vec<Finding>,
+}
+
+/// What the scheduler would do about volumes if these services were created, or replaced those with their names.
+pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
+    let mut findings = Findings::default();
+    if !has_applications(state) {
+        return findings;
+    }
+    let mounters = Mounters::with(state, specs);
+    for spec in specs.iter().filter(|spec| spec.task().container().exclusive_mounts().next().is_some()) {
+        let consumer = mounters.consumer(spec);
+        let slots = match spec.mode {
+            Some(Mode::Replicated(replicated)) => replicated.replicas.min(MAX_SLOTS),
+            _ => 1,
+        };
+        let finding = |text| Finding { service: consumer.name().to_owned(), text };
+        if slots > 0 {
+            findings.notes.extend(notes(state, &mounters, consumer).into_iter().map(finding));
+        }
+        let refusal = (1..=slots).find_map(|slot| refusal(state, &mounters, consumer, slot));
+        findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
+    }
+    findings
+}
+
+fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {
+    let mut notes = Vec::new();
+    if consumer.is_single()
+        && let Site::Node(node, source) = Site::of(state, mounters, consumer, consumer.container(), 1)
+    {
+        notes.push(format!("runs on {} with its {}", explain::node_name(state, &node), described(&source)));
+    }
+    for mount in consumer.container().exclusive_mounts() {
+        let Some(binding) = consumer.binding(mount, 1) else { continue };
+        let name = &binding.source;
+        let kind = consumer.volume(state, &binding, 1).map(|volume| volume.kind());
+        match binding.reach {
+            Reach::Cluster if binding.by_slot => notes.push(format!("{} is one volume for each slot", mount.source)),
+            Reach::Cluster if kind == Some(VolumeKind::Copy) => {
+                let Hinted { message, hint } = explain::split(state, name, &site::holders(state, mounters, name));
+                notes.push(format!("keeps its own copy: {message}; {hint}"));
+            }
+            Reach::Cluster => {
+                let others = mounters.followers(name).into_iter().map(|other| other.consumer.name().to_owned());
+                let others = explain::names(others.filter(|other| other != consumer.name()));
+                if !others.is_empty() {
+                    notes.push(format!("shares volume {name} with {others}, on one node"));
+                }
+            }
+            Reach::Directory if kind.is_none() => {
+                notes.push(format!("stays on the node on which it first runs, because it writes to {name}"));
+            }
+            Reach::Directory => {}
+            Reach::Slot | Reach::Node => {
+                notes.push(format!("{name} is one volume on each node, each with its own data"))
+            }
+        }
+    }
+    notes
+}
+
+fn refusal(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, slot: u64) -> Option<Hinted> {
+    match Site::of(state, mounters, consumer, consumer.container(), slot) {
+        Site::Anywhere | Site::First(_) | Site::Moving(_) => None,
+        Site::Blocked(obstacle) => Some(obstacle),
+        Site::Node(node, source) => {
+            let node = state.node(&node).filter(|node| consumer.class().check(node).is_err())?;
+            let message = format!("{} is on node {}, which its constraints exclude", described(&source), node.name());
+            Some(Hinted::new(message, format!("let the service run there, or {}", explain::way_out(&source))))
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Says why a task can't start because of its data, and what the user can choose.
+
+use std::collections::BTreeMap;
+
+use skep_common::Hinted;
+use skep_proto::id::{NodeId, OwnedNodeId};
+use skep_proto::v1::{Volume, VolumeFacts, VolumeKind};
+use skep_state::State;
+
+/// The most nodes or services that a message names.
+const MAX_NAMES: usize = 8;
+
+/// The nodes that have a volume. `None`: the node does not report its volumes.
+pub(super) type Holders = BTreeMap<OwnedNodeId, Option<VolumeFacts>>;
+
+/// The data of a volume is not where it was. `others`: the nodes that have a volume with its name.
+pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinted {
+    let (id, name, node) = (&volume.id, volume.name(), &volume.hostname);
+    let why = match state.node(volume.node_id()) {
+        None => format!("its node {node} was removed"),
+        Some(_) => format!("node {node} does not have it"),
+    };
+    if volume.kind() == VolumeKind::Directory {
+        let hint = format!("to start on another node without this data: skep volume rm {id}");
+        return Hinted::new(format!("directory {name} is missing: {why}"), hint);
+    }
+    let adopt = format!("skep volume move --adopt {name} NODE");
+    match others.is_empty() {
+        true => Hinted::new(
+            format!("volume {name} is missing: {why}"),
+            format!("restore it and run `{adopt}`, or start with an empty one: skep volume rm {id}"),
+        ),
+        false => Hinted::new(
+            format!("volume {name} is missing: {why}, but the name exists on {}", holders(state, others)),
+            format!("choose the data to use: {adopt}"),
+        ),
+    }
+}
+
+/// Several nodes have a volume with this name.
+pub(super) fn split(state: &State, name: &str, nodes: &Holders) -> Hinted {
+    Hinted::new(
+        format!("volume {name} exists on several nodes: {}", holders(state, nodes)),
+        format!("choose the data to use: skep volume move --adopt {name} NODE"),
+    )
+}
+
+/// A task needs data of several nodes. `sources`: one name or path for each node.
+pub(super) fn apart(state: &State, sources: &BTreeMap<OwnedNodeId, String>) -> Hinted {
+    let places = sources.iter().map(|(node, source)| format!("{source} on {}", node_name(state, node)));
+    Hinted::new(
+        format!("it needs data of different nodes: {}", names(places)),
+        "bring the volumes together: skep volume move VOLUME NODE",
+    )
+}
+
+/// The services that share a volume can't run on one node.
+pub(super) fn no_common_node<'a>(volume: &str, services: impl Iterator<Item = &'a str>) -> Hinted {
+    let services = names(services.map(str::to_owned));
+    Hinted::new(
+        format!("no node with volume {volume} would satisfy the constraints of {services}"),
+        "services that share a volume run on one node: change their constraints, or give each its own volume",
+    )
+}
+
+/// How a task gets free of the node of some data. Only the one volume of a name can move.
+pub(crate) fn way_out(name: &str) -> String {
+    match name.contains(':') {
+        true => format!("start without that data: skep volume rm {name}"),
+        false => format!("move the data: skep volume move {name} NODE"),
+    }
+}
+
+/// `volume NAME` or `directory PATH`.
+pub(super) fn described(name: &str) -> String {
+    let source = name.split_once(':').map_or(name, |(_, source)| source);
+    format!("{} {source}", if source.starts_with('/') { "directory" } else { "volume" })
+}
+
+pub(super) fn node_name(state: &State, id: &NodeId) -> String {
+    state.node(id).map_or_else(|| id.to_string(), |node| node.name().to_owned())
+}
+
+fn holders(state: &State, nodes: &Holders) -> String {
+    names(nodes.iter().map(|(id, facts)| {
+        let name = node_name(state, id);
+        let Some(VolumeFacts { size_bytes: Some(bytes), changed_ns, .. }) = facts else { return name };
+        let changed = jiff::Timestamp::from_nanosecond((*changed_ns).into()).unwrap_or_default();
+        format!("{name} ({}, changed {})", size(*bytes), changed.strftime("%Y-%m-%d %H:%M UTC"))
+    }))
+}
+
+pub(super) fn names(all: impl Iterator<Item = String>) -> String {
+    let mut all: Vec<String> = all.collect();
+    if all.len() > MAX_NAMES {
+        let more = format!("and {} more", all.len() - MAX_NAMES);
+        all.truncate(MAX_NAMES);
+        all.push(more);
+    }
+    all.join(", ")
+}
+
+fn size(bytes: u64) -> String {
+    let units = [("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
+    let unit = units.into_iter().find(|(_, factor)| bytes as f64 >= *factor);
+    unit.map_or_else(|| format!("{bytes}B"), |(unit, factor)| format!("{:.1}{unit}", bytes as f64 / factor))
+}

@@ -1,0 +1,102 @@
+//! Keeps tasks with their data: no task starts on an empty volume while its data is on another node.
+//!
+//! A [`Volume`] stores the node of some data, and outlives the services that use it. It is created when the first task is placed.
+//! What nodes report counts only for a name without such an object, and for the question whether the node of an object still has
+//! its data. So a node can't attract a task by reporting a volume that is on another node.
+//!
+//! The scheduler asks where a task has to run, and the planner's step keeps the objects up to date. [`check`] gives the same
+//! answers for a plan, before anything changes.
+
+mod binding;
+mod check;
+mod explain;
+mod mounters;
+mod records;
+mod site;
+mod upkeep;
+mod views;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_common::template;
+use skep_proto::v1::{MountType, Node, NodeVolumes, Task, Volume, VolumeFacts, VolumeKind, VolumeState};
+use skep_state::State;
+
+pub(crate) use binding::{Reach, follows_data};
+pub use check::{Finding, Findings, check};
+pub(crate) use explain::way_out;
+pub(crate) use mounters::Mounters;
+pub(crate) use records::{DirtyVolumes, record_task, run};
+pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
+pub(crate) use views::claims;
+pub use views::{RemovalError, VolumeProblem, list, problems, removal};
+
+/// The tasks that mount a volume on its node and have not ended.
+pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
+    let mut tasks = tasks_with(state, volume);
+    tasks.retain(|task| task.occupies_node());
+    tasks
+}
+
+/// The tasks of a volume's node that mount it, including ended ones.
+fn tasks_with<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {
+    let Some(node) = state.node(volume.node_id()) else { return Vec::new() };
+    let mounts = |task: &&Arc<Task>| {
+        let Some(spec) = state.spec_of(task) else { return false };
+        // A task that is still stopping can outlive its service. Its name starts with that of the service.
+        let (service, no_labels) = (state.service(task.service_id()), BTreeMap::new());
+        let (service_name, labels) = match &service {
+            Some(service) => (service.name(), service.labels()),
+            None => (task.name.split('.').next().unwrap_or_default(), &no_labels),
+        };
+        let value =
+            |field: &template::Field| skep_proto::placeholder(field, task, (service_name, labels), node.description());
+        let is_source = |source: &str| {
+            source == volume.name() || template::expand(source, value).is_ok_and(|name| name == volume.name())
+        };
+        let kind = if volume.kind() == VolumeKind::Directory { MountType::Bind } else { MountType::Volume };
+        volume.service().is_none_or(|name| name == service_name)
+            && (volume.kind() != VolumeKind::Slot
+                || volume.id == binding::slot_id(service_name, task.slot, volume.name()))
+            && spec.container().mounts.iter().any(|mount| mount.r#type() == kind && is_source(&mount.source))
+    };
+    state.tasks_of_node(volume.node_id()).filter(mounts).collect()
+}
+
+/// The nodes that report a volume with this name, by id.
+pub fn copies<'a>(state: &'a State, name: &str) -> Vec<(&'a Arc<Node>, VolumeFacts)> {
+    state.nodes().filter_map(|node| Some((node, copy_on(state, &node.id, name)?))).collect()
+}
+
+/// What a node reports about its volume with this name.
+fn copy_on(state: &State, node_id: &str, name: &str) -> Option<VolumeFacts> {
+    read_report(state, node_id, |report| report.present.get(name).cloned())?
+}
+
+/// Reads the volumes that a node has reported. `None`: it has reported none yet, or is too old to do that.
+fn read_report<T>(state: &State, node_id: &str, read: impl FnOnce(&NodeVolumes) -> T) -> Option<T> {
+    state.node_facts(skep_proto::id::NodeFactsId::new(node_id))?.volumes.as_ref().map(read)
+}
+
+/// Whether the node of a volume reports that it does not have it.
+pub(crate) fn is_absent(state: &State, volume: &Volume) -> bool {
+    let lacks = |report: &NodeVolumes| !report.partial && !report.present.contains_key(volume.name());
+    volume.kind() != VolumeKind::Directory && read_report(state, &volume.node_id, lacks) == Some(true)
+}
+
+/// Whether the data of a volume is gone, or its node is.
+fn is_lost(state: &State, volume: &Volume) -> bool {
+    state.node(volume.node_id()).is_none() || volume.has_data && is_absent(state, volume)
+}
+
+/// Whether a volume is ready, moving or missing.
+pub fn state_of(state: &State, volume: &Volume) -> VolumeState {
+    if volume.moving.is_some() {
+        VolumeState::Moving
+    } else if is_lost(state, volume) {
+        VolumeState::Missing
+    } else {
+        VolumeState::Ready
+    }
+}

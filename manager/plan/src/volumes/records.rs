@@ -1,0 +1,253 @@
+//! The planner's step for volumes: stores the nodes of data, and stops tasks that run apart from theirs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_proto::id::{NodeId, OwnedNodeId, OwnedServiceId, OwnedVolumeId, ServiceId, VolumeId};
+use skep_proto::v1::{Mount, MountType, NodeFacts, Service, Task, Volume, VolumeKind};
+use skep_state::{Difference, State};
+
+use super::binding::{Binding, Consumer, Reach, own_id, slot_id};
+use super::mounters::{Mounters, fixed_start};
+use super::{copy_on, upkeep};
+use crate::cluster::wire_version::has_applications;
+use crate::dirty::DirtyObjects;
+use crate::draft::Draft;
+use crate::drain::stop;
+
+/// The most directories and copies of removed services that are remembered for one node. Nobody removes these objects, so a
+/// cluster that runs tests in services with new names would collect them for ever.
+const MAX_UNUSED: usize = 1000;
+
+/// The objects that the step has to look at.
+#[derive(Debug, Default)]
+pub(crate) struct DirtyVolumes {
+    volumes: DirtyObjects<Volume>,
+    services: DirtyObjects<Service>,
+}
+
+/// A slot that uses data of a node.
+struct DataUse {
+    slot: u64,
+    binding: Binding,
+    node_id: OwnedNodeId,
+}
+
+/// Brings the objects in line with the services, their tasks and the reports of nodes.
+pub(crate) fn run(draft: &mut Draft<'_>, dirty: &mut DirtyVolumes) {
+    if !has_applications(&draft.state) {
+        return;
+    }
+    let view = draft.state.clone();
+    let mounters = Mounters::new(&view);
+    let all = || view.volumes().map(|volume| volume.id().to_owned()).collect();
+    for id in dirty.volumes.take(&view, |difference| changed_volumes(&view, difference), all) {
+        let Some(volume) = view.volume(&id) else { continue };
+        match upkeep::refreshed(&view, &mounters, &volume) {
+            Some(next) if next == *volume => continue,
+            Some(next) => _ = draft.put_record(next),
+            None => draft.remove(&id),
+        }
+        dirty.volumes.keep(id);
+    }
+    let view = draft.state.clone();
+    let all = || view.services().filter(|service| has_data(service)).map(|service| service.id().to_owned()).collect();
+    for id in dirty.services.take(&view, |difference| changed_services(&view, &mounters, difference), all) {
+        let Some(service) = view.service(&id).filter(|service| has_data(service)) else { continue };
+        let before = draft.activity();
+        adopt(draft, &mounters, &view, &service);
+        stop_strays(draft, &view, &service);
+        if draft.activity() != before {
+            dirty.services.keep(id);
+        }
+    }
+}
+
+fn has_data(service: &Service) -> bool {
+    !service.volume_nodes.is_empty() || service.spec().task().container().exclusive_mounts().next().is_some()
+}
+
+/// Both versions of the services with data whose specifications have changed.
+fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Arc<Service>> {
+    fn relevant(service: &Arc<Service>) -> impl PartialEq {
+        (&service.spec, service.spec_ns, service.removing, &service.volume_nodes)
+    }
+    let changed =
+        difference.services.iter().filter(|(old, new)| old.as_ref().map(relevant) != new.as_ref().map(relevant));
+    changed.flat_map(|(old, new)| old.iter().chain(new)).filter(|service| has_data(service))
+}
+
+/// Both versions of the facts of nodes that report other volumes.
+fn changed_reports(difference: &Difference) -> impl Iterator<Item = &Arc<NodeFacts>> {
+    let changed = difference.node_facts.iter();
+    let changed =
+        changed.filter(|(old, new)| old.as_ref().map(|old| &old.volumes) != new.as_ref().map(|new| &new.volumes));
+    changed.flat_map(|(old, new)| old.iter().chain(new))
+}
+
+fn changed_volumes(view: &State, difference: &Difference) -> BTreeSet<OwnedVolumeId> {
+    let renamed =
+        difference.nodes.iter().filter(|(old, new)| old.as_ref().map(|n| n.name()) != new.as_ref().map(|n| n.name()));
+    let mut nodes: BTreeSet<&NodeId> =
+        renamed.flat_map(|(old, new)| old.iter().chain(new)).map(|node| node.id()).collect();
+    nodes.extend(changed_reports(difference).map(|facts| NodeId::new(&facts.id)));
+    let mut dirty: Vec<&Arc<Volume>> = nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).collect();
+
+    let tasks = difference.tasks.iter().flat_map(|(old, new)| old.iter().chain(new));
+    let nodes: BTreeSet<&NodeId> = tasks.filter_map(|task| task.node_id()).collect();
+    dirty.extend(nodes.into_iter().flat_map(|node| view.volumes_of_node(node)).filter(|volume| !volume.has_data));
+
+    let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
+    let mut starts: BTreeSet<&str> = mounts.map(|mount| fixed_start(&mount.source)).collect();
+    for (old, new) in &difference.volumes {
+        dirty.extend(new);
+        // The copies of services end when the name gets an object.
+        starts.extend(new.iter().filter(|new| old.is_none() && new.kind() == VolumeKind::Named).map(|new| new.name()));
+    }
+    if !starts.is_empty() {
+        dirty.extend(view.volumes().filter(|volume| starts.iter().any(|start| volume.name().starts_with(start))));
+    }
+    dirty.into_iter().map(|volume| volume.id().to_owned()).collect()
+}
+
+fn changed_services(view: &State, mounters: &Mounters<'_>, difference: &Difference) -> BTreeSet<OwnedServiceId> {
+    let mut dirty: BTreeSet<OwnedServiceId> =
+        changed_specs(difference).map(|service| service.id().to_owned()).collect();
+    let tasks = difference.tasks.iter().flat_map(|(old, new)| old.iter().chain(new));
+    let of_tasks: BTreeSet<&ServiceId> = tasks.map(|task| task.service_id()).collect();
+    let is_single = |id: &&ServiceId| view.service(id).is_some_and(|service| Consumer::of(&service).is_single());
+    dirty.extend(of_tasks.into_iter().filter(is_single).map(ServiceId::to_owned));
+
+    let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
+    let mut names: BTreeSet<&str> = volumes.map(|volume| volume.name()).collect();
+    let reports = changed_reports(difference).filter_map(|facts| facts.volumes.as_ref());
+    names.extend(reports.flat_map(|report| report.present.keys()).map(String::as_str));
+    let users = names.into_iter().flat_map(|name| mounters.of(name));
+    dirty.extend(users.map(|user| ServiceId::new(user.consumer.id).to_owned()));
+    dirty
+}
+
+/// Stores the nodes of data that a service has used without an object: before the upgrade, or with another number of replicas.
+fn adopt(draft: &mut Draft<'_>, mounters: &Mounters<'_>, view: &State, service: &Service) {
+    for used in uses(view, service) {
+        record(draft, mounters, Consumer::of(service), &used);
+    }
+    if !service.volume_nodes.is_empty() {
+        draft.put_service(Service { volume_nodes: Default::default(), ..service.clone() });
+    }
+}
+
+/// The tasks that tell where the data of a service is. There are none while a service is scaled down to one of several.
+fn placed_tasks<'a>(state: &'a State, service: &Service) -> Vec<&'a Arc<Task>> {
+    let tasks = state.tasks_of_service(service.id()).filter(|task| task.in_service() && task.occupies_node());
+    let tasks: Vec<_> = tasks.collect();
+    if tasks.len() > 1 && Consumer::of(service).is_single() { Vec::new() } else { tasks }
+}
+
+/// The data that the tasks of a service use, and then what an earlier version has stored in the service.
+fn uses(state: &State, service: &Service) -> Vec<DataUse> {
+    let consumer = Consumer::of(service);
+    let mut found: Vec<DataUse> =
+        placed_tasks(state, service).into_iter().flat_map(|task| uses_of_task(state, consumer, task)).collect();
+    let stored = service.volume_nodes.iter().filter_map(|(key, node_id)| {
+        let (slot, source) = key.split_once('/')?;
+        let former = Mount { r#type: MountType::Volume.into(), source: source.to_owned(), ..Mount::default() };
+        let mount = consumer.container().mounts.iter().find(|mount| mount.source == source).unwrap_or(&former);
+        let (slot, node) = (slot.parse().ok()?, state.node(NodeId::new(node_id))?);
+        let binding = consumer.binding(mount, slot).filter(|_| mount.is_of_node())?;
+        Some(DataUse { slot, binding, node_id: node.id().to_owned() })
+    });
+    let mut stored: Vec<DataUse> = stored.collect();
+    stored.sort_by_key(|used| (!state.tasks_of_slot(service.id(), used.slot).any(|task| task.in_service()), used.slot));
+    let running: BTreeSet<(u64, String)> = found.iter().map(|used| (used.slot, used.binding.source.clone())).collect();
+    found.extend(stored.into_iter().filter(|used| !running.contains(&(used.slot, used.binding.source.clone()))));
+    found
+}
+
+fn uses_of_task(state: &State, consumer: Consumer<'_>, task: &Task) -> Vec<DataUse> {
+    let (Some(spec), Some(node_id)) = (state.spec_of(task), task.node_id()) else { return Vec::new() };
+    let bindings = consumer.bindings(spec.container(), task.slot).into_iter();
+    bindings.map(|binding| DataUse { slot: task.slot, binding, node_id: node_id.to_owned() }).collect()
+}
+
+/// Stores the node of the data of a task that was just assigned.
+pub(crate) fn record_task(draft: &mut Draft<'_>, mounters: &Mounters<'_>, task: &Task) {
+    let Some(service) = draft.state.service(task.service_id()) else { return };
+    let consumer = Consumer::of(&service);
+    for used in uses_of_task(&draft.state, consumer, task) {
+        record(draft, mounters, consumer, &used);
+    }
+}
+
+/// Creates the object for some data, unless it has one.
+fn record(draft: &mut Draft<'_>, mounters: &Mounters<'_>, consumer: Consumer<'_>, used: &DataUse) {
+    let (state, source) = (&draft.state, &used.binding.source);
+    let known = consumer.volume(state, &used.binding, used.slot);
+    let (kind, id) = match (used.binding.reach, known) {
+        (Reach::Node, _) => return,
+        (Reach::Slot, Some(known)) if used.node_id == known.node_id() => return,
+        (Reach::Slot, _) => (VolumeKind::Slot, slot_id(consumer.name(), used.slot, source)),
+        (_, Some(known)) if known.kind() != VolumeKind::Slot => return,
+        (Reach::Directory, _) => (VolumeKind::Directory, own_id(consumer.name(), source)),
+        // Each service keeps its own data until the user chooses one of the copies.
+        (Reach::Cluster, _) if is_used_elsewhere(state, mounters, consumer, used) => {
+            (VolumeKind::Copy, own_id(consumer.name(), source))
+        }
+        (Reach::Cluster, _) => (VolumeKind::Named, source.clone()),
+    };
+    let volume = Volume {
+        meta: state.volume(VolumeId::new(&id)).and_then(|replaced| replaced.meta),
+        id,
+        kind: kind.into(),
+        node_id: used.node_id.to_string(),
+        ..Volume::default()
+    };
+    let Some(volume) = upkeep::refreshed(state, mounters, &volume) else { return };
+    draft.put_record(volume);
+    if kind != VolumeKind::Named {
+        forget_oldest(draft, &used.node_id);
+    }
+}
+
+/// Whether another service that mounts the name has its data on another node, or has a copy of its own.
+fn is_used_elsewhere(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, used: &DataUse) -> bool {
+    let name = &used.binding.source;
+    mounters.followers(name).iter().filter(|other| other.consumer.name() != consumer.name()).any(|other| {
+        let service = state.service(ServiceId::new(other.consumer.id));
+        let last =
+            service.and_then(|service| uses(state, &service).into_iter().find(|used| used.binding.source == *name));
+        state.volume(VolumeId::new(&own_id(other.consumer.name(), name))).is_some()
+            || last.is_some_and(|last| last.node_id != used.node_id)
+    })
+}
+
+fn forget_oldest(draft: &mut Draft<'_>, node_id: &NodeId) {
+    let is_unused = |volume: &&Arc<Volume>| volume.kind() != VolumeKind::Named && volume.services.is_empty();
+    let unused: Vec<Arc<Volume>> = draft.state.volumes_of_node(node_id).filter(is_unused).cloned().collect();
+    if let Some(oldest) = unused.iter().min_by_key(|volume| volume.meta().updated_ns)
+        && unused.len() > MAX_UNUSED
+    {
+        draft.remove(oldest.id());
+    }
+}
+
+/// Stops tasks whose data is on another node: the user has chosen another copy, or the service has one replica now.
+fn stop_strays(draft: &mut Draft<'_>, view: &State, service: &Service) {
+    let consumer = Consumer::of(service);
+    for task in placed_tasks(view, service) {
+        let is_elsewhere = |used: &DataUse| {
+            consumer.volume(view, &used.binding, used.slot).is_some_and(|volume| {
+                // A task that works is not stopped for data that its successor would not find.
+                let exists = match volume.kind() {
+                    VolumeKind::Slot => false,
+                    VolumeKind::Directory => volume.has_data,
+                    VolumeKind::Named | VolumeKind::Copy => copy_on(view, &volume.node_id, volume.name()).is_some(),
+                };
+                volume.node_id != task.node_id && exists && view.node(volume.node_id()).is_some()
+            })
+        };
+        if uses_of_task(view, consumer, task).iter().any(is_elsewhere) {
+            stop(draft, task, "its data is on another node");
+        }
+    }
+}

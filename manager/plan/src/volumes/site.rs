@@ -1,0 +1,257 @@
+//! Decides where a task has to run because of its data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_common::Hinted;
+use skep_proto::id::{OwnedNodeId, VolumeId};
+use skep_proto::v1::{ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
+use skep_state::State;
+
+use super::binding::{Binding, Consumer, Reach, own_id};
+use super::explain::{self, Holders};
+use super::mounters::Mounters;
+use super::{copies, is_absent, is_lost, read_report};
+use crate::cluster::wire_version::{APPLICATIONS, has_applications};
+use crate::nodes::node_state;
+
+/// Where a task may run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Site {
+    /// On any node that suits its service.
+    Anywhere,
+    /// On the node that has this volume or directory. The name is the one that commands take.
+    Node(OwnedNodeId, String),
+    /// Its data has no node yet, and other services have a say in the choice.
+    First(FirstPlacement),
+    /// Nowhere, until the move of this volume has ended.
+    Moving(String),
+    /// Nowhere, until the user decides.
+    Blocked(Hinted),
+}
+
+/// The choice of a node for data that several services share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FirstPlacement {
+    /// The nodes that satisfy the constraints of all these services. Not empty.
+    pub(crate) nodes: Vec<OwnedNodeId>,
+    /// The node on which another service of the stack writes to the same directory.
+    pub(crate) preferred: Option<OwnedNodeId>,
+    /// What one task of each service reserves.
+    pub(crate) reserved: Resources,
+}
+
+impl Site {
+    /// The site of a task that has no node yet, or is one of a global service.
+    pub(crate) fn of_task(state: &State, mounters: &Mounters<'_>, task: &Task) -> Self {
+        let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else {
+            return Self::Anywhere;
+        };
+        Self::of(state, mounters, Consumer::of(&service), spec.container(), task.slot)
+    }
+
+    /// The site of a task in a slot. `container`: that of the task.
+    pub(crate) fn of<'a>(
+        state: &'a State,
+        mounters: &'a Mounters<'_>,
+        consumer: Consumer<'a>,
+        container: &ContainerSpec,
+        slot: u64,
+    ) -> Self {
+        let bindings = consumer.bindings(container, slot);
+        let is_moving = |binding: &&Binding| {
+            let volume = state.volume(VolumeId::new(&binding.source));
+            // After the switch, the new node has yet to report the volume.
+            volume.is_some_and(|volume| volume.blocks_tasks() || volume.moving.is_some() && is_lost(state, &volume))
+        };
+        if let Some(binding) = bindings.iter().find(is_moving) {
+            return Self::Moving(binding.source.clone());
+        }
+        let mut search = SiteSearch {
+            state,
+            mounters,
+            members: vec![(consumer, slot, bindings)],
+            anchors: BTreeMap::new(),
+            former: None,
+            preferred: None,
+            shared: None,
+            first: None,
+        };
+        match search.run() {
+            Ok(()) => search.finish(),
+            Err(obstacle) => Self::Blocked(obstacle),
+        }
+    }
+}
+
+/// Collects the data of a task, and that of the services with which it shares a volume that has no node yet.
+struct SiteSearch<'a, 'm> {
+    state: &'a State,
+    mounters: &'a Mounters<'m>,
+    /// The services that have to run on one node, each with its slot and bindings. The first one is that of the task.
+    members: Vec<(Consumer<'a>, u64, Vec<Binding>)>,
+    /// The nodes that have data of the members, each with one name or path.
+    anchors: BTreeMap<OwnedNodeId, String>,
+    /// The node on which the task's slot has used a volume of which each node has its own.
+    former: Option<(OwnedNodeId, String)>,
+    preferred: Option<OwnedNodeId>,
+    /// The nodes on which the shared volumes of the members were created.
+    shared: Option<BTreeSet<OwnedNodeId>>,
+    /// A volume that restricts the choice of the node.
+    first: Option<String>,
+}
+
+impl SiteSearch<'_, '_> {
+    fn run(&mut self) -> Result<(), Hinted> {
+        let mut next = 0;
+        while let Some((consumer, slot, bindings)) = self.members.get(next).cloned() {
+            for binding in bindings {
+                match (consumer.volume(self.state, &binding, slot), binding.reach) {
+                    (Some(volume), Reach::Slot) if next == 0 => {
+                        self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
+                    }
+                    (_, Reach::Slot | Reach::Node) => {}
+                    (Some(volume), _) => self.follow(&volume)?,
+                    (None, Reach::Cluster) => self.find_copies(binding.source)?,
+                    (None, Reach::Directory) => self.prefer_neighbour(consumer, &binding.source),
+                }
+            }
+            next += 1;
+        }
+        Ok(())
+    }
+
+    fn follow(&mut self, volume: &Volume) -> Result<(), Hinted> {
+        // No task has used the volume on its node. Another node may have reported the data only after the placement.
+        let is_unused = || is_absent(self.state, volume) && super::users(self.state, volume).is_empty();
+        let is_lost = is_lost(self.state, volume);
+        if is_lost || is_unused() {
+            let others: Holders = reported(self.state, volume.name()).collect();
+            if is_lost || volume.kind() == VolumeKind::Named && !others.is_empty() {
+                return Err(explain::missing(self.state, volume, &others));
+            }
+        }
+        let name = if volume.kind() == VolumeKind::Copy { volume.name() } else { &volume.id };
+        self.anchors.entry(volume.node_id().to_owned()).or_insert_with(|| name.to_owned());
+        Ok(())
+    }
+
+    /// Looks for a name that has no object.
+    fn find_copies(&mut self, name: String) -> Result<(), Hinted> {
+        let holders = holders(self.state, self.mounters, &name);
+        if holders.is_empty() {
+            for other in self.mounters.followers(&name) {
+                let is_known = |(member, slot, _): &(Consumer<'_>, u64, Vec<Binding>)| {
+                    member.name() == other.consumer.name() && (*slot == other.slot || !other.binding.by_slot)
+                };
+                if !self.members.iter().any(is_known) {
+                    let bindings = other.consumer.bindings(other.consumer.container(), other.slot);
+                    self.members.push((other.consumer, other.slot, bindings));
+                    self.first.get_or_insert_with(|| name.clone());
+                }
+            }
+        } else if is_shared(&holders) {
+            // Another node would create a local volume with this name.
+            let nodes = holders.into_keys().filter(|node| self.shared.as_ref().is_none_or(|all| all.contains(node)));
+            self.shared = Some(nodes.collect());
+            self.first.get_or_insert(name);
+        } else if holders.len() > 1 {
+            return Err(explain::split(self.state, &name, &holders));
+        } else {
+            self.anchors.extend(holders.into_keys().map(|node| (node, name.clone())));
+        }
+        Ok(())
+    }
+
+    /// Services of a stack that write to the same path usually mean the same files. That is no rule, because two databases on two
+    /// nodes may use the same path, too.
+    fn prefer_neighbour(&mut self, consumer: Consumer<'_>, path: &str) {
+        if self.preferred.is_some() || consumer.stack().is_none() {
+            return;
+        }
+        let mut neighbours =
+            self.mounters.of(path).into_iter().filter(|other| other.consumer.stack() == consumer.stack());
+        let directory = neighbours.find_map(|other| other.consumer.volume(self.state, &other.binding, other.slot));
+        self.preferred = directory.map(|directory| directory.node_id().to_owned());
+    }
+
+    fn finish(mut self) -> Site {
+        if self.anchors.len() > 1 {
+            return Site::Blocked(explain::apart(self.state, &self.anchors));
+        }
+        if let Some((node, source)) = self.anchors.pop_first().or(self.former) {
+            return Site::Node(node, source);
+        }
+        if self.first.is_none() && self.preferred.is_none() {
+            return Site::Anywhere;
+        }
+        let classes: Vec<_> = self.members.iter().map(|(member, ..)| member.class()).collect();
+        let suits = |node: &Node| {
+            self.shared.as_ref().is_none_or(|nodes| nodes.contains(node.id()))
+                && classes.iter().all(|class| class.check(node).is_ok())
+        };
+        let nodes: Vec<_> = self.state.nodes().filter(|node| suits(node)).map(|node| node.id().to_owned()).collect();
+        match (nodes.is_empty(), &self.first) {
+            (true, None) => Site::Anywhere,
+            (true, Some(volume)) => {
+                Site::Blocked(explain::no_common_node(volume, self.members.iter().map(|(member, ..)| member.name())))
+            }
+            (false, _) => {
+                let mut reserved = Resources::default();
+                for one in
+                    self.members.iter().filter_map(|(member, ..)| member.spec.task().resources.as_ref()?.reservations)
+                {
+                    reserved.nano_cpus = reserved.nano_cpus.saturating_add(one.nano_cpus);
+                    reserved.memory_bytes = reserved.memory_bytes.saturating_add(one.memory_bytes);
+                }
+                Site::First(FirstPlacement { nodes, preferred: self.preferred, reserved })
+            }
+        }
+    }
+}
+
+fn reported(state: &State, name: &str) -> impl Iterator<Item = (OwnedNodeId, Option<skep_proto::v1::VolumeFacts>)> {
+    copies(state, name).into_iter().map(|(node, facts)| (node.id().to_owned(), Some(facts)))
+}
+
+/// The nodes that have a volume with this name: those that report one, and those on which a service has a copy of its own.
+pub(super) fn holders(state: &State, mounters: &Mounters<'_>, name: &str) -> Holders {
+    let mut holders: Holders = reported(state, name).collect();
+    for other in mounters.followers(name) {
+        let copy = state.volume(VolumeId::new(&own_id(other.consumer.name(), name)));
+        if let Some(copy) = copy.filter(|copy| !is_lost(state, copy)) {
+            holders.entry(copy.node_id().to_owned()).or_default();
+        }
+    }
+    holders
+}
+
+/// Whether all these nodes have the same data under the name, such as a directory of an NFS server.
+pub(super) fn is_shared(holders: &Holders) -> bool {
+    holders.values().all(|facts| facts.as_ref().is_some_and(|facts| facts.shared))
+}
+
+/// Whether a task would get a new volume, while a node that may have its data is about to report its volumes.
+pub(crate) fn awaits_reports(state: &State, task: &Task) -> bool {
+    let is_silent = |node: &Node| {
+        node.description().wire_version >= APPLICATIONS
+            && node_state(node) == NodeState::Ready
+            && read_report(state, &node.id, |_| ()).is_none()
+    };
+    any_binding(state, task, |binding, volume| binding.reach == Reach::Cluster && volume.is_none())
+        && state.nodes().any(|node| is_silent(node))
+}
+
+/// Whether the data of a task keeps its successor on the same node.
+pub(crate) fn is_tied(state: &State, task: &Task) -> bool {
+    if !has_applications(state) {
+        return state.spec_of(task).is_some_and(|spec| spec.container().stays_on_node());
+    }
+    any_binding(state, task, |_, volume| volume.is_some_and(|volume| volume.node_id == task.node_id))
+}
+
+fn any_binding(state: &State, task: &Task, test: impl Fn(&Binding, Option<&Volume>) -> bool) -> bool {
+    let (Some(service), Some(spec)) = (state.service(task.service_id()), state.spec_of(task)) else { return false };
+    let consumer = Consumer::of(&service);
+    let bindings = consumer.bindings(spec.container(), task.slot);
+    bindings.iter().any(|binding| test(binding, consumer.volume(state, binding, task.slot).as_deref()))
+}

@@ -1,0 +1,93 @@
+//! Derives the fields of a volume from the services that mount it and from the reports of its node, and decides when it ends.
+
+use skep_common::labels::BackupPlan;
+use skep_proto::id::{ServiceId, VolumeId};
+use skep_proto::v1::{NodeVolumes, TaskState, Volume, VolumeFacts, VolumeKind};
+use skep_state::State;
+
+use super::mounters::{Mounter, Mounters};
+use super::{copy_on, is_absent, is_lost, read_report, tasks_with};
+
+/// The volume as it should be stored. `None`: it has ended.
+pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume) -> Option<Volume> {
+    let copy = copy_on(state, &volume.node_id, volume.name());
+    if volume.moving.is_none() && has_ended(state, volume, copy.as_ref()) {
+        return None;
+    }
+    let (mut next, users) = (volume.clone(), mounters.of_volume(volume));
+    next.services = users.iter().map(|user| user.consumer.name().to_owned()).collect();
+    next.services.sort();
+    if let Some(stack) = users.iter().find_map(|user| user.consumer.stack()) {
+        stack.clone_into(&mut next.stack);
+    }
+    if let Some(node) = state.node(volume.node_id()) {
+        node.name().clone_into(&mut next.hostname);
+    }
+    next.has_data =
+        volume.has_data || copy.is_some() || volume.kind() == VolumeKind::Directory && has_run(state, volume);
+    if volume.kind() == VolumeKind::Named {
+        take_labels(state, &mut next, &users);
+        follow_backup(state, &mut next, copy.as_ref());
+    }
+    Some(next)
+}
+
+fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool {
+    let was_removed = || {
+        let names = |report: &NodeVolumes| report.removed.iter().any(|name| name == volume.name());
+        volume.has_data && copy.is_none() && read_report(state, &volume.node_id, names) == Some(true)
+    };
+    // For example, the node lacks the image or the directory. The next task may try another node.
+    let was_never_used = || {
+        let tasks = tasks_with(state, volume);
+        !tasks.is_empty() && tasks.iter().all(|task| task.observed() == TaskState::Rejected)
+    };
+    if copy.is_some_and(|copy| copy.shared) {
+        return true;
+    }
+    let is_unused = || !volume.has_data && is_absent(state, volume) && was_never_used();
+    match volume.kind() {
+        VolumeKind::Named => was_removed() || is_unused(),
+        // The user has chosen one of the copies.
+        VolumeKind::Copy => was_removed() || state.volume(VolumeId::new(volume.name())).is_some(),
+        VolumeKind::Slot => is_lost(state, volume) || is_unused(),
+        VolumeKind::Directory => !volume.has_data && was_never_used(),
+    }
+}
+
+/// Whether a task may have written to a directory.
+fn has_run(state: &State, volume: &Volume) -> bool {
+    let mut states = tasks_with(state, volume).into_iter().map(|task| task.observed());
+    states.any(|state| state >= TaskState::Running && state != TaskState::Rejected)
+}
+
+/// Takes the labels from the mounts of services. A change of those about backups replaces the volume's plan.
+fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>]) {
+    let labelled = users.iter().map(|user| {
+        let labels = user.mount.volume.as_ref().map(|options| options.labels.clone()).unwrap_or_default();
+        let changed_ns = state.service(ServiceId::new(user.consumer.id)).map(|service| service.spec_ns);
+        ((!BackupPlan::labels(&labels).is_empty(), !labels.is_empty(), changed_ns), labels)
+    });
+    // During a deployment, services disagree. One that only names the volume says nothing about its labels.
+    let Some((_, labels)) = labelled.max_by_key(|(rank, _)| *rank) else { return };
+    let plan = BackupPlan::labels(&labels);
+    if plan != BackupPlan::labels(&volume.labels) {
+        volume.backup_labels = plan;
+        volume.backup_pending = true;
+    }
+    volume.labels = labels;
+}
+
+/// Keeps the plan of the backups with the volume. Once its node has applied the plan, changes that users make there count.
+fn follow_backup(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>) {
+    let has_moved = volume.backup_node_id != volume.node_id;
+    if (has_moved || is_lost(state, volume)) && !volume.backup_labels.is_empty() {
+        volume.backup_pending = true;
+    }
+    volume.backup_node_id = volume.node_id.clone();
+    match copy {
+        Some(copy) if copy.backup_labels == volume.backup_labels => volume.backup_pending = false,
+        Some(copy) if !volume.backup_pending => volume.backup_labels.clone_from(&copy.backup_labels),
+        _ => {}
+    }
+}

@@ -1,0 +1,166 @@
+//! What clients and nodes learn about volumes, and what a client may remove.
+
+use std::collections::BTreeMap;
+
+use skep_common::Hinted;
+use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
+use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeKind, VolumeState, VolumeView};
+use skep_state::State;
+
+use super::explain::{self, Holders};
+use super::mounters::Mounters;
+use super::{copy_on, is_absent, read_report, site, state_of, users};
+
+/// A volume about which the user has to decide.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeProblem {
+    /// The name that commands take.
+    pub volume: String,
+    /// [`VolumeState::Missing`] or [`VolumeState::Split`].
+    pub state: VolumeState,
+    /// The node of a missing volume. It may have been removed.
+    pub node_id: Option<OwnedNodeId>,
+    /// The names of the services that mount it.
+    pub services: Vec<String>,
+    /// What is wrong, and the command that helps.
+    pub text: Hinted,
+}
+
+/// Why the cluster does not forget a volume.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemovalError {
+    /// The cluster has no object with this name.
+    #[error("get {0}: no such volume")]
+    Unknown(String),
+    /// It is in use, or has data that only its node can remove.
+    #[error("{0}")]
+    Refused(Hinted),
+}
+
+/// The volumes of all nodes, those that are missing, and the directories to which services are tied. Sorted by name.
+pub fn list(state: &State) -> Vec<VolumeView> {
+    let mounters = Mounters::new(state);
+    let split: Vec<String> = split_names(state, &mounters).into_iter().map(|(name, _)| name).collect();
+    let mut views = Vec::new();
+    for node in state.nodes() {
+        let present = read_report(state, &node.id, |report| report.present.clone()).unwrap_or_default();
+        for (name, facts) in present {
+            let mut view = match state.volume(VolumeId::new(&name)) {
+                Some(volume) if volume.node_id == node.id => view_of(state, &volume),
+                other => {
+                    let mut users = mounters.of(&name);
+                    // The other services use the volume of its own node.
+                    users
+                        .retain(|user| !user.consumer.id.is_empty() && (other.is_none() || !user.consumer.is_single()));
+                    let state = match other {
+                        Some(_) => VolumeState::Copy,
+                        None if split.contains(&name) => VolumeState::Split,
+                        None => VolumeState::Local,
+                    };
+                    let services = users.iter().map(|user| user.consumer.name().to_owned()).collect();
+                    let (node_id, hostname) = (node.id.clone(), node.name().to_owned());
+                    VolumeView { name, node_id, hostname, state: state.into(), services, ..VolumeView::default() }
+                }
+            };
+            view.facts = Some(facts);
+            views.push(view);
+        }
+    }
+    let is_unlisted = |volume: &Volume| match volume.kind() {
+        VolumeKind::Slot => false,
+        _ => state.node(volume.node_id()).is_none() || copy_on(state, &volume.node_id, volume.name()).is_none(),
+    };
+    views.extend(state.volumes().filter(|volume| is_unlisted(volume)).map(|volume| view_of(state, volume)));
+    views.sort_by(|a, b| (&a.name, &a.hostname).cmp(&(&b.name, &b.hostname)));
+    views
+}
+
+fn view_of(state: &State, volume: &Volume) -> VolumeView {
+    VolumeView {
+        name: volume.id.clone(),
+        node_id: volume.node_id.clone(),
+        hostname: volume.hostname.clone(),
+        state: state_of(state, volume).into(),
+        services: volume.services.clone(),
+        stack: volume.stack.clone(),
+        facts: None,
+    }
+}
+
+/// The volumes that are missing, and the names that services expect to be one volume while several nodes have one.
+pub fn problems(state: &State) -> Vec<VolumeProblem> {
+    let mounters = Mounters::new(state);
+    let is_missing =
+        |volume: &Volume| volume.kind() != VolumeKind::Slot && state_of(state, volume) == VolumeState::Missing;
+    let missing = state.volumes().filter(|volume| is_missing(volume)).map(|volume| VolumeProblem {
+        volume: volume.id.clone(),
+        state: VolumeState::Missing,
+        node_id: Some(volume.node_id().to_owned()),
+        services: volume.services.clone(),
+        text: explain::missing(state, volume, &site::holders(state, &mounters, volume.name())),
+    });
+    let split = split_names(state, &mounters).into_iter().map(|(name, holders)| VolumeProblem {
+        state: VolumeState::Split,
+        node_id: None,
+        services: mounters.followers(&name).iter().map(|user| user.consumer.name().to_owned()).collect(),
+        text: explain::split(state, &name, &holders),
+        volume: name,
+    });
+    missing.chain(split).collect()
+}
+
+fn split_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {
+    let is_open = |name: &&str| {
+        let followers = mounters.followers(name);
+        state.volume(VolumeId::new(name)).is_none() && followers.iter().any(|user| !user.consumer.id.is_empty())
+    };
+    let open = mounters.sources().filter(is_open).map(|name| (name.to_owned(), site::holders(state, mounters, name)));
+    open.filter(|(_, holders)| holders.len() > 1 && !site::is_shared(holders)).collect()
+}
+
+/// The action that ends a volume whose node has nothing to remove: it is missing, was never created, or is a directory. The next
+/// task starts on any node.
+///
+/// # Errors
+/// The volume is unknown, in use, or has data on its node.
+pub fn removal(state: &State, name: &str) -> Result<Action, RemovalError> {
+    let volume = state.volume(VolumeId::new(name)).ok_or_else(|| RemovalError::Unknown(name.to_owned()))?;
+    let refuse = |message: String, hint: String| Err(RemovalError::Refused(Hinted::new(message, hint)));
+    if volume.moving.is_some() {
+        return refuse(format!("volume {name} is being moved"), "wait for the end of the move".to_owned());
+    }
+    let (tasks, node) = (users(state, &volume), &volume.hostname);
+    if !tasks.is_empty() {
+        let tasks = explain::names(tasks.iter().map(|task| task.name.clone()));
+        let hint = "remove their services, or scale them to 0. A node that is lost has to be removed first".to_owned();
+        return refuse(format!("remove {name}: volume is in use on node {node} by {tasks}"), hint);
+    }
+    let is_data = matches!(volume.kind(), VolumeKind::Named | VolumeKind::Copy);
+    if is_data && state.node(volume.node_id()).is_some() && !is_absent(state, &volume) {
+        let hint = format!("remove it there: skep volume rm {node}/{}", volume.name());
+        return refuse(format!("volume {name} is on node {node}"), hint);
+    }
+    Ok(Action::remove(volume.id(), volume.meta().version))
+}
+
+/// What a node has to know about its volumes, by name.
+pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
+    let mut claims: BTreeMap<&str, VolumeClaim> = BTreeMap::new();
+    for volume in state.volumes_of_node(node_id).filter(|volume| volume.kind() != VolumeKind::Directory) {
+        let name = volume.name();
+        let claim =
+            claims.entry(name).or_insert_with(|| VolumeClaim { name: name.to_owned(), ..VolumeClaim::default() });
+        claim.has_data |= volume.has_data && volume.kind() != VolumeKind::Slot;
+        claim.needed |= !volume.services.is_empty()
+            || volume.moving.is_some()
+            || state.stack(StackId::new(&volume.stack)).is_some();
+        if volume.kind() == VolumeKind::Named {
+            claim.named = true;
+            claim.backup_pending = volume.backup_pending;
+            if volume.backup_pending {
+                claim.backup_labels.clone_from(&volume.backup_labels);
+            }
+        }
+    }
+    claims.into_values().collect()
+}

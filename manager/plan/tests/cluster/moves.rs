@@ -1,0 +1,258 @@
+//! Moves of volumes and drains, with simulated nodes that follow their orders.
+
+use skep_plan::moves::{self, MoveError};
+use skep_proto::formats::WIRE;
+use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
+use skep_proto::time::UnixTime;
+use skep_proto::v1::*;
+
+use crate::world::{World, constrain, container, scale, spec, task, volume};
+
+fn mounting(name: &str, volumes: &[&str]) -> ServiceSpec {
+    let mut spec = spec(name, 1);
+    let mount = |name: &&str| Mount { target: format!("/{name}"), ..volume(name) };
+    container(&mut spec).mounts = volumes.iter().map(mount).collect();
+    spec
+}
+
+/// `db` has the volumes `data` and `log` on node0, and `backup` shares the first.
+fn world() -> World {
+    let mut w = World::new(3);
+    w.change_cluster(|cluster| cluster.wire_version = WIRE);
+    for node in w.state.clone().nodes() {
+        let description = Some(NodeDescription { wire_version: WIRE, ..node.description().clone() });
+        let facts = NodeFacts { id: node.id.clone(), volumes: Some(NodeVolumes::default()), ..NodeFacts::default() };
+        w.must(vec![Action::put(Node { description, ..Node::clone(node) }), Action::put(facts)]);
+    }
+    let mut db = mounting("db", &["data", "log"]);
+    constrain(&mut db, "node.id==node0");
+    w.start("db", db);
+    obey(&mut w, "node0");
+    w.update("db", |db| task(db).placement = None);
+    w.start("backup", mounting("backup", &["data"]));
+    w.rest(3);
+    w
+}
+
+fn start(w: &mut World, node: &str, adopt: bool) -> Result<(), MoveError> {
+    let (target, id) = (w.state.node(NodeId::new(node)).unwrap(), format!("move{}", w.index));
+    let (actions, _) = moves::start(&w.state, "data", &target, adopt, &id, UnixTime::from_ns(w.now))?;
+    w.must(actions);
+    Ok(())
+}
+
+fn phase(w: &World) -> MovePhase {
+    moves::find(&w.state, "data").unwrap().phase()
+}
+
+fn orders(w: &World, node: &str) -> MoveOrders {
+    moves::orders(&w.state, NodeId::new(node)).unwrap_or_default()
+}
+
+/// A connected node carries out its orders at once, and reports its volumes.
+fn obey(w: &mut World, node: &str) {
+    let (orders, known) = (orders(w, node), w.state.node_facts(NodeFactsId::new(node)).unwrap());
+    let mut facts = NodeFacts::clone(&known);
+    let moves = facts.moves.get_or_insert_default();
+    for order in orders.outgoing.iter().filter(|order| order.phase() == MovePhase::LastCopy) {
+        moves.frozen_volumes = order.volumes.iter().map(|volume| volume.name.clone()).collect();
+    }
+    moves.frozen_volumes.retain(|name| !orders.thaw.contains(name) && !orders.retire.contains(name));
+    moves.reports.clear();
+    let mut installed = Vec::new();
+    for order in orders.incoming {
+        let is_switched = order.phase() == MovePhase::Switched;
+        moves.reports.push(MoveReport {
+            id: order.id,
+            completed_pass: order.pass,
+            installed: is_switched,
+            ..MoveReport::default()
+        });
+        installed.extend(order.volumes.into_iter().filter(|_| is_switched).map(|volume| volume.name));
+    }
+    let specs = w.state.tasks_of_node(NodeId::new(node)).filter(|task| task.occupies_node());
+    let specs = specs.filter_map(|task| w.state.spec_of(task));
+    installed.extend(specs.flat_map(|spec| spec.container().mounts.clone()).map(|mount| mount.source));
+    let present = &mut facts.volumes.get_or_insert_default().present;
+    present.extend(installed.into_iter().map(|name| (name, VolumeFacts::default())));
+    present.retain(|name, _| !orders.retire.contains(name));
+    if w.workers[node].connected {
+        w.must(vec![Action::put(facts)]);
+    }
+}
+
+/// One step of the nodes and of a leader that remembers nothing.
+fn step(w: &mut World) {
+    for node in ["node0", "node1", "node2"] {
+        obey(w, node);
+    }
+    w.change_leader();
+    w.turn(500, 1);
+    let moving = w.state.volume(VolumeId::new("data")).unwrap().moving.clone();
+    if moving.is_some_and(|record| record.phase() >= MovePhase::LastCopy && !record.adopt) {
+        assert!(w.workers.values().all(|worker| worker.running.is_empty()), "a task runs after the last copy began");
+    }
+}
+
+fn run_until(w: &mut World, wanted: MovePhase) {
+    for _ in 0..20 {
+        if phase(w) == wanted {
+            return;
+        }
+        // The world's workers would end their tasks before the test sees this phase.
+        if wanted == MovePhase::Stopping {
+            obey(w, "node1");
+            w.settle();
+        } else {
+            step(w);
+        }
+    }
+    panic!("no {wanted:?}: {:?}", moves::find(&w.state, "data"));
+}
+
+/// Checks that both volumes and both services end up on this node.
+fn assert_on(w: &mut World, node: &str, what: &str) {
+    (0..10).for_each(|_| step(w));
+    for name in ["data", "log"] {
+        let volume = w.state.volume(VolumeId::new(name)).unwrap();
+        assert_eq!((volume.node_id.as_str(), &volume.moving), (node, &None), "{what}: {name}");
+    }
+    for service in ["db", "backup"] {
+        assert_eq!(w.ready(service).iter().map(|task| &task.node_id).collect::<Vec<_>>(), [node], "{what}: {service}");
+    }
+}
+
+#[test]
+fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
+    let mut w = world();
+    start(&mut w, "node1", false).unwrap();
+    assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
+    assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
+    run_until(&mut w, MovePhase::Switched);
+    assert_eq!(orders(&w, "node0").retire, [""; 0], "the target has not confirmed");
+    run_until(&mut w, MovePhase::Done);
+    assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
+    assert_on(&mut w, "node1", "moved");
+    assert_eq!(w.plan().actions, []);
+}
+
+#[test]
+fn a_lost_node_or_a_cancellation_at_each_step_leaves_the_services_with_their_data() {
+    for at in [MovePhase::Copying, MovePhase::Stopping, MovePhase::LastCopy, MovePhase::Switched] {
+        for lost in [Some("node0"), Some("node1"), None] {
+            let (mut w, what) = (world(), format!("{lost:?} in {at:?}"));
+            start(&mut w, "node1", false).unwrap();
+            run_until(&mut w, at);
+            match lost {
+                Some(node) => {
+                    w.worker(node).connected = false;
+                    w.rest(10);
+                    w.worker(node).connected = true;
+                }
+                None => match moves::cancel(&w.state, "data") {
+                    Ok((actions, _)) => w.must(actions),
+                    Err(error) => assert_eq!(at, MovePhase::Switched, "{error}"),
+                },
+            }
+            assert_on(&mut w, if at == MovePhase::Switched { "node1" } else { "node0" }, &what);
+        }
+    }
+}
+
+#[test]
+fn a_switch_that_the_log_has_accepted_for_one_volume_holds_for_all() {
+    let mut w = world();
+    start(&mut w, "node1", false).unwrap();
+    run_until(&mut w, MovePhase::LastCopy);
+    obey(&mut w, "node1");
+    let is_about_log = |action: &Action| matches!(&action.kind, Some(action::Kind::Put(Object { kind: Some(object::Kind::Volume(volume)) })) if volume.id == "log");
+    let accepted = w.plan().actions.into_iter().filter(is_about_log).collect();
+    w.must(accepted);
+    assert!(matches!(moves::cancel(&w.state, "data"), Err(MoveError::TooLate { .. })));
+    assert_eq!(orders(&w, "node1").incoming[0].phase(), MovePhase::LastCopy);
+    assert_on(&mut w, "node1", "partly switched");
+}
+
+#[test]
+fn adoption_returns_to_the_source_while_the_target_is_lost_after_the_switch() {
+    let mut w = world();
+    start(&mut w, "node1", false).unwrap();
+    run_until(&mut w, MovePhase::Switched);
+    w.worker("node1").connected = false;
+    w.rest(10);
+    assert_eq!(moves::view(&w.state, moves::find(&w.state, "log").unwrap()).waits_for, "node host-node1 is down");
+    assert!(matches!(start(&mut w, "node2", true), Err(MoveError::Moving { .. })));
+    start(&mut w, "node0", true).unwrap();
+    assert_on(&mut w, "node0", "returned");
+}
+
+#[test]
+fn what_would_fail_is_refused_before_anything_changes() {
+    type Change = fn(&mut World);
+    let table: [(Change, &str, &str); 7] = [
+        (|_| {}, "node0", "is on node host-node0 already"),
+        (|w| w.update("backup", |s| constrain(s, "node.id!=node1")), "node1", "service backup can't run on node"),
+        (|w| w.node("node1", |n| n.set_availability(Availability::Drain)), "node1", "not available for new tasks"),
+        (|w| w.update("backup", |s| scale(s, 2)), "node1", "one volume data on each node"),
+        (|w| w.worker("node0").connected = false, "node1", "node host-node0 of volume data is down"),
+        (|w| w.worker("node1").connected = false, "node1", "node host-node1 is down"),
+        (
+            |w| {
+                let bind = Mount { r#type: MountType::Bind.into(), source: "/srv".into(), ..volume("") };
+                w.update("db", |s| container(s).mounts.push(Mount { target: "/srv".into(), ..bind }));
+            },
+            "node1",
+            "service db also uses /srv of node host-node0",
+        ),
+    ];
+    for (change, node, expected) in table {
+        let mut w = world();
+        change(&mut w);
+        w.rest(10);
+        let error = start(&mut w, node, false).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
+    let mut w = world();
+    start(&mut w, "node1", false).unwrap();
+    w.update("backup", |s| *s = mounting("backup", &["data", "dumps"]));
+    w.rest(6);
+    assert_on(&mut w, "node0", "grown");
+    assert!(moves::find(&w.state, "data").unwrap().error.contains("volume dumps"));
+}
+
+#[test]
+fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
+    for is_target_lost in [false, true] {
+        let mut w = world();
+        let (node, now) = (w.state.node(NodeId::new("node0")).unwrap(), UnixTime::from_ns(w.now));
+        let others = [NodeId::new("node2").to_owned()];
+        let (actions, forecast) = moves::start_drain(&w.state, &node, &others, true, "drain", now);
+        let [planned] = &forecast.moves[..] else { panic!("{forecast:?}") };
+        assert_eq!((planned.target.as_str(), planned.tasks.join(" ")), ("host-node1", "backup.1 db.1".to_owned()));
+        w.must(actions);
+        run_until(&mut w, MovePhase::LastCopy);
+        w.worker("node1").connected = !is_target_lost;
+        assert_on(&mut w, if is_target_lost { "node0" } else { "node1" }, "drained");
+        let availability = w.state.node(node.id()).unwrap().spec().availability();
+        assert_eq!(availability == Availability::Active, is_target_lost);
+    }
+    let mut w = world();
+    let mut pinned = spec("pinned", 1);
+    constrain(&mut pinned, "node.id==node0");
+    w.start("pinned", pinned);
+    w.start("web", spec("web", 6));
+    w.update("db", |s| constrain(s, "node.id==node0"));
+    let node = w.state.node(NodeId::new("node0")).unwrap();
+    let forecast = |w: &World| moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now));
+    let stranded = |w: &World| forecast(w).stranded.into_iter().map(|one| one.task).collect::<Vec<_>>();
+    assert_eq!(stranded(&w), ["backup.1", "db.1", "pinned.1"]);
+    w.node("node0", |n| n.set_availability(Availability::Drain));
+    w.rest(6);
+    assert_eq!(stranded(&w), ["backup.1", "db.1"], "a second drain still sees the tasks that wait for the node");
+    let lacking: Vec<_> = forecast(&w).shortfalls.into_iter().map(|one| (one.service, one.is_stuck)).collect();
+    assert_eq!(lacking, ["backup", "db", "pinned"].map(|name| (name.to_owned(), true)));
+}

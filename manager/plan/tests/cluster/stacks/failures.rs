@@ -1,0 +1,149 @@
+//! Each deployment ends with one true result, whatever fails and whatever users do in the meantime.
+
+use skep_plan::stack::{self, StackState};
+use skep_proto::id::StackId;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::DependencyCondition::{Completed, Healthy};
+use skep_proto::v1::DeploymentResult::{Deployed, Failed, Replaced, RolledBack};
+use skep_proto::v1::*;
+
+use super::{BROKEN, Shop, after, document, job, request, service, with, with_objects};
+use crate::world::{SECOND, container, scale, task};
+
+fn on_failure(service: StackService, failure_action: FailureAction) -> StackService {
+    let config = UpdateConfig { parallelism: 1, failure_action: failure_action.into(), ..UpdateConfig::default() };
+    with(service, |spec| spec.update = Some(config))
+}
+
+fn reserving(service: StackService, replicas: u64, gibibytes: i64) -> StackService {
+    let reservations = Some(Resources { memory_bytes: gibibytes << 30, ..Resources::default() });
+    with(service, |spec| {
+        scale(spec, replicas);
+        task(spec).resources = Some(ResourceRequirements { reservations, ..ResourceRequirements::default() });
+    })
+}
+
+#[test]
+fn each_kind_of_failure_ends_with_its_cause_and_the_last_good_revision() {
+    let waits = |condition| after(service("web", "2"), "new", condition);
+    let once = |spec: &mut ServiceSpec| task(spec).restart.as_mut().unwrap().set_condition(RestartCondition::None);
+    let table = [
+        (vec![service("web", BROKEN)], "service web has failed: task web.1 on host-node"),
+        (vec![on_failure(service("web", BROKEN), FailureAction::Rollback)], "rolled back by its update policy: task"),
+        (vec![on_failure(service("web", BROKEN), FailureAction::Continue)], "service web fails again and again"),
+        (vec![service("new", BROKEN), service("web", "2")], "service new fails again and again: task new.1"),
+        (vec![service("new", "unhealthy"), waits(Healthy)], "service new fails again and again"),
+        (vec![service("new", "late"), waits(Healthy)], "service new has made no progress for 900 s: task new.1"),
+        (vec![job("new", BROKEN), waits(Completed)], "service new fails again and again"),
+        (vec![with(job("new", BROKEN), once), waits(Completed)], "service new has failed: task new.1"),
+        (vec![job("new", "endless"), waits(Completed)], "service new has made no progress for 21600 s"),
+        (vec![job("new", "1"), waits(Healthy)], "service web depends on new: service new is not healthy"),
+        (vec![reserving(service("web", "2"), 1, 9)], "service web has no node for any task: web.1"),
+    ];
+    for (services, cause) in table {
+        let mut shop = Shop::new();
+        shop.w.late_images.insert("late".to_owned());
+        shop.w.unhealthy_images.insert("unhealthy".to_owned());
+        shop.deploy(with_objects(document([service("web", "1")]), "own", "old"));
+        let revision = shop.send(&request(with_objects(document(services), "own", "new"))).unwrap().revision;
+        if cause.contains("no progress") {
+            (0..5).for_each(|_| shop.turn(500));
+            while shop.stack().deploying().is_some_and(|deploying| deploying.number == revision) {
+                // The workers go on sending heartbeats.
+                shop.w.now += 600 * SECOND;
+                let now = shop.w.now;
+                shop.w.workers.values_mut().for_each(|worker| worker.last_beat = now);
+                shop.turn(1);
+            }
+        }
+        let failed = shop.finish(revision);
+        assert!(failed.result() == RolledBack && failed.cause.contains(cause), "{cause}: {:#?}", shop.stack());
+        assert!(matches!(stack::state_of(&shop.stack()), StackState::RolledBack { failed: 2, .. }));
+        assert_eq!((shop.image("web").as_str(), shop.secret("web").as_str()), ("1", "old"), "{cause}");
+        assert!(shop.service("new").is_none() && shop.w.ready(&shop.id("web")).len() == 1, "{cause}");
+    }
+}
+
+#[test]
+fn a_failure_stays_on_request_and_the_same_document_is_not_called_unchanged() {
+    let mut shop = Shop::new();
+    shop.deploy(document([service("web", "1")]));
+    let broken = document([job("migrate", BROKEN), after(service("web", "2"), "migrate", Completed)]);
+    let keep = DeployStackRequest { keeps_failure: true, ..request(broken) };
+    for _ in 0..12 {
+        assert_eq!((shop.run(&keep).result(), shop.image("web").as_str()), (Failed, "1"));
+        assert!(matches!(stack::state_of(&shop.stack()), StackState::HalfDeployed { .. }));
+        // Ends the delay before the next attempt of the job.
+        shop.w.update(&shop.id("migrate"), |spec| task(spec).force_update += 1);
+    }
+    assert!(shop.stack().deployments.len() == 10 && shop.stack().deployment(1).is_some(), "the last good one stays");
+    shop.w.failing_images.clear();
+    assert_eq!((shop.run(&keep).result(), shop.image("web").as_str()), (Deployed, "2"));
+}
+
+#[test]
+fn tasks_without_a_node_and_failures_of_other_services_are_named_without_a_rollback() {
+    let mut shop = Shop::new();
+    shop.deploy(document([service("cron", "fragile"), service("web", "1")]));
+    shop.w.failing_images.insert("fragile".to_owned());
+    shop.w.fail(shop.tasks("cron").first().unwrap());
+    let crowded = request(document([service("cron", "fragile"), reserving(service("web", "2"), 4, 5)]));
+    let deployed = shop.run(&crowded);
+    let [cron, web] = deployed.problems.as_slice() else { panic!("{deployed:#?}") };
+    assert!(deployed.is_good() && cron.contains("cron fails again") && web.contains("without a node: web."), "{web}");
+    assert_eq!(skep_plan::progress::of(&shop.w.state, &shop.service("web").unwrap()).running, 3);
+    let again = shop.send(&crowded).unwrap();
+    assert_eq!((again.decision(), again.problems.len()), (DeployDecision::Unchanged, 2), "{again:#?}");
+}
+
+#[test]
+fn what_users_change_during_a_deployment_is_never_undone_in_silence() {
+    type Change = fn(&mut Shop);
+    let table: [(Change, DeploymentResult, &str); 4] = [
+        (|shop| shop.w.update(&shop.id("db"), |spec| scale(spec, 2)), Deployed, "it keeps that change"),
+        (|shop| shop.w.update(&shop.id("web"), |spec| scale(spec, 2)), Deployed, "has replaced that change"),
+        (|shop| shop.w.update(&shop.id("db"), |it| container(it).image = "3".into()), Replaced, "db was changed"),
+        (|shop| shop.w.remove(&shop.id("web")), Replaced, "service web was removed during the deployment"),
+    ];
+    for (change, result, text) in table {
+        let mut shop = Shop::new();
+        let version = |image| document([service("db", image), after(service("web", image), "db", Healthy)]);
+        shop.deploy(version("1"));
+        shop.send(&request(version("2"))).unwrap();
+        shop.until(500, |shop| shop.image("db") == "2");
+        change(&mut shop);
+        let db = shop.service("db").unwrap().spec.clone();
+        let ended = shop.finish(2);
+        let told = format!("{} {:?}", ended.cause, ended.notes);
+        assert!(ended.result() == result && told.contains(text), "{ended:#?}");
+        assert_eq!(shop.service("db").unwrap().spec, db);
+    }
+}
+
+#[test]
+fn a_removal_leaves_nothing_also_during_a_deployment_and_by_the_docker_command() {
+    let by_request: fn(&mut Shop) = |shop| {
+        let (actions, answer) = stack::remove(&shop.w.state, "shop", UnixTime::from_ns(shop.w.now)).unwrap();
+        assert_eq!((answer.changes.len(), answer.problems.len()), (3, 0));
+        shop.commit(actions);
+    };
+    let one_by_one: fn(&mut Shop) = |shop| {
+        shop.w.remove(&shop.id("web"));
+        (0..3).for_each(|_| shop.turn(500));
+        let (secret, network) = (shop.w.state.find_secret("own").unwrap(), shop.w.state.find_network("own").unwrap());
+        shop.commit(vec![Action::remove(secret.id(), 0), Action::remove(network.id(), 0)]);
+    };
+    for remove in [by_request, one_by_one] {
+        let mut shop = Shop::new();
+        let version = |data| with_objects(document([service("web", "1")]), "own", data);
+        shop.deploy(version("old"));
+        shop.send(&request(version("new"))).unwrap();
+        shop.turn(500);
+        remove(&mut shop);
+        shop.until(500, |shop| shop.w.state.stack(StackId::new("shop")).is_none());
+        shop.turn(500);
+        let state = &shop.w.state;
+        assert_eq!((state.services().count(), state.secrets().count(), state.networks().count()), (0, 0, 1));
+        assert_eq!(state.stack_revisions().count(), 0);
+    }
+}

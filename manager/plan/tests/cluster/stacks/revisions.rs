@@ -1,0 +1,158 @@
+//! Revisions: what a request stores or refuses, and where a rollback leads.
+
+use skep_plan::validate;
+use skep_proto::id::ServiceId;
+use skep_proto::v1::DependencyCondition::{Completed, Healthy};
+use skep_proto::v1::*;
+
+use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
+use crate::world::{annotations, attach, constrain, container, published, scale, spec};
+
+#[test]
+fn a_request_with_any_error_changes_nothing() {
+    let mut shop = Shop::new();
+    shop.w.create("other", ServiceSpec { endpoint: published(80, PublishMode::Ingress), ..spec("other", 1) }).unwrap();
+    shop.deploy(with_objects(document([service("web", "1")]), "own", "old"));
+    let last = |change: fn(&mut ServiceSpec)| document([service("web", "2"), with(service("z", "1"), change)]);
+    let mut internal = with_objects(document([service("web", "2")]), "own", "old");
+    internal.networks[0].internal = true;
+    let external = StackDocument { external_volumes: vec!["data".to_owned()], ..document([service("web", "2")]) };
+    let circle = [after(service("a", "1"), "b", Healthy), after(service("b", "1"), "a", Healthy)];
+    let table = [
+        (
+            request(last(|it| it.endpoint = published(80, PublishMode::Ingress))),
+            "service z: port '80' is already in use",
+        ),
+        (request(last(|it| attach(it, "nosuch"))), "service z: TaskTemplate.Networks: network nosuch not found"),
+        (request(last(|it| attach(it, "id0"))), "network id0 not found"),
+        (request(last(|it| constrain(it, "node.labels.a==b"))), "service z: no node satisfies its placement"),
+        (request(last(|it| it.annotations = annotations("other"))), "service other exists already"),
+        (request(last(|it| it.annotations = annotations("web"))), "the stack has service web twice"),
+        (
+            request(with_objects(document([service("web", "2")]), "own", "")),
+            "secret own: Data: a secret can't be empty",
+        ),
+        (request(internal), "network own exists and is not internal"),
+        (request(external), "volume data is external, and no node has it"),
+        (request(document(circle)), "these services wait for each other: a, b"),
+        (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "has revision 1, not 0"),
+        (rollback(0), "has no good revision before the current one"),
+        (rollback(7), "does not have revision 7"),
+    ];
+    let index = shop.w.index;
+    for (request, expected) in table {
+        let error = shop.send(&request).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let pruning = DeployStackRequest { prune: true, confirmed: false, ..request(document([service("z", "1")])) };
+    assert_eq!((shop.send(&pruning).unwrap().decision(), shop.w.index), (DeployDecision::Unconfirmed, index));
+    shop.w.change_cluster(|cluster| cluster.wire_version = 2);
+    assert!(shop.send(&request(last(|_| {}))).unwrap_err().to_string().contains("complete the upgrade"));
+}
+
+#[test]
+fn a_service_starts_after_its_dependencies_and_an_idle_stack_needs_no_command() {
+    let mut shop = Shop::new();
+    shop.w.late_images.insert("db".to_owned());
+    let migrate = after(job("migrate", "1"), "db", Healthy);
+    shop.send(&request(document([after(service("app", "1"), "migrate", Completed), migrate, service("db", "db")])))
+        .unwrap();
+    (0..20).for_each(|_| shop.turn(500));
+    assert!(shop.service("db").is_some() && shop.service("migrate").is_none());
+    shop.w.late_images.clear();
+    shop.until(500, |shop| shop.service("app").is_some());
+    assert_eq!(shop.w.tasks(&shop.id("migrate"))[0].observed(), TaskState::Complete);
+    assert!(shop.finish(1).is_good());
+    assert_eq!(shop.plan(), Default::default());
+}
+
+#[test]
+fn a_newer_request_replaces_the_deployment_in_progress_and_an_equal_one_joins_it() {
+    let mut shop = Shop::new();
+    let version = |image| request(document([service("db", image), after(service("web", image), "db", Healthy)]));
+    shop.run(&version("1"));
+    shop.send(&version("2")).unwrap();
+    shop.turn(500);
+    let joined = shop.send(&version("2")).unwrap();
+    assert_eq!((joined.decision(), joined.revision), (DeployDecision::InProgress, 2));
+    assert_eq!(shop.run(&version(BROKEN)).result(), DeploymentResult::RolledBack);
+    assert_eq!(shop.stack().deployment(2).unwrap().cause, "revision 3 by ann@n1 has replaced it");
+    assert_eq!([shop.image("db"), shop.image("web")], ["1", "1"], "a replaced revision is not a good one");
+}
+
+#[test]
+fn rollbacks_go_back_through_the_good_revisions_whatever_was_done_to_the_services() {
+    let mut shop = Shop::new();
+    let version = |image: &str| with_objects(document([service("web", image)]), "own", image);
+    for image in ["1", "2", "3"] {
+        shop.deploy(version(image));
+    }
+    shop.run(&request(version(BROKEN)));
+    for expected in ["2", "1"] {
+        shop.w.update(&shop.id("web"), |spec| scale(spec, 2));
+        assert!(shop.run(&rollback(0)).is_good());
+        assert_eq!([shop.image("web"), shop.secret("web")], [expected; 2]);
+    }
+    assert!(shop.send(&rollback(0)).is_err());
+    shop.run(&rollback(3));
+    assert_eq!([shop.image("web"), shop.secret("web")], ["3"; 2]);
+    for image in 10..22 {
+        shop.deploy(version(&image.to_string()));
+    }
+    shop.until(500, |shop| shop.w.state.secrets().count() == 10 && shop.w.state.stack_revisions().count() == 10);
+}
+
+#[test]
+fn a_rollback_restores_what_was_pruned_removes_what_was_added_and_runs_no_job() {
+    let mut shop = Shop::new();
+    shop.deploy(with_objects(document([job("migrate", "1"), service("old", "1")]), "first", "one"));
+    shop.deploy(document([job("migrate", "1"), service("web", "1")]));
+    let third = with_objects(document([job("migrate", "3"), service("new", "1")]), "third", "three");
+    assert!(shop.run(&DeployStackRequest { prune: true, ..request(third) }).is_good());
+    assert!(shop.service("old").is_none() && shop.w.state.find_secret("first").is_err());
+    (0..5).for_each(|_| shop.turn(500));
+    let runs = shop.tasks("migrate");
+    let returned = shop.run(&rollback(0));
+    assert!(returned.is_good(), "{returned:#?}");
+    assert_eq!(returned.notes, ["job migrate has run, and the rollback does not undo its work"]);
+    assert_eq!((shop.image("migrate").as_str(), shop.tasks("migrate")), ("1", runs));
+    assert!(shop.secret("old") == "one" && shop.service("web").is_some() && shop.service("new").is_none());
+    assert!(shop.w.state.find_secret("third").is_err() && shop.w.state.find_network("third").is_err());
+}
+
+#[test]
+fn a_stack_of_labels_is_adopted_with_its_tasks_and_is_the_first_good_revision() {
+    for (image, expected) in [("1", DeploymentResult::Deployed), (BROKEN, DeploymentResult::RolledBack)] {
+        let mut shop = Shop::new();
+        let with_env =
+            |env: [&str; 2]| with(service("db", "1"), |spec| container(spec).env = env.map(String::from).into());
+        for existing in [with_env(["A=1", "B=2"]), service("web", "1")] {
+            let (id, mut spec) = (existing.name().to_owned(), existing.spec.unwrap());
+            spec.annotations.as_mut().unwrap().set_stack("shop");
+            let spec = validate::service(&shop.w.state, spec, None).unwrap();
+            shop.commit(vec![Action::put(spec.into_service(ServiceId::new(&id), ""))]);
+        }
+        shop.w.rest(3);
+        let tasks = shop.tasks("db");
+        assert_eq!(shop.run(&request(document([with_env(["B=2", "A=1"]), service("web", image)]))).result(), expected);
+        assert_eq!((shop.tasks("db"), shop.image("web").as_str()), (tasks, "1"));
+    }
+}
+
+#[test]
+fn a_document_may_be_larger_than_a_log_entry() {
+    let mut shop = Shop::new();
+    let version = |letter: char| {
+        let env: Vec<String> = (0..2).map(|n| format!("V{n}={}", letter.to_string().repeat(120_000))).collect();
+        let large = |n| with(service(&format!("s{n}"), "1"), |spec| container(spec).env.clone_from(&env));
+        let data = prost::bytes::Bytes::from(letter.to_string().repeat(1_000_000));
+        let config =
+            |n| ConfigSpec { annotations: annotations(&format!("c{n}")), data: data.clone(), templating: None };
+        StackDocument { configs: (0..3).map(config).collect(), ..document((0..7).map(large)) }
+    };
+    shop.deploy(version('a'));
+    shop.deploy(version('b'));
+    assert!(shop.stack().newest().unwrap().parts.len() > 1 && shop.run(&rollback(0)).is_good());
+    assert_eq!(shop.w.state.find_config("c2").unwrap().spec().data[0], b'a');
+    assert!(shop.service("s6").unwrap().spec().task().container().env[1].ends_with('a'));
+}

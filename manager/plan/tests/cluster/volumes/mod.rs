@@ -1,0 +1,324 @@
+//! Tasks follow their data.
+
+mod random;
+
+use std::collections::BTreeMap;
+
+use skep_plan::{assignment, volumes};
+use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
+
+use super::*;
+
+/// A cluster whose managers know volumes as objects.
+fn upgraded(nodes: usize) -> World {
+    let mut w = World::new(nodes);
+    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
+    w
+}
+
+fn mounting(name: &str, replicas: u64, sources: &[&str]) -> ServiceSpec {
+    let mut spec = spec(name, replicas);
+    let mount = |(at, source): (usize, &&str)| Mount {
+        r#type: if source.starts_with('/') { MountType::Bind } else { MountType::Volume }.into(),
+        target: format!("/data{at}"),
+        ..world::volume(source)
+    };
+    container(&mut spec).mounts = sources.iter().enumerate().map(mount).collect();
+    spec
+}
+
+fn constrained(mut spec: ServiceSpec, constraint: &str) -> ServiceSpec {
+    constrain(&mut spec, constraint);
+    spec
+}
+
+/// Changes what a node reports.
+fn report(w: &mut World, node: &str, change: impl FnOnce(&mut NodeVolumes)) {
+    let old = w.state.node_facts(NodeFactsId::new(node));
+    let mut facts = old.as_deref().cloned().unwrap_or_else(|| NodeFacts { id: node.into(), ..NodeFacts::default() });
+    change(facts.volumes.get_or_insert_default());
+    if old.as_deref() != Some(&facts) {
+        w.must(vec![Action::put(facts)]);
+    }
+}
+
+fn report_volume(w: &mut World, node: &str, name: &str, facts: VolumeFacts) {
+    report(w, node, |report| drop(report.present.insert(name.into(), facts)));
+}
+
+fn has(w: &mut World, node: &str, name: &str) {
+    report_volume(w, node, name, VolumeFacts { size_bytes: Some(2_500_000), ..VolumeFacts::default() });
+}
+
+fn remove_node(w: &mut World, node: &str) {
+    let tasks = w.state.tasks_of_node(NodeId::new(node)).map(|task| Action::remove(task.id(), 0));
+    w.must(tasks.chain([Action::remove(NodeId::new(node), 0)]).collect());
+    w.workers.remove(node);
+}
+
+/// What `volume move --adopt` does.
+fn adopt(w: &mut World, name: &str, node: &str) {
+    let old = w.state.volume(VolumeId::new(name)).as_deref().cloned().unwrap_or_default();
+    w.must(vec![Action::put(Volume { id: name.into(), node_id: node.into(), ..old })]);
+}
+
+fn node_of(w: &World, service: &str) -> String {
+    let ready = w.ready(service);
+    assert_eq!(ready.len(), 1, "{service}: {:#?}", w.tasks(service));
+    ready[0].node_id.clone()
+}
+
+/// Why the task of a service waits.
+fn reason(w: &World, service: &str) -> String {
+    let waiting = w.tasks(service).into_iter().find(|task| task.observed() == TaskState::Pending);
+    waiting.unwrap_or_else(|| panic!("{service} does not wait")).status().error.clone()
+}
+
+fn restart(w: &mut World, service: &str) {
+    w.update(service, |s| task(s).force_update += 1);
+    w.rest(20);
+}
+
+#[test]
+fn services_with_one_volume_share_a_node_that_suits_all() {
+    let mut w = upgraded(4);
+    w.create("app", mounting("app", 1, &["html", "cache"])).unwrap();
+    w.create("cron", constrained(mounting("cron", 1, &["html"]), "node.id!=node0")).unwrap();
+    w.create("web", constrained(mounting("web", 1, &["cache"]), "node.id!=node1")).unwrap();
+    w.rest(3);
+    assert_eq!(["app", "cron", "web"].map(|service| node_of(&w, service)), ["node2"; 3]);
+    let html = w.state.volume(VolumeId::new("html")).unwrap();
+    assert_eq!((html.services.join(" ").as_str(), volumes::users(&w.state, &html).len()), ("app cron", 2));
+    assert!(w.service("app").volume_nodes.is_empty());
+}
+
+#[test]
+fn a_plan_says_where_tasks_run_or_why_they_would_wait() {
+    let mut w = upgraded(3);
+    w.start("db", constrained(mounting("db", 1, &["db"]), "node.id==node1"));
+    w.start("log", constrained(mounting("log", 1, &["log"]), "node.id==node2"));
+    let on = |node: &str, name: &str, source| constrained(mounting(name, 1, &[source]), &format!("node.id=={node}"));
+    for (specs, note, refusal) in [
+        (vec![mounting("db", 1, &["db"])], "runs on host-node1 with its volume db", None),
+        (vec![mounting("web", 3, &["new"])], "new is one volume on each node", None),
+        (vec![mounting("web", 3, &["new-{{.Task.Slot}}"])], "one volume for each slot", None),
+        (vec![mounting("web", 1, &["/srv"])], "because it writes to /srv", None),
+        (vec![on("node0", "db", "db")], "runs on host-node1", Some("skep volume move db NODE")),
+        (
+            vec![on("node0", "a", "new"), on("node1", "b", "new")],
+            "shares volume new with b",
+            Some("constraints of a, b"),
+        ),
+        (vec![mounting("both", 1, &["db", "log"])], "with db", Some("db on host-node1, log on host-node2")),
+    ] {
+        let found = volumes::check(&w.state, &specs.iter().collect::<Vec<_>>());
+        assert!(found.notes.iter().any(|found| found.text.contains(note)), "{note}: {found:?}");
+        let first = found.refusals.first().map(|found| found.text.as_str());
+        assert_eq!(first.is_some(), refusal.is_some(), "{found:?}");
+        assert!(first.unwrap_or_default().contains(refusal.unwrap_or_default()), "{found:?}");
+    }
+}
+
+#[test]
+fn data_outlives_its_service() {
+    for (source, replicas) in [("data", 1), ("/srv/data", 1), ("data-{{.Task.Slot}}", 2), ("data", 2)] {
+        let mut w = upgraded(4);
+        let places =
+            |w: &World, id| -> BTreeMap<u64, String> { w.ready(id).into_iter().map(|t| (t.slot, t.node_id)).collect() };
+        w.start("old", constrained(mounting("db", replicas, &[source]), "node.id!=node0"));
+        let before = places(&w, "old");
+        w.remove("old");
+        w.rest(5);
+        w.start("new", mounting("db", replicas, &[source]));
+        assert_eq!((places(&w, "new"), before.len() as u64), (before, replicas), "{source}");
+    }
+}
+
+#[test]
+fn shared_volumes_and_those_of_each_node_bind_nothing() {
+    let mut w = upgraded(3);
+    let mut shared = mounting("shared", 1, &["files"]);
+    let labels = world::map(&[("skep.volume.shared", "true")]);
+    container(&mut shared).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() });
+    w.start("shared", shared);
+    w.start(
+        "global",
+        ServiceSpec { mode: Some(service_spec::Mode::Global(Global {})), ..mounting("global", 1, &["logs"]) },
+    );
+    w.start("many", mounting("many", 3, &["/srv/www"]));
+    for node in ["node1", "node2"] {
+        report_volume(&mut w, node, "nfs", VolumeFacts { shared: true, ..VolumeFacts::default() });
+    }
+    w.start("external", mounting("external", 1, &["nfs"]));
+    assert_ne!(node_of(&w, "external"), "node0", "it would get a local volume there");
+    assert_eq!((w.state.volumes().count(), w.ready("global").len(), w.ready("many").len()), (0, 3, 3));
+}
+
+#[test]
+fn a_name_without_an_owner_is_looked_for_on_the_nodes() {
+    let mut w = upgraded(3);
+    has(&mut w, "node2", "one");
+    w.start("one", mounting("one", 1, &["one"]));
+    assert_eq!(node_of(&w, "one"), "node2");
+
+    has(&mut w, "node0", "two");
+    has(&mut w, "node1", "two");
+    w.start("two", mounting("two", 1, &["two"]));
+    let why = reason(&w, "two");
+    assert!(
+        why.contains("host-node0 (2.5MB, changed 1970-01-01 00:00 UTC), host-node1") && why.contains("--adopt two"),
+        "{why}"
+    );
+    assert_eq!(volumes::problems(&w.state).iter().map(|found| found.state).collect::<Vec<_>>(), [VolumeState::Split]);
+    adopt(&mut w, "two", "node1");
+    w.rest(3);
+    assert_eq!((node_of(&w, "two").as_str(), volumes::problems(&w.state)), ("node1", Vec::new()));
+}
+
+#[test]
+fn a_node_that_claims_the_volume_of_another_one_gets_no_task() {
+    let mut w = upgraded(2);
+    w.start("db", mounting("db", 1, &["data"]));
+    has(&mut w, "node0", "data");
+    for shared in [false, true] {
+        report_volume(&mut w, "node1", "data", VolumeFacts { shared, ..VolumeFacts::default() });
+        report(&mut w, "node1", |report| report.removed = vec!["data".into()]);
+        restart(&mut w, "db");
+        assert_eq!(node_of(&w, "db"), "node0");
+    }
+    remove_node(&mut w, "node0");
+    w.rest(5);
+    assert_eq!(w.state.tasks_of_node(NodeId::new("node1")).count(), 0, "{}", reason(&w, "db"));
+}
+
+#[test]
+fn no_task_starts_without_its_data_until_the_user_chooses() {
+    type Loss = fn(&mut World);
+    let table: [(&str, Loss, Option<&str>); 4] = [
+        ("data", |w| remove_node(w, "node0"), Some("its node host-node0 was removed")),
+        ("/srv", |w| remove_node(w, "node0"), Some("skep volume rm db:/srv")),
+        ("data", |w| report(w, "node0", |report| report.present.clear()), Some("host-node0 does not have it")),
+        // The user has removed it on its node.
+        (
+            "data",
+            |w| report(w, "node0", |r| *r = NodeVolumes { removed: vec!["data".into()], ..NodeVolumes::default() }),
+            None,
+        ),
+    ];
+    for (source, lose, why) in table {
+        let mut w = upgraded(2);
+        w.start("db", mounting("db", 1, &[source]));
+        has(&mut w, "node0", "data");
+        let name = w.state.volumes().next().unwrap().id.clone();
+        assert!(volumes::removal(&w.state, &name).unwrap_err().to_string().contains("in use"));
+        w.update("db", |s| scale(s, 0));
+        w.rest(5);
+        lose(&mut w);
+        w.update("db", |s| scale(s, 1));
+        w.rest(5);
+        if let Some(why) = why {
+            assert!(reason(&w, "db").contains(why), "{}", reason(&w, "db"));
+            assert_eq!(volumes::problems(&w.state)[0].state, VolumeState::Missing);
+            w.must(vec![volumes::removal(&w.state, &name).unwrap()]);
+            w.rest(3);
+        }
+        assert_eq!(w.ready("db").len(), 1, "{source} {why:?}");
+    }
+}
+
+#[test]
+fn a_task_that_a_drain_holds_up_names_the_command_that_frees_it() {
+    for (source, replicas, command) in [
+        ("data", 1, "skep volume move data NODE"),
+        ("/srv", 1, "skep volume rm db:/srv"),
+        ("data", 2, "skep volume rm db.1:data"),
+    ] {
+        let mut w = upgraded(3);
+        w.start("db", mounting("db", replicas, &[source]));
+        w.node("node0", |node| node.set_availability(Availability::Drain));
+        w.rest(10);
+        assert!(reason(&w, "db").contains(command), "{}", reason(&w, "db"));
+        if let Some(name) = command.strip_prefix("skep volume rm ") {
+            w.must(vec![volumes::removal(&w.state, name).unwrap()]);
+            w.rest(3);
+            assert_eq!(w.ready("db").len() as u64, replicas);
+        }
+    }
+}
+
+#[test]
+fn a_node_that_rejects_the_first_task_does_not_keep_the_service() {
+    let mut w = upgraded(2);
+    w.create("db", mounting("db", 1, &["/srv/data"])).unwrap();
+    w.settle();
+    let first = w.tasks("db").remove(0);
+    w.end(&first.id, TaskState::Rejected);
+    w.node(&first.node_id, |node| node.availability = Availability::Pause.into());
+    w.rest(20);
+    assert_ne!(node_of(&w, "db"), first.node_id);
+}
+
+#[test]
+fn the_volumes_of_an_earlier_version_are_adopted() {
+    let mut w = World::new(3);
+    w.change_cluster(|cluster| cluster.wire_version = 2);
+    for (service, sources) in [("app", ["html"]), ("web", ["html"]), ("db", ["db"]), ("files", ["/srv"])] {
+        w.start(service, mounting(service, 1, &sources));
+    }
+    let places = |w: &World| ["app", "web", "db", "files"].map(|service| node_of(w, service));
+    let (before, tasks) = (places(&w), w.state.task_count());
+    assert_eq!((w.state.volumes().count(), w.service("db").volume_nodes.len()), (0, 1));
+    w.update("db", |s| scale(s, 0));
+    w.rest(5);
+
+    w.change_cluster(|cluster| cluster.wire_version = skep_proto::formats::WIRE);
+    w.rest(3);
+    let ids: Vec<&str> = w.state.volumes().map(|volume| volume.id.as_str()).collect();
+    assert_eq!(ids, ["app:html", "db", "files:/srv", "web:html"]);
+    assert!(w.state.task_count() <= tasks && w.state.services().all(|service| service.volume_nodes.is_empty()));
+    w.update("db", |s| scale(s, 1));
+    ["web", "app"].into_iter().for_each(|service| restart(&mut w, service));
+    assert_eq!(places(&w), before, "each service keeps its own copy");
+    assert_eq!(volumes::problems(&w.state)[0].state, VolumeState::Split);
+
+    has(&mut w, &before[0], "html");
+    adopt(&mut w, "html", &before[0]);
+    w.rest(10);
+    assert_eq!((node_of(&w, "web"), w.state.volumes().count()), (before[0].clone(), 3));
+}
+
+#[test]
+fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
+    let mut w = upgraded(2);
+    let plan = |target: &str| world::map(&[("skep.backup.target", target)]);
+    let declare = |w: &mut World, labels| {
+        w.update("db", |s| container(s).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() }));
+    };
+    let set = |w: &mut World, node, backup_labels| {
+        report_volume(w, node, "data", VolumeFacts { backup_labels, ..VolumeFacts::default() })
+    };
+    let ordered = |w: &mut World, node: &str| {
+        w.rest(3);
+        let set = assignment::for_node(&w.state, NodeId::new(node));
+        let Some(skep_proto::v1::assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, node.to_owned())].kind
+        else {
+            panic!()
+        };
+        own.volumes.iter().find(|claim| claim.backup_pending).map(|claim| claim.backup_labels.clone())
+    };
+    w.start("db", mounting("db", 1, &["data"]));
+    has(&mut w, "node0", "data");
+    assert_eq!(ordered(&mut w, "node0"), None);
+    for labels in [plan("/first"), BTreeMap::new()] {
+        declare(&mut w, labels.clone());
+        assert_eq!(ordered(&mut w, "node0"), Some(labels.clone()));
+        set(&mut w, "node0", labels);
+        assert_eq!(ordered(&mut w, "node0"), None);
+    }
+    set(&mut w, "node0", plan("/by-hand"));
+    assert_eq!(ordered(&mut w, "node0"), None);
+    remove_node(&mut w, "node0");
+    has(&mut w, "node1", "data");
+    adopt(&mut w, "data", "node1");
+    assert_eq!(ordered(&mut w, "node1"), Some(plan("/by-hand")));
+}

@@ -1,0 +1,73 @@
+//! Calls for stacks. They store a revision or start a removal; the leader's loop does the rest.
+
+use skep_plan::stack::{self, Prepared};
+use skep_proto::v1::{
+    DeployStackRequest, DeployStackResponse, GetRequest, ListStacksRequest, ListStacksResponse, RemoveStackResponse,
+    StackView,
+};
+use skep_state::State;
+use tonic::{Code, Status};
+
+use super::{CALL_DEADLINE, Call, Control, MAX_ATTEMPTS, errors};
+use crate::store;
+
+/// Validates a deployment or rollback, and stores its revision.
+pub(super) async fn deploy(
+    control: &Control,
+    call: &Call,
+    request: DeployStackRequest,
+) -> Result<DeployStackResponse, Status> {
+    let _storing = if request.dry_run { None } else { Some(control.storing_revision.lock().await) };
+    let mut attempts = 1;
+    loop {
+        let state = control.store.view().state;
+        // An earlier attempt of this call may have had the lock.
+        if let Some(answer) = state.answer_of(&call.id).and_then(|stored| prost::Message::decode(stored).ok()) {
+            return Ok(answer);
+        }
+        let Prepared { staged, commit, answer } = prepare(state, request.clone(), call.author.clone()).await?;
+        if commit.is_empty() {
+            return Ok(answer);
+        }
+        // The state keeps the answer for a repetition of the call, and has no room for the plan.
+        let kept = DeployStackResponse { decision: answer.decision, revision: answer.revision, ..Default::default() };
+        let stored = match store::propose_all(&control.raft, super::now(), staged, CALL_DEADLINE).await {
+            Ok(()) => control.change(call, commit, kept).await,
+            Err(error) => Err(errors::store(error)),
+        };
+        match stored {
+            // The leader has taken a step of the deployment in progress, or removed what an earlier request has left.
+            Err(status) if is_conflict(&status) && attempts < MAX_ATTEMPTS => attempts += 1,
+            result => return result.map(|_| answer),
+        }
+    }
+}
+
+/// The dry run of a large stack would block the other tasks of this thread.
+async fn prepare(state: State, request: DeployStackRequest, author: String) -> Result<Prepared, Status> {
+    let run = move || stack::prepare(&state, &request, &author, super::now(), &mut skep_proto::id::new);
+    match tokio::task::spawn_blocking(run).await {
+        Ok(prepared) => prepared.map_err(errors::stack),
+        Err(error) => Err(Status::internal(format!("the plan of the deployment was not computed: {error}"))),
+    }
+}
+
+fn is_conflict(status: &Status) -> bool {
+    matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::NotFound)
+}
+
+/// Starts the removal of a stack.
+pub(super) async fn remove(control: &Control, call: &Call, request: GetRequest) -> Result<RemoveStackResponse, Status> {
+    let plan = |state: &State| stack::remove(state, &request.reference, super::now()).map_err(errors::stack);
+    control.change_current(call, plan).await
+}
+
+/// One stack by its name.
+pub(super) async fn get(control: &Control, request: GetRequest) -> Result<StackView, Status> {
+    stack::view(&control.current().await?.state, &request.reference).map_err(errors::stack)
+}
+
+/// All stacks.
+pub(super) async fn list(control: &Control, _: ListStacksRequest) -> Result<ListStacksResponse, Status> {
+    Ok(ListStacksResponse { stacks: stack::list(&control.current().await?.state) })
+}

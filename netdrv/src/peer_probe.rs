@@ -1,0 +1,240 @@
+//! Finds the nodes that this one does not reach over its overlay networks. The worker calls it, and reports them.
+//!
+//! The balancers of two nodes exchange an ICMP echo, which takes the path of the containers' packets: VXLAN, and the tunnel for an
+//! encrypted network. The other kernel answers, so a slow daemon causes no alarm. Only nodes with ready tasks are probed: they are
+//! known to have the network, and are not down. A round costs the same in a cluster of any size.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use skep_net_kernel::ns::Namespace;
+use skep_net_kernel::path::largest_answered;
+use skep_net_plan::Desired;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use crate::error::Result;
+use crate::pins::Pins;
+
+/// The number of paths that a round probes in turn. A node that reaches none of the others finds that in any such selection.
+const PATHS_PER_ROUND: usize = 16;
+/// The most paths without an answer that are remembered, and probed in each round.
+const MAX_SUSPECTS: usize = 32;
+/// A node is silent after this many rounds in a row without an answer. A link that loses a third of its packets stays below it.
+const SILENT_AFTER: u8 = 7;
+/// How long a round waits for answers.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The sizes of the packets of one probe, in bytes.
+const PACKETS: [u16; 2] = [64, 64];
+
+/// The nodes that don't answer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SilentPeers {
+    /// Ids of the nodes that don't answer over an unencrypted network, sorted.
+    pub plain: Vec<String>,
+    /// The same for encrypted networks.
+    pub encrypted: Vec<String>,
+    /// Whether several nodes are silent on one of these two paths, and none answers there.
+    pub is_isolated: bool,
+    /// Whether further nodes have begun to miss probes. The next round should follow soon.
+    pub has_suspects: bool,
+}
+
+/// Probes the paths to other nodes.
+#[derive(Debug)]
+pub struct PeerProbe {
+    desired: watch::Receiver<Arc<Desired>>,
+    pins: Pins,
+    paths: PeerPaths,
+}
+
+impl PeerProbe {
+    pub(crate) fn new(mut desired: watch::Receiver<Arc<Desired>>, pins: Pins) -> Self {
+        desired.mark_changed();
+        Self { desired, pins, paths: PeerPaths::default() }
+    }
+
+    /// Probes some paths. Takes a second if a node does not answer.
+    pub async fn round(&mut self) -> SilentPeers {
+        if self.desired.has_changed().unwrap_or(false) {
+            let desired = Arc::clone(&self.desired.borrow_and_update());
+            self.paths.set_targets(targets(&desired));
+        }
+        let mut by_network: BTreeMap<String, Vec<(PeerPath, Ipv4Addr)>> = BTreeMap::new();
+        for (path, target) in self.paths.take_due() {
+            by_network.entry(target.network).or_default().push((path, target.balancer));
+        }
+        let results = join_all(by_network.iter().map(|(network, due)| answering(&self.pins, network, due))).await;
+        for ((network, due), result) in by_network.into_iter().zip(results) {
+            match result {
+                Ok(found) => due.into_iter().for_each(|(path, at)| self.paths.record(path, found.contains_key(&at))),
+                // The balancer may not exist yet, or was removed.
+                Err(error) => tracing::debug!(network.id = %network, %error, "other nodes were not probed"),
+            }
+        }
+        self.paths.silent()
+    }
+}
+
+/// The balancers on a network that answer.
+async fn answering(pins: &Pins, network: &str, due: &[(PeerPath, Ipv4Addr)]) -> Result<BTreeMap<Ipv4Addr, u16>> {
+    let (pin, addresses) = (pins.balancer(network)?, due.iter().map(|(_, address)| *address).collect::<Vec<_>>());
+    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &PACKETS, ANSWER_TIMEOUT))
+        .await??)
+}
+
+/// The way to another node. All networks with the same encryption share it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerPath {
+    node_id: String,
+    encrypted: bool,
+}
+
+/// Where a path is probed.
+#[derive(Debug, Clone)]
+struct ProbeTarget {
+    network: String,
+    balancer: Ipv4Addr,
+    has_ready_task: bool,
+}
+
+/// A target for each path, on a network on which the node has a ready task if there is one.
+fn targets(desired: &Desired) -> BTreeMap<PeerPath, ProbeTarget> {
+    let endpoints = desired.services.values().flat_map(|service| &service.endpoints).filter(|endpoint| endpoint.ready);
+    let ready: BTreeSet<(&String, &String)> =
+        endpoints.flat_map(|endpoint| endpoint.addresses.keys().map(|network| (network, &endpoint.node_id))).collect();
+    let overlays = desired.networks.values().filter_map(|network| network.overlay());
+    let mut targets: BTreeMap<PeerPath, ProbeTarget> = BTreeMap::new();
+    for network in overlays.filter(|network| network.ipv6.as_ref().is_none_or(|ipv6| !ipv6.only)) {
+        for (node_id, peer) in &network.peers {
+            let path = PeerPath { node_id: node_id.clone(), encrypted: network.encrypted };
+            if targets.get(&path).is_none_or(|known| !known.has_ready_task) {
+                let has_ready_task = ready.contains(&(&network.id, node_id));
+                targets
+                    .insert(path, ProbeTarget { network: network.id.clone(), balancer: peer.balancer, has_ready_task });
+            }
+        }
+    }
+    targets
+}
+
+/// The results so far, and which paths come next. Pure.
+#[derive(Debug, Default)]
+struct PeerPaths {
+    targets: BTreeMap<PeerPath, ProbeTarget>,
+    /// The number of rounds in a row without an answer, for paths that were probed.
+    misses: BTreeMap<PeerPath, u8>,
+    /// The position in `targets` at which the next round continues.
+    next: usize,
+}
+
+impl PeerPaths {
+    fn set_targets(&mut self, mut targets: BTreeMap<PeerPath, ProbeTarget>) {
+        // The tasks of a silent node may be unready because of the fault, so such a node is probed until it answers.
+        let is_silent = |path: &PeerPath| self.misses.get(path).is_some_and(|misses| *misses >= SILENT_AFTER);
+        targets.retain(|path, target| target.has_ready_task || is_silent(path));
+        self.misses.retain(|path, _| targets.contains_key(path));
+        self.targets = targets;
+    }
+
+    fn suspects(&self) -> impl Iterator<Item = &PeerPath> {
+        self.misses.iter().filter(|(_, misses)| **misses > 0).map(|(path, _)| path)
+    }
+
+    fn take_due(&mut self) -> BTreeMap<PeerPath, ProbeTarget> {
+        let start = self.next.checked_rem(self.targets.len()).unwrap_or(0);
+        self.next = start + PATHS_PER_ROUND;
+        let in_turn = self.targets.iter().cycle().skip(start).take(PATHS_PER_ROUND.min(self.targets.len()));
+        let suspects = self.suspects().filter_map(|path| self.targets.get_key_value(path));
+        in_turn.chain(suspects).map(|(path, target)| (path.clone(), target.clone())).collect()
+    }
+
+    fn record(&mut self, path: PeerPath, has_answered: bool) {
+        let misses = self.misses.remove(&path).unwrap_or(0);
+        if !has_answered {
+            if self.suspects().count() < MAX_SUSPECTS {
+                self.misses.insert(path, (misses + 1).min(SILENT_AFTER));
+            }
+        } else if self.targets.get(&path).is_some_and(|target| target.has_ready_task) {
+            self.misses.insert(path, 0);
+        } else {
+            self.targets.remove(&path);
+        }
+    }
+
+    fn silent(&self) -> SilentPeers {
+        let nodes = |encrypted: bool, count: u8| {
+            let found = self.misses.iter().filter(|(path, misses)| path.encrypted == encrypted && **misses == count);
+            found.map(|(path, _)| path.node_id.clone()).collect::<Vec<_>>()
+        };
+        let is_isolated = |encrypted| nodes(encrypted, SILENT_AFTER).len() > 1 && nodes(encrypted, 0).is_empty();
+        SilentPeers {
+            plain: nodes(false, SILENT_AFTER),
+            encrypted: nodes(true, SILENT_AFTER),
+            is_isolated: is_isolated(false) || is_isolated(true),
+            has_suspects: self.misses.values().any(|misses| (1..SILENT_AFTER).contains(misses)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peers(count: usize, has_ready_task: bool) -> BTreeMap<PeerPath, ProbeTarget> {
+        let target = ProbeTarget { network: "net".into(), balancer: Ipv4Addr::UNSPECIFIED, has_ready_task };
+        (0..count).map(|n| (PeerPath { node_id: format!("n{n}"), encrypted: false }, target.clone())).collect()
+    }
+
+    /// Makes rounds in which some nodes answer. Returns all probed paths.
+    fn rounds(paths: &mut PeerPaths, count: u8, answers: impl Fn(&str) -> bool) -> BTreeSet<PeerPath> {
+        let mut probed = BTreeSet::new();
+        for _ in 0..count {
+            let due = paths.take_due();
+            assert!(due.len() <= PATHS_PER_ROUND + MAX_SUSPECTS);
+            for path in due.into_keys() {
+                paths.record(path.clone(), answers(&path.node_id));
+                probed.insert(path);
+            }
+        }
+        probed
+    }
+
+    #[test]
+    fn a_node_is_silent_after_several_rounds_and_until_it_answers() {
+        let mut paths = PeerPaths::default();
+        paths.set_targets(peers(3, true));
+        rounds(&mut paths, SILENT_AFTER - 1, |node| node != "n1");
+        assert_eq!(paths.silent(), SilentPeers { has_suspects: true, ..SilentPeers::default() });
+        rounds(&mut paths, 1, |node| node != "n1");
+        let silent = SilentPeers { plain: vec!["n1".into()], ..SilentPeers::default() };
+        assert_eq!(paths.silent(), silent);
+        paths.set_targets(peers(3, false));
+        assert_eq!((rounds(&mut paths, 1, |_| false).len(), paths.silent()), (1, silent), "its tasks became unready");
+        rounds(&mut paths, 1, |_| true);
+        assert_eq!((paths.take_due().len(), paths.silent()), (0, SilentPeers::default()));
+    }
+
+    #[test]
+    fn a_node_that_goes_down_is_not_reported() {
+        let mut paths = PeerPaths::default();
+        paths.set_targets(peers(1, true));
+        rounds(&mut paths, SILENT_AFTER - 1, |_| false);
+        paths.set_targets(peers(1, false));
+        rounds(&mut paths, SILENT_AFTER, |_| false);
+        assert_eq!(paths.silent(), SilentPeers::default());
+    }
+
+    #[test]
+    fn in_a_large_cluster_all_nodes_are_probed_in_turn_and_isolation_is_found_as_fast() {
+        let mut paths = PeerPaths::default();
+        paths.set_targets(peers(1000, true));
+        rounds(&mut paths, SILENT_AFTER, |_| false);
+        assert!(paths.silent().is_isolated);
+        assert_eq!(rounds(&mut paths, 63, |_| true).len(), 1000);
+        assert_eq!(paths.silent(), SilentPeers::default());
+    }
+}

@@ -1,0 +1,63 @@
+//! Measures for how long a PostgreSQL of 1 GB under writes is away while its volume moves. Docker Swarm can't move volumes.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use skep_lab::{Lab, Plan, Stage};
+use skep_tests::postgres::{Database, PostgresPackages};
+use skep_tests::released;
+
+use crate::{Fresh, replace_section};
+
+/// The scale of `pgbench` that makes a database of 1 GB.
+const SCALE: &str = "68";
+/// Transactions per second. Each changes a random page of the largest table.
+const RATE: u32 = 200;
+/// The targets of the moves. The volume starts on n2, and each node keeps its copy, so all fit on this disk with their logs.
+const TARGETS: [&str; 3] = ["n3", "n2", "n3"];
+const DISK_BYTES: u64 = 12 << 30;
+
+/// Moves the volume several times, and writes the results into the document.
+pub(crate) fn measure() -> Result<()> {
+    let packages = PostgresPackages::find()?.context("PostgreSQL is not installed; run: make setup-test")?;
+    let _fresh = [Fresh::disk(DISK_BYTES)?, Fresh::memory()?];
+    let name = "bench-volumes".to_owned();
+    let plan = Plan { name, nodes: 3, managers: 3, stage: Stage::Swarm, disk: None, virtual_machines: false };
+    let lab = Lab::up(&plan, &released("skep")?, &mut |_| {})?;
+    let rows = packages.build(&lab).and_then(|()| moves(&lab));
+    Lab::down(&plan.name)?;
+    let text = format!(
+        "Made by `make bench PART=volumes`: PostgreSQL with `pgbench` at scale {SCALE} (1 GB, and its write-ahead log) and {RATE} \
+         transactions per second. Away is the longest time between two acknowledged rows of a second client; the budget is 5 s. No \
+         acknowledged row was lost.\n\n| move | away (s) | whole move (s) |\n|---|---|---|\n{}",
+        rows?
+    );
+    replace_section("## Moving a database\n", &text)
+}
+
+fn moves(lab: &Lab) -> Result<String> {
+    let database = Database::start(lab, "n2")?;
+    // These commands have no deadline, unlike those of the lab.
+    let skep = |args: &[&str]| {
+        let output = lab.exec("n1", "skep")?.args(args).output()?;
+        ensure!(output.status.success(), "skep {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    };
+    database.await_writes()?;
+    skep(&["exec", "writer", "pgbench", "--initialize", "--quiet", "--scale", SCALE])?;
+    skep(&["exec", "writer", "psql", "-qc", "checkpoint"])?;
+    let load = format!("while sleep 0.2; do pgbench --no-vacuum --client 2 --rate {RATE} --time 3600; done");
+    skep(&["exec", "--detach", "writer", "sh", "-c", &load])?;
+    let mut rows = String::new();
+    for (index, target) in TARGETS.iter().enumerate() {
+        let (before, begun) = (database.acknowledged()?.len(), Instant::now());
+        skep(&["volume", "move", "db", target])?;
+        let whole = begun.elapsed().as_secs_f64();
+        database.verify()?;
+        let acknowledged = database.acknowledged()?;
+        let away = acknowledged[before - 1..].windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
+        eprintln!("to {target}: away for {away:.2} s of {whole:.1} s");
+        rows.push_str(&format!("| {}, to {target} | {away:.2} | {whole:.1} |\n", index + 1));
+    }
+    Ok(rows)
+}

@@ -1,0 +1,4 @@
+//! Applications: stacks with real programs and data, and updates that lack nodes.
+
+pub(crate) mod rollouts;
+pub(crate) mod shop;

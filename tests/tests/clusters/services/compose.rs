@@ -1,0 +1,77 @@
+//! A Compose file that was written for one machine means the same on all nodes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use skep_tests::{Cluster, eventually, program, shell_archive};
+
+const COMPOSE: &str = r#"
+services:
+  app:
+    image: shell
+    entrypoint: []
+    command: sleep 100000
+    environment: { PW: , COUNTRY: NO, T: "Hello {{name}} from {{.Node.Hostname}}" }
+    volumes: [./app.conf:/etc/app.conf, ./site:/www:ro]
+    links: ["db:database"]
+    deploy: { placement: { constraints: [node.hostname==n2] } }
+  db:
+    build: { dockerfile_inline: "FROM shell\nRUN --mount=type=secret,id=pw cp /run/secrets/pw /index.html", secrets: [pw] }
+    container_name: mine
+    entrypoint: [httpd, -f]
+networks: { default: { driver: bridge } }
+secrets: { pw: { environment: PW } }
+"#;
+
+#[test]
+fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() -> Result<()> {
+    let (cluster, directory) = (Cluster::up("compose", 2, 1)?, tempfile::tempdir()?);
+    let archive = shell_archive()?;
+    let changes = ["--change", "ENTRYPOINT [\"false\"]", "--change", "STOPSIGNAL SIGKILL"];
+    cluster
+        .skep("n1", &[&["image", "import"], &changes[..], &[&archive.path().to_string_lossy(), "shell"]].concat())?;
+    let write = |name: &str, text: &str, mode: u32| -> Result<()> {
+        let path = directory.path().join(name);
+        fs::write(&path, text)?;
+        Ok(fs::set_permissions(path, PermissionsExt::from_mode(mode))?)
+    };
+    fs::create_dir_all(directory.path().join("site/keys"))?;
+    write("compose.yaml", COMPOSE, 0o644)?;
+    write(".env", "PW=s3cret", 0o600)?;
+    write("app.conf", "first", 0o644)?;
+    write("site/keys/key", "private", 0o600)?;
+    let deploy = |succeeds: bool, parts: &[&str]| -> Result<()> {
+        let mut command = Command::new(program("skep")?);
+        command.args(["stack", "deploy", "--timeout", "60s", "shop"]).current_dir(&directory);
+        let output = command.env("SKEP_HOST", format!("unix://{}", cluster.lab.socket("n1").display())).output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.status.success() == succeeds && parts.iter().all(|part| text.contains(part)), "{text}");
+        Ok(())
+    };
+    let prints = |script: &str, expected: &str| {
+        eventually(script, || {
+            let found = cluster.skep("n1", &["exec", "shop_app", "sh", "-c", script])?;
+            ensure!(found.trim() == expected, "{found}");
+            Ok(())
+        })
+    };
+
+    deploy(true, &["the bridge becomes an overlay", "./app.conf travels with the stack"])?;
+    prints("echo $PW $COUNTRY $T", "s3cret NO Hello {{name}} from n2")?;
+    prints("wget -qO- http://mine/ http://database/", "s3crets3cret")?;
+    prints("cat /etc/app.conf /www/keys/key; stat -c ' %a' /www/keys/key", "firstprivate 400")?;
+    deploy(true, &["is unchanged"])?;
+
+    write("app.conf", "second", 0o644)?;
+    deploy(true, &["shop_app: its tasks are replaced"])?;
+    prints("cat /etc/app.conf", "second")?;
+
+    let missing = directory.path().join("missing");
+    let broken = format!("services: {{ late: {{ image: shell, volumes: ['{}:/a:ro'] }} }}", missing.display());
+    write("compose.override.yaml", &broken, 0o644)?;
+    deploy(false, &["bind source path does not exist on this node"])?;
+    ensure!(!missing.exists(), "the source was created");
+    cluster.down()
+}

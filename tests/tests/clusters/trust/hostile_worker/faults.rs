@@ -1,0 +1,50 @@
+//! The faults that n3 reports.
+
+use anyhow::{Result, ensure};
+use skep_proto::v1::node_fault::Kind;
+use skep_proto::v1::{self, DiskState, NodeFacts, NodeFault};
+use skep_tests::eventually;
+use skep_tests::status::findings;
+
+use super::Scene;
+use super::impostor::ESCAPES;
+
+pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
+    let (n2, error) = (scene.ok("node inspect --format {{.ID}} n2")?, || ESCAPES.repeat(100));
+    let extreme = v1::VolumeFacts { size_bytes: Some(u64::MAX), backup_ns: i64::MIN, ..Default::default() };
+    let facts = |kinds: Vec<Kind>| NodeFacts {
+        id: n2.clone(),
+        faults: kinds.into_iter().map(|kind| NodeFault { since_ns: i64::MIN, kind: Some(kind) }).collect(),
+        images: vec![v1::ImageAnswer { request_id: error(), error: error(), disk_full: true }; 3],
+        volumes: Some(v1::NodeVolumes {
+            present: [error(), "a".into()].into_iter().map(|name| (name, extreme.clone())).collect(),
+            removed: vec![error()],
+            partial: false,
+        }),
+        ..NodeFacts::default()
+    };
+    let huge = Kind::Network(v1::NetworkFault { error: "a".repeat(3 << 19) });
+    ensure!(scene.impostor.report_facts(facts(vec![huge])).is_err(), "huge facts were accepted");
+    scene.impostor.report_facts(facts(vec![
+        Kind::Disk(v1::DiskFault { state: DiskState::Failed.into(), error: error(), ..Default::default() }),
+        Kind::Disk(v1::DiskFault { volume: "a".into(), free: u64::MAX, ..Default::default() }),
+        Kind::Memory(v1::MemoryFault { available_bytes: u64::MAX, total_bytes: 0 }),
+        Kind::Clock(v1::ClockFault { ahead_ns: i64::MIN }),
+        Kind::Certificate(v1::CertificateFault { expires_ns: i64::MAX }),
+        Kind::Network(v1::NetworkFault { error: error() }),
+        Kind::Overlay(v1::OverlayFault {
+            node_ids: vec![error()],
+            encrypted_node_ids: vec![error(); 40],
+            isolated: true,
+        }),
+        Kind::Backup(v1::BackupFault { volume: "a".into(), at_ns: i64::MIN, error: error() }),
+    ]))?;
+    let found = eventually("the faults", || {
+        let found = findings(&scene.cluster.lab, "n1")?;
+        ensure!(found.iter().any(|it| it.kind == "disk-error" && it.object == "n3"), "{found:?}");
+        Ok(found)
+    })?;
+    ensure!(found.iter().all(|it| it.object != "n2"), "{found:?}");
+    scene.shown("status --all")?;
+    Ok(scene.impostor.report_facts(facts(Vec::new()))?)
+}

@@ -1,0 +1,447 @@
+//! The copies of a volume that moves between nodes. The worker decides; all calls block, and can be repeated after a crash.
+//!
+//! - On the source, the volume is *frozen* before its last copy: a file beside its content keeps containers from mounting it. Later
+//!   it is either thawed, or *retired*: its directory is renamed into `.kept`, and removed after a day.
+//! - On the target, the copy grows in `.incoming`, and is *installed* when the volume belongs to this node.
+//!
+//! Names of volumes can't start with a dot, and the copies are on the file system of the volumes, so each step is a rename.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use skep_common::file;
+use skep_proto::time::unix_ns;
+use skep_proto::v1::{self, LocalVolume};
+
+use super::{VolumeTable, Volumes, missing, names_of};
+use crate::container::Containers;
+use crate::error::{Error, Result};
+use crate::events::VolumeAction;
+use crate::{names, new_id};
+
+/// How long the source keeps its copy.
+const KEEP: Duration = Duration::from_hours(24);
+/// How long a task waits for its volume to thaw. After a failed move, the node learns of both at the same time.
+const THAW_TIMEOUT: Duration = Duration::from_secs(30);
+const THAW_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+const KEPT: &str = ".kept";
+const INCOMING: &str = ".incoming";
+/// Prefix of the directories in these two that wait for their removal.
+const DISCARDED: &str = ".discarded-";
+const CONTENT: &str = "_data";
+/// An empty file, so that a full disk can take it.
+const FROZEN: &str = "_frozen";
+/// Contains the id of the move whose last copy is on disk.
+const COMPLETE: &str = "_complete";
+
+/// Where the target of a move puts a copy. Neither directory exists yet.
+#[derive(Debug)]
+pub struct IncomingVolume {
+    /// Becomes the content of the volume.
+    pub content: PathBuf,
+    /// For other files of the transfer.
+    pub scratch: PathBuf,
+}
+
+impl Containers {
+    /// The directory of a volume that is to be copied to another node.
+    ///
+    /// # Errors
+    /// It can't move, or is used by something that the managers can't stop. With `is_last`, tasks count too.
+    pub fn outgoing_volume(&self, name: &str, is_last: bool) -> Result<PathBuf> {
+        let volumes = &self.0.volumes;
+        if !volumes.find(name)?.options.is_empty() {
+            let text = format!("volume {name} has driver options, so its content is not the node's to move");
+            return Err(Error::conflict(text, "create it on the other node, and use \"skep volume move --adopt\""));
+        }
+        let opened = {
+            let table = volumes.0.table.lock();
+            table.running.iter().filter(|(_, names)| names.contains(name)).map(|(id, _)| id.clone()).collect::<Vec<_>>()
+        };
+        let running = self.running_users(name).into_iter().map(|container| container.record.id.clone());
+        for id in opened.into_iter().chain(running) {
+            let user = match self.inspect(&id) {
+                Ok(container) if container.owner.is_task() && !is_last => continue,
+                Ok(container) => format!("container {}", container.record.name),
+                // The container of a task is listed once it is created.
+                Err(_) if skep_proto::id::is_container_id(&id) && !is_last => continue,
+                Err(_) => id,
+            };
+            let hint = "only tasks of services move with a volume; stop it or let it end, then move the volume again";
+            return Err(Error::conflict(format!("volume {name} is in use by {user}"), hint));
+        }
+        Ok(volumes.mountpoint(name))
+    }
+}
+
+impl Volumes {
+    /// The volumes that are frozen.
+    pub fn frozen(&self) -> BTreeSet<String> {
+        self.0.table.lock().frozen.clone()
+    }
+
+    /// Keeps further containers from mounting a volume, also after a restart.
+    ///
+    /// # Errors
+    /// The volume does not exist, or the disk fails.
+    pub fn freeze(&self, name: &str) -> Result<()> {
+        self.find(name)?;
+        let marker = self.0.dir.join(name).join(FROZEN);
+        self.0.table.lock().frozen.insert(name.to_owned());
+        let stored = File::create(&marker).and_then(|file| file.sync_all()).and_then(|()| file::sync_parent(&marker));
+        stored.map_err(failed(name, "frozen"))
+    }
+
+    /// Lets containers mount a frozen volume again.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn thaw(&self, name: &str) -> Result<()> {
+        if self.is_frozen(name) {
+            file::remove_durably(&self.0.dir.join(name).join(FROZEN)).map_err(failed(name, "thawed"))?;
+            self.0.table.lock().frozen.remove(name);
+        }
+        Ok(())
+    }
+
+    /// Removes a frozen volume, also if stopped containers have it, and keeps its content for a day.
+    ///
+    /// # Errors
+    /// The disk fails. The volume stays frozen then.
+    pub fn retire(&self, name: &str) -> Result<()> {
+        if !self.is_frozen(name) {
+            return Ok(());
+        }
+        let (own, kept) = (self.0.dir.join(name), self.0.dir.join(KEPT).join(name));
+        let rename = || {
+            create_private(&self.0.dir.join(KEPT))?;
+            discard(&kept)?;
+            File::open(&own)?.set_modified(SystemTime::now())?;
+            fs::rename(&own, &kept)?;
+            file::sync_parent(&kept)
+        };
+        if own.exists() {
+            rename().map_err(failed(name, "retired"))?;
+        }
+        self.0.records.remove(name)?;
+        {
+            let mut table = self.0.table.lock();
+            table.volumes.remove(name);
+            table.frozen.remove(name);
+        }
+        self.announce(name, VolumeAction::Destroy);
+        Ok(())
+    }
+
+    /// Prepares an empty place for a copy. An unused volume with this name and without files is removed.
+    ///
+    /// # Errors
+    /// This node has other data under the name, or its disk fails.
+    pub fn begin_incoming(&self, name: &str) -> Result<IncomingVolume> {
+        names::check("volume", name)?;
+        let directory = self.incoming(name);
+        // First, so that the volume can't be created after the check.
+        discard(&directory).and_then(|()| create_private(&directory)).map_err(failed(name, "received"))?;
+        if self.delete_if_empty(name) {
+            self.announce(name, VolumeAction::Destroy);
+        }
+        if self.find(name).is_ok() || fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_some())
+        {
+            let hint = format!("remove that one with \"skep volume rm NODE/{name}\", or use its data with --adopt");
+            return Err(Error::conflict(format!("it has a volume {name} of its own"), hint));
+        }
+        Ok(IncomingVolume { content: directory.join(CONTENT), scratch: directory.join("_scratch") })
+    }
+
+    /// Records that the last copy of a move is on disk.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn complete_incoming(&self, name: &str, move_id: &str) -> Result<()> {
+        file::replace_durably(&self.incoming(name).join(COMPLETE), move_id.as_bytes()).map_err(failed(name, "received"))
+    }
+
+    /// Whether this node has the last copy of a move.
+    pub fn is_incoming_complete(&self, name: &str, move_id: &str) -> bool {
+        fs::read(self.incoming(name).join(COMPLETE)).is_ok_and(|stored| stored == move_id.as_bytes())
+    }
+
+    /// Makes the last copy of a move the volume.
+    ///
+    /// # Errors
+    /// This node has no such copy, or its disk fails.
+    pub fn install_incoming(&self, name: &str, move_id: &str, labels: BTreeMap<String, String>) -> Result<()> {
+        if !self.is_incoming_complete(name, move_id) {
+            return Err(Error::Failed(format!("its copy of volume {name} is lost")));
+        }
+        self.install(name, &self.incoming(name).join(CONTENT), labels)
+    }
+
+    /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes them.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn retain_incoming(&self, names: &BTreeSet<&str>) -> Result<()> {
+        for (name, path) in entries(&self.0.dir.join(INCOMING)) {
+            if !name.starts_with(DISCARDED) && !names.contains(name.as_str()) {
+                discard(&path).map_err(failed(&name, "discarded"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this node has a volume, or still keeps the content that it had before a move.
+    ///
+    /// # Errors
+    /// It has neither.
+    pub fn require_copy(&self, name: &str) -> Result<()> {
+        if self.find(name).is_ok() || self.is_kept(name) {
+            return Ok(());
+        }
+        let hint = "restore a backup there first with \"skep volume restore\", or create an empty volume there";
+        Err(Error::conflict(format!("it has no volume {name}"), hint))
+    }
+
+    /// Makes the kept content of a volume the volume again, unless this node has one with the name.
+    ///
+    /// # Errors
+    /// Those of [`Volumes::require_copy`], or the disk fails.
+    pub fn adopt(&self, name: &str, labels: BTreeMap<String, String>) -> Result<()> {
+        if self.find(name).is_ok() {
+            return Ok(());
+        }
+        // After a crash in `install`, the content is in its place already.
+        if !self.mountpoint(name).exists() {
+            self.require_copy(name)?;
+        }
+        let kept = self.0.dir.join(KEPT).join(name);
+        self.install(name, &kept.join(CONTENT), labels)?;
+        discard(&kept).map_err(failed(name, "adopted"))
+    }
+
+    /// Removes discarded copies, and kept ones whose day is over. Returns the time until the next one expires.
+    pub fn sweep(&self, now: SystemTime) -> Option<Duration> {
+        let mut next = None::<Duration>;
+        for (name, path) in entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| !name.starts_with(DISCARDED))
+        {
+            let Ok(retired) = fs::metadata(&path).and_then(|directory| directory.modified()) else { continue };
+            match (retired + KEEP).duration_since(now) {
+                Ok(left) => next = Some(next.map_or(left, |next| next.min(left))),
+                Err(_) => match discard(&path) {
+                    Ok(()) => tracing::info!(volume = name, "removing the copy from before its move"),
+                    Err(error) => tracing::warn!(volume = name, %error, "the copy from before its move stays"),
+                },
+            }
+        }
+        for (name, path) in [KEPT, INCOMING].into_iter().flat_map(|directory| entries(&self.0.dir.join(directory))) {
+            if name.starts_with(DISCARDED)
+                && let Err(error) = skep_tree::remove(&path)
+            {
+                tracing::warn!(path = %path.display(), %error, "the copy of a volume can't be removed");
+            }
+        }
+        next
+    }
+
+    /// Finds the frozen volumes when the engine starts. One whose retirement was interrupted has only its record left.
+    pub(super) fn load_frozen(&self) {
+        let is_frozen = |name: &String| {
+            let own = self.0.dir.join(name);
+            own.join(FROZEN).exists() || (!own.exists() && self.is_kept(name))
+        };
+        let frozen = self.list().iter().map(|volume| volume.name.clone()).filter(is_frozen).collect();
+        self.0.table.lock().frozen = frozen;
+    }
+
+    /// Removes the kept content of a volume before its day is over. Returns whether there was any.
+    pub(super) fn remove_kept(&self, name: &str) -> Result<bool> {
+        if !self.is_kept(name) {
+            return Ok(false);
+        }
+        let discarded = discarded_name(&self.0.dir.join(KEPT).join(name));
+        let renamed = fs::rename(self.0.dir.join(KEPT).join(name), &discarded);
+        renamed.and_then(|()| skep_tree::remove(&discarded)).map_err(failed(name, "removed"))?;
+        Ok(true)
+    }
+
+    /// Refuses to create the directory of a volume while it leaves, or while a copy of it arrives.
+    pub(super) fn require_not_moving(&self, table: &VolumeTable, name: &str) -> Result<()> {
+        if table.frozen.contains(name) || self.incoming(name).exists() { Err(moving(name)) } else { Ok(()) }
+    }
+
+    /// Refuses a user's container that would get an empty volume in place of one that has moved away.
+    pub(crate) fn require_not_moved(&self, mounts: &[v1::Mount]) -> Result<()> {
+        match names_of(mounts).find(|name| self.find(name).is_err() && self.is_kept(name)) {
+            Some(name) => Err(self.absent(&name)),
+            None => Ok(()),
+        }
+    }
+
+    /// The error for a volume that a container needs, and that does not exist.
+    pub(super) fn absent(&self, name: &str) -> Error {
+        if !self.is_kept(name) {
+            return missing(name);
+        }
+        let hint = format!("run the container there; \"skep volume create {name}\" makes an empty one on this node");
+        Error::conflict(format!("volume {name} was moved to another node"), hint)
+    }
+
+    /// Waits until none of these volumes is frozen, or until the timeout.
+    pub(crate) async fn wait_until_thawed(&self, names: &[String]) {
+        let thawed = async {
+            while names.iter().any(|name| self.is_frozen(name)) {
+                tokio::time::sleep(THAW_POLL_INTERVAL).await;
+            }
+        };
+        // After the timeout, the mount fails with the reason.
+        let _ = tokio::time::timeout(THAW_TIMEOUT, thawed).await;
+    }
+
+    /// Renames a directory to the content of a new volume. If the directory is gone, an earlier attempt has done that.
+    fn install(&self, name: &str, content: &Path, labels: BTreeMap<String, String>) -> Result<()> {
+        let own = self.mountpoint(name);
+        let rename = || {
+            if content.exists() {
+                fs::create_dir_all(self.0.dir.join(name))?;
+                fs::rename(content, &own)?;
+            }
+            File::open(&own)?;
+            file::sync_parent(&own).and_then(|()| file::sync_parent(&self.0.dir.join(name)))
+        };
+        rename().map_err(failed(name, "installed"))?;
+        if self.find(name).is_err() {
+            let created_ns = unix_ns(SystemTime::now());
+            let volume = LocalVolume { name: name.to_owned(), created_ns, labels, ..LocalVolume::default() };
+            self.0.records.save(name, &volume)?;
+            self.0.table.lock().volumes.insert(name.to_owned(), volume.into());
+            self.announce(name, VolumeAction::Create);
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was a volume without files and without containers.
+    fn delete_if_empty(&self, name: &str) -> bool {
+        // No container can get the volume while the table is locked.
+        let mut table = self.0.table.lock();
+        table.volumes.get(name).is_some_and(|volume| volume.options.is_empty())
+            && fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_none())
+            && self.delete_locked(&mut table, name).is_ok()
+    }
+
+    fn announce(&self, name: &str, action: VolumeAction) {
+        match action {
+            VolumeAction::Create => self.note_created(name),
+            _ => self.notify(),
+        }
+        self.0.observer.volume(name, action);
+    }
+
+    fn is_frozen(&self, name: &str) -> bool {
+        self.0.table.lock().frozen.contains(name)
+    }
+
+    fn is_kept(&self, name: &str) -> bool {
+        names::check("volume", name).is_ok() && self.0.dir.join(KEPT).join(name).join(CONTENT).exists()
+    }
+
+    fn incoming(&self, name: &str) -> PathBuf {
+        self.0.dir.join(INCOMING).join(name)
+    }
+}
+
+/// The error for the use of a volume that is frozen or arrives.
+pub(super) fn moving(name: &str) -> Error {
+    Error::conflict(format!("volume {name} is being moved between nodes"), "try again when the move has ended")
+}
+
+fn failed(name: &str, verb: &str) -> impl Fn(io::Error) -> Error {
+    let what = format!("volume {name} can't be {verb}");
+    move |error| Error::failed(&what, &error)
+}
+
+/// Only root may enter: a copy can contain devices and setuid programs.
+fn create_private(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)
+}
+
+/// Frees the name of a copy at once. Its removal may take minutes.
+fn discard(copy: &Path) -> io::Result<()> {
+    match fs::rename(copy, discarded_name(copy)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        renamed => renamed,
+    }
+}
+
+fn discarded_name(copy: &Path) -> PathBuf {
+    copy.with_file_name(format!("{DISCARDED}{}", new_id()))
+}
+
+/// The names and paths in a directory that may be missing.
+fn entries(directory: &Path) -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::super::tests::{open, volume};
+    use super::*;
+
+    fn content(volumes: &Volumes) -> String {
+        fs::read_to_string(volumes.open_for("c", "data").unwrap().join("file")).unwrap()
+    }
+
+    #[test]
+    fn a_frozen_or_retired_volume_cannot_be_mounted_and_is_kept_for_a_day() {
+        let dir = tempfile::tempdir().unwrap();
+        let restart = || open(dir.path()).unwrap();
+        restart().insert(volume("data")).unwrap();
+        fs::write(restart().mountpoint("data").join("file"), "rows").unwrap();
+        restart().retire("data").unwrap();
+        assert_eq!(content(&restart()), "rows", "only a frozen volume is retired");
+        restart().freeze("data").unwrap();
+        assert!(restart().open_for("c", "data").is_err() && restart().delete("data").is_err());
+        restart().thaw("data").unwrap();
+        assert_eq!(content(&restart()), "rows");
+        for is_adopted in [true, false] {
+            restart().freeze("data").unwrap();
+            restart().retire("data").unwrap();
+            assert!(restart().open_for("c", "data").unwrap_err().to_string().contains("was moved"));
+            assert!(restart().sweep(SystemTime::now() + KEEP / 2).is_some());
+            if is_adopted {
+                restart().adopt("data", BTreeMap::new()).unwrap();
+                assert_eq!(content(&restart()), "rows");
+            }
+        }
+        assert_eq!(restart().sweep(SystemTime::now() + KEEP * 2), None);
+        assert!(restart().adopt("data", BTreeMap::new()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
+    }
+
+    #[test]
+    fn only_a_complete_copy_is_installed_and_never_over_other_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let restart = || open(dir.path()).unwrap();
+        restart().insert(volume("data")).unwrap();
+        let incoming = restart().begin_incoming("data").unwrap();
+        assert!(restart().insert(volume("data")).is_err(), "the empty volume is gone, and no other can be created");
+        fs::create_dir(&incoming.content).unwrap();
+        fs::write(incoming.content.join("file"), "rows").unwrap();
+        restart().complete_incoming("data", "earlier").unwrap();
+        assert!(restart().install_incoming("data", "move", BTreeMap::new()).is_err());
+        restart().complete_incoming("data", "move").unwrap();
+        for _ in 0..2 {
+            restart().install_incoming("data", "move", BTreeMap::new()).unwrap();
+            assert_eq!(content(&restart()), "rows");
+        }
+        assert!(restart().begin_incoming("data").is_err());
+        restart().retain_incoming(&BTreeSet::new()).unwrap();
+        restart().sweep(SystemTime::now());
+        assert_eq!((content(&restart()).as_str(), entries(&restart().0.dir.join(INCOMING)).len()), ("rows", 0));
+    }
+}

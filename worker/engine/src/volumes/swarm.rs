@@ -1,0 +1,200 @@
+//! What the swarm expects of this node's volumes, and what the node tells it about them. The worker connects both to the managers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use skep_proto::time::UnixTime;
+use skep_proto::v1::{LocalVolume, VolumeClaim};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::{ANONYMOUS_LABEL, Volumes};
+use crate::error::{Error, Result};
+
+/// How long a request waits until the managers know its result. Without a manager, it succeeds nevertheless.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the managers say about the volumes of this node, by name.
+pub type VolumeClaims = BTreeMap<String, VolumeClaim>;
+
+/// The results of the backups of a volume.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LastBackup {
+    /// When the newest snapshot was begun.
+    pub good: Option<UnixTime>,
+    /// The last backup has made no snapshot.
+    pub has_failed: bool,
+}
+
+/// A named volume whose content is there.
+#[derive(Debug, Clone)]
+pub struct PresentVolume {
+    /// Name, labels and options.
+    pub record: Arc<LocalVolume>,
+    /// A container that runs has it, or a backup reads it.
+    pub is_open: bool,
+    /// The results of its backups.
+    pub backup: LastBackup,
+}
+
+/// The named volumes of this node at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeInventory {
+    /// Those that the managers claim come first.
+    pub present: Vec<PresentVolume>,
+    /// The claimed volumes that a user has removed.
+    pub removed: Vec<String>,
+}
+
+/// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
+#[derive(Debug, Default)]
+pub(super) struct SwarmSide {
+    known: Mutex<Known>,
+    /// Counts the changes of the inventory.
+    changes: watch::Sender<u64>,
+    /// The change up to which the managers know the inventory. `None`: nothing reports it.
+    reported: watch::Sender<Option<u64>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// `None`: the node is in no swarm, or has not heard from its managers.
+    claims: Option<VolumeClaims>,
+    /// Claimed volumes that a user has removed. If the daemon ends before the managers know, they count as missing, which is safe.
+    removed: BTreeSet<String>,
+    /// Volumes that were opened or closed since [`Volumes::take_touched`].
+    touched: BTreeSet<String>,
+    backups: BTreeMap<String, LastBackup>,
+}
+
+impl Volumes {
+    /// Sets what the managers expect. Call before their tasks start.
+    pub fn set_claims(&self, claims: Option<VolumeClaims>) {
+        let mut known = self.0.swarm.known.lock();
+        if known.claims != claims {
+            known.removed.retain(|name| claims.as_ref().is_some_and(|claims| claims.contains_key(name)));
+            known.claims = claims;
+            self.notify();
+        }
+    }
+
+    /// What the managers expect. `None`: this node is in no swarm, or has not heard from its managers.
+    pub fn claims(&self) -> Option<VolumeClaims> {
+        self.0.swarm.known.lock().claims.clone()
+    }
+
+    pub(super) fn claim(&self, name: &str) -> VolumeClaim {
+        let known = self.0.swarm.known.lock();
+        known.claims.as_ref().and_then(|claims| claims.get(name)).cloned().unwrap_or_default()
+    }
+
+    /// Has the inventory reported again.
+    pub fn notify(&self) {
+        self.0.swarm.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Counts the changes of the inventory and of the claims.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.0.swarm.changes.subscribe()
+    }
+
+    /// Notes up to which of the [`Volumes::changes`] the managers know the inventory. `None`: it is not reported any more.
+    pub fn set_reported(&self, change: Option<u64>) {
+        self.0.swarm.reported.send_replace(change);
+    }
+
+    /// Waits a moment for the managers to learn of all changes so far, so that the user's next command finds them.
+    pub async fn wait_until_reported(&self) {
+        let (change, mut reported) = (*self.0.swarm.changes.borrow(), self.0.swarm.reported.subscribe());
+        let known = reported.wait_for(|reported| reported.is_none_or(|reported| reported >= change));
+        if tokio::time::timeout(REPORT_TIMEOUT, known).await.is_err() {
+            tracing::debug!("the managers do not know the last change of the volumes yet");
+        }
+    }
+
+    /// Sets the results of a volume's backups.
+    pub fn set_last_backup(&self, name: &str, backup: LastBackup) {
+        if self.0.swarm.known.lock().backups.insert(name.to_owned(), backup) != Some(backup) {
+            self.notify();
+        }
+    }
+
+    /// The volumes whose content may have changed since the last call.
+    pub fn take_touched(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.swarm.known.lock().touched)
+    }
+
+    /// The named volumes.
+    ///
+    /// # Errors
+    /// The daemon stops.
+    pub async fn inventory(&self) -> Result<VolumeInventory> {
+        let this = self.clone();
+        Ok(spawn_blocking(move || this.take_inventory()).await?)
+    }
+
+    fn take_inventory(&self) -> VolumeInventory {
+        let open: BTreeSet<String> = self.0.table.lock().running.values().flatten().cloned().collect();
+        let claims = self.claims().unwrap_or_default();
+        let mut records = self.list();
+        records.retain(|record| claims.contains_key(&record.name) || !record.labels.contains_key(ANONYMOUS_LABEL));
+        records.retain(|record| self.has_directory(record));
+        records.sort_by_key(|record| !claims.contains_key(&record.name));
+        // Read after the directories: a volume that is being removed is already listed here.
+        let known = self.0.swarm.known.lock();
+        let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
+        let removed = removed.cloned().collect();
+        let present = records.into_iter().map(|record| PresentVolume {
+            is_open: open.contains(&record.name),
+            backup: known.backups.get(&record.name).copied().unwrap_or_default(),
+            record,
+        });
+        VolumeInventory { present: present.collect(), removed }
+    }
+
+    /// Whether a volume exists, and nobody has removed its directory. Blocks.
+    pub fn is_present(&self, name: &str) -> bool {
+        self.find(name).is_ok_and(|record| self.has_directory(&record))
+    }
+
+    /// An error of the disk does not mean that the directory is gone. A volume with options has its content elsewhere.
+    pub(super) fn has_directory(&self, record: &LocalVolume) -> bool {
+        !record.options.is_empty() || self.mountpoint(&record.name).try_exists().unwrap_or(true)
+    }
+
+    /// Refuses to replace lost data by an empty directory. The managers learn of the loss only with the next report. Blocks.
+    pub(super) fn require_data(&self, name: &str) -> Result<()> {
+        if !self.claim(name).has_data || self.is_present(name) || self.0.swarm.known.lock().removed.contains(name) {
+            return Ok(());
+        }
+        self.notify();
+        Err(Error::conflict(
+            format!("volume {name} is missing: its data was on this node, and is gone"),
+            format!("restore it, or start with an empty one: run `skep volume rm {name}` on a manager"),
+        ))
+    }
+
+    pub(super) fn note_created(&self, name: &str) {
+        self.0.swarm.known.lock().removed.remove(name);
+        self.note_touched(name);
+    }
+
+    pub(super) fn note_touched(&self, name: &str) {
+        let mut known = self.0.swarm.known.lock();
+        if known.claims.is_some() {
+            known.touched.insert(name.to_owned());
+        }
+        self.notify();
+    }
+
+    /// Call before the files are removed.
+    pub(super) fn note_removal(&self, name: &str) {
+        let mut known = self.0.swarm.known.lock();
+        known.backups.remove(name);
+        if known.claims.as_ref().is_some_and(|claims| claims.contains_key(name)) {
+            known.removed.insert(name.to_owned());
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Measures a directory that containers write to.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
+use skep_tree::root::{self, Kind, Root};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use super::Volumes;
+use crate::error::{Error, Result};
+
+/// Deeper directories are not measured.
+const MAX_DEPTH: usize = 256;
+
+/// The content of a directory in numbers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ContentUsage {
+    /// The size of all files in bytes.
+    pub size: u64,
+    /// The newest change of a file or directory in it.
+    pub changed: UnixTime,
+}
+
+impl Volumes {
+    /// Measures the content of a volume. This reads all its directories, and ends when the future is dropped.
+    ///
+    /// # Errors
+    /// The volume does not exist, or its files can't be read.
+    pub async fn usage(&self, name: &str) -> Result<ContentUsage> {
+        let (this, name) = (self.clone(), name.to_owned());
+        usage_of(&spawn_blocking(move || this.content_path(&name)).await??).await
+    }
+}
+
+/// Measures a directory without following links.
+pub(crate) async fn usage_of(directory: &Path) -> Result<ContentUsage> {
+    let (directory, stop) = (directory.to_owned(), CancellationToken::new());
+    let _cancel = stop.clone().drop_guard();
+    let measure = move || -> io::Result<ContentUsage> {
+        let top = Root::open_path(&directory)?.directory(Path::new("/"))?;
+        let mut usage = ContentUsage { size: 0, changed: std::fs::metadata(&directory)?.modified()?.into() };
+        add(&top, 0, &mut usage, &stop)?;
+        Ok(usage)
+    };
+    spawn_blocking(measure).await?.map_err(|error| Error::failed("files can't be read", &error))
+}
+
+fn add(directory: &OwnedFd, depth: usize, usage: &mut ContentUsage, stop: &CancellationToken) -> io::Result<()> {
+    for name in root::names(directory)? {
+        if stop.is_cancelled() {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        // The file may have been removed meanwhile.
+        let Some(stat) = root::lookup(directory.as_fd(), &name)? else { continue };
+        usage.changed = usage.changed.max(UnixTime::from_ns(stat.st_mtime.saturating_mul(NS_PER_SECOND)));
+        match root::kind(&stat) {
+            Kind::Directory if depth < MAX_DEPTH => {
+                if let Ok(inner) = root::open_directory(directory.as_fd(), &name) {
+                    add(&inner, depth + 1, usage, stop)?;
+                }
+            }
+            Kind::RegularFile => usage.size = usage.size.saturating_add(u64::try_from(stat.st_size).unwrap_or(0)),
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! The loops that look for faults of this node. They run on the session's thread, and never wait for a disk there.
+//!
+//! Faults are confirmed by a number of rounds, and not by a time. A daemon that gets no processor makes no rounds, so starvation
+//! delays a report, and causes no false one.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use skep_common::timer;
+use skep_engine::Engine;
+use skep_netdrv::PeerProbe;
+use skep_proto::time::unix_ns;
+use skep_proto::v1::node_fault::Kind;
+use skep_proto::v1::{CertificateFault, NetworkFault, OverlayFault};
+
+use super::disk::Disks;
+use super::memory::MemoryGauge;
+use super::{Facts, FactsHold, FaultSource};
+use crate::Connector;
+
+/// The time between two rounds. With the rounds that confirm a fault, the managers know it within 12 s.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// The time between two probes of a node that has begun to miss them.
+const SUSPECT_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of rounds in a row after which a fault begins or ends.
+const CONFIRMATIONS: u8 = 3;
+
+/// Looks for the faults of this node.
+pub(crate) struct Monitor {
+    facts: Facts,
+    engine: Engine,
+    connector: Arc<dyn Connector>,
+    disks: Disks,
+    /// Dropped after the first round: a restart of the daemon must not make a full disk look healthy.
+    hold: Option<FactsHold>,
+}
+
+impl Monitor {
+    /// `disk_probe`: see [`crate::Config::disk_probe`].
+    pub(crate) fn new(facts: Facts, engine: Engine, connector: Arc<dyn Connector>, disk_probe: PathBuf) -> Self {
+        Self { hold: Some(facts.hold()), facts, engine, connector, disks: Disks::new(disk_probe) }
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        let overlay = watch_overlay(self.facts.clone(), self.engine.network().driver().peer_probe());
+        tokio::join!(self.watch_machine(), overlay);
+    }
+
+    async fn watch_machine(mut self) {
+        let (facts, driver) = (&self.facts, self.engine.network().driver().status());
+        let mut gauge = MemoryGauge::default();
+        let [mut memory, mut network, mut certificate]: [ConfirmedFault; 3] = Default::default();
+        loop {
+            let started = Instant::now();
+            let disks = self.disks.check(self.engine.volumes()).await;
+            facts.set_faults(FaultSource::Disks, disks.into_iter().map(Kind::Disk));
+            drop(self.hold.take());
+            facts.set_faults(FaultSource::Memory, memory.observe(gauge.read().map(Kind::Memory)));
+            let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
+            facts.set_faults(FaultSource::Network, network.observe(error));
+            let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
+            facts.set_faults(FaultSource::Certificate, certificate.observe(expiry.map(Kind::Certificate)));
+            pause(started, INTERVAL).await;
+        }
+    }
+}
+
+async fn watch_overlay(facts: Facts, mut probe: PeerProbe) {
+    loop {
+        let started = Instant::now();
+        let found = probe.round().await;
+        let fault =
+            OverlayFault { node_ids: found.plain, encrypted_node_ids: found.encrypted, isolated: found.is_isolated };
+        let is_wrong = !fault.node_ids.is_empty() || !fault.encrypted_node_ids.is_empty();
+        facts.set_faults(FaultSource::Overlay, is_wrong.then_some(Kind::Overlay(fault)));
+        pause(started, if found.has_suspects { SUSPECT_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+/// Waits for the next round. It begins together with a heartbeat, so that an idle node wakes less often.
+async fn pause(started: Instant, interval: Duration) {
+    tokio::time::sleep_until(timer::aligned(timer::epoch(), started, interval).into()).await;
+}
+
+/// A fault that begins and ends only when several rounds agree. It keeps the details with which it began.
+#[derive(Debug, Default)]
+struct ConfirmedFault {
+    fault: Option<Kind>,
+    /// The number of rounds in a row that contradict `fault`.
+    contrary: u8,
+}
+
+impl ConfirmedFault {
+    /// Takes the result of a round, and returns what to report.
+    fn observe(&mut self, seen: Option<Kind>) -> Option<Kind> {
+        self.contrary = if seen.is_some() == self.fault.is_some() { 0 } else { self.contrary + 1 };
+        if self.contrary == CONFIRMATIONS {
+            *self = Self { fault: seen, contrary: 0 };
+        }
+        self.fault.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_begins_and_ends_after_three_rounds_and_keeps_its_details() {
+        let mut confirmed = ConfirmedFault::default();
+        let observe = |seen: char| match confirmed
+            .observe((seen != '-').then(|| Kind::Network(NetworkFault { error: seen.into() })))
+        {
+            Some(Kind::Network(fault)) => fault.error,
+            _ => "-".to_owned(),
+        };
+        assert_eq!("ab-cdef--g---".chars().map(observe).collect::<String>(), "-----eeeeeee-");
+    }
+}

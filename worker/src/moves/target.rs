@@ -1,0 +1,265 @@
+//! Pulls the volumes of a move from their source, one pass for each order, and installs them after the switch.
+//!
+//! While the users run, a broken connection starts the copy again. Once they are stopped, it ends the move: they must not wait for
+//! a whole copy. Waits for the source have no deadline of their own, because the managers end a move that does not advance.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backon::{BackoffBuilder as _, ExponentialBuilder};
+use prost::Message;
+use skep_common::Hinted;
+use skep_proto::id::NodeId;
+use skep_proto::v1::volume_transfer_client::VolumeTransferClient;
+use skep_proto::v1::{CopyVolumeRequest, MoveOrder, MovePhase, TreePiece};
+use skep_transfer::{MAX_PIECE_BYTES, TreeReceiver};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, spawn_blocking};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::{Moves, RETRY_DELAY};
+use crate::images::{FetchError, PORT};
+
+/// The pauses after broken connections. Together they last as long as a daemon may be away before its node is down.
+const RECONNECT: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(50))
+    .with_max_delay(Duration::from_secs(2))
+    .with_max_times(35);
+/// Each report of progress costs the managers a log entry.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("the connection to the source has failed: {0}")]
+    Connection(String),
+    #[error("the source has refused: {0}")]
+    Refused(String),
+    #[error("its daemon was restarted")]
+    Restarted,
+    #[error("{}", no_room(*.0, .1))]
+    NoRoom(u64, skep_transfer::Error),
+    #[error("it can't get the image of a task: {0}")]
+    Image(#[from] FetchError),
+    #[error(transparent)]
+    Transfer(#[from] skep_transfer::Error),
+    #[error(transparent)]
+    Volume(#[from] skep_engine::Error),
+    #[error(transparent)]
+    Thread(#[from] JoinError),
+}
+
+fn no_room(bytes: u64, why: &skep_transfer::Error) -> Hinted {
+    let text = format!("it has no space for {} MiB: {why}", bytes.div_ceil(1 << 20));
+    Hinted::new(text, "free some space there, or choose another node")
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::FailedPrecondition => Self::Refused(status.message().to_owned()),
+            // Also a denial: the source may not have its order yet.
+            _ => Self::Connection(status.message().to_owned()),
+        }
+    }
+}
+
+/// Carries out the orders of a move to this node, and reports the results. Aborted when the move has ended.
+pub(super) async fn receive(moves: Arc<Moves>, id: String) {
+    let mut incoming = IncomingMove { moves, id, streams: Vec::new(), completed_pass: 0 };
+    while let Some(order) = incoming.next_order().await {
+        let result = match order.phase() {
+            MovePhase::Switched => incoming.install(&order).await,
+            _ => incoming.pass(&order).await,
+        };
+        match result {
+            Ok(()) if order.phase() == MovePhase::Switched => return,
+            Ok(()) => incoming.completed_pass = order.pass,
+            Err(error) => {
+                incoming.streams.clear();
+                incoming.moves.report_error(&incoming.id, &error);
+                // The managers end the move, unless they have switched already.
+                incoming.completed_pass = u32::MAX;
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+struct IncomingMove {
+    moves: Arc<Moves>,
+    id: String,
+    /// One for each volume, after a pass.
+    streams: Vec<VolumeStream>,
+    completed_pass: u32,
+}
+
+/// The call for one volume, and its copy.
+struct VolumeStream {
+    requests: mpsc::Sender<CopyVolumeRequest>,
+    pieces: Streaming<TreePiece>,
+    receiver: TreeReceiver,
+}
+
+/// The bytes of one pass.
+struct PassBytes {
+    sent: u64,
+    examined: u64,
+    reported_at: Instant,
+}
+
+impl IncomingMove {
+    /// Waits for an order that is not carried out yet.
+    async fn next_order(&mut self) -> Option<MoveOrder> {
+        let (mut orders, id, completed) = (self.moves.orders.subscribe(), &self.id, self.completed_pass);
+        let is_next =
+            |order: &MoveOrder| order.id == *id && (order.pass > completed || order.phase() == MovePhase::Switched);
+        let orders = orders.wait_for(|orders| orders.incoming.iter().any(is_next)).await.ok()?;
+        orders.incoming.iter().find(|order| is_next(order)).cloned()
+    }
+
+    async fn pass(&mut self, order: &MoveOrder) -> Result<(), Error> {
+        let (id, volumes) = (self.id.clone(), order.volumes.clone());
+        let (was_full, sent_bytes) = match order.phase() {
+            _ if order.adopt => {
+                self.moves.on_disk(move |all| volumes.iter().try_for_each(|one| all.require_copy(&one.name))).await?;
+                (true, 0)
+            }
+            MovePhase::Copying => {
+                // The managers may go on with the report of an earlier daemon.
+                let mut orders = self.moves.orders.subscribe();
+                let has_advanced = |now: &MoveOrder| now.id == id && now.phase() != MovePhase::Copying;
+                let advanced = async { drop(orders.wait_for(|now| now.incoming.iter().any(has_advanced)).await) };
+                tokio::select! {
+                    copied = self.live_pass(order) => copied?,
+                    () = advanced => return Err(Error::Restarted),
+                }
+            }
+            MovePhase::LastCopy if !self.streams.is_empty() => (false, self.last_pass(order).await?),
+            _ => {
+                let is_complete = self
+                    .moves
+                    .on_disk(move |all| Ok(volumes.iter().all(|one| all.is_incoming_complete(&one.name, &id))));
+                if !is_complete.await? {
+                    return Err(Error::Restarted);
+                }
+                (false, 0)
+            }
+        };
+        if order.phase() == MovePhase::Copying {
+            // The users must not wait for a download.
+            for image in &order.images {
+                self.moves.images.ensure(image).await?;
+            }
+        }
+        tracing::info!(pass = order.pass, sent_bytes, "a pass is on disk");
+        self.moves.report(&self.id, |report| {
+            (report.completed_pass, report.was_full, report.sent_bytes) = (order.pass, was_full, sent_bytes);
+        });
+        Ok(())
+    }
+
+    /// Returns whether the pass had to start from nothing, and its bytes.
+    async fn live_pass(&mut self, order: &MoveOrder) -> Result<(bool, u64), Error> {
+        let mut pauses = RECONNECT.build();
+        loop {
+            let is_full = self.streams.is_empty();
+            let attempt = async {
+                if is_full {
+                    self.connect(order).await?;
+                }
+                self.copy(order).await
+            };
+            match (attempt.await, pauses.next()) {
+                (Err(Error::Connection(error)), Some(pause)) => {
+                    tracing::debug!(error, "the copy starts again");
+                    self.streams.clear();
+                    tokio::time::sleep(pause).await;
+                }
+                (result, _) => return result.map(|sent| (is_full, sent)),
+            }
+        }
+    }
+
+    async fn last_pass(&mut self, order: &MoveOrder) -> Result<u64, Error> {
+        let sent = self.copy(order).await?;
+        for VolumeStream { receiver, .. } in std::mem::take(&mut self.streams) {
+            spawn_blocking(move || receiver.finish()).await??;
+        }
+        let (id, volumes) = (self.id.clone(), order.volumes.clone());
+        self.moves.on_disk(move |all| volumes.iter().try_for_each(|one| all.complete_incoming(&one.name, &id))).await?;
+        Ok(sent)
+    }
+
+    /// Opens a call for each volume, and checks that all of them fit on the disk.
+    async fn connect(&mut self, order: &MoveOrder) -> Result<(), Error> {
+        let failed = |error: &dyn std::error::Error| Error::Connection(error.to_string());
+        let address = SocketAddr::new(order.peer_address.parse::<IpAddr>().map_err(|error| failed(&error))?, PORT);
+        let channel = self.moves.connector.node(&address.to_string(), NodeId::new(&order.peer_node_id));
+        let channel = channel.map_err(|error| failed(&*error))?;
+        let mut client = VolumeTransferClient::new(channel).max_decoding_message_size(MAX_PIECE_BYTES);
+        let mut total_bytes = 0_u64;
+        for volume in &order.volumes {
+            let (requests, queued) = mpsc::channel(1);
+            let name = volume.name.clone();
+            let first = CopyVolumeRequest { move_id: order.id.clone(), volume: name.clone(), pass: 0, last: false };
+            requests.send(first).await.map_err(|error| failed(&error))?;
+            let mut pieces = client.copy_volume(ReceiverStream::new(queued)).await?.into_inner();
+            total_bytes = total_bytes.saturating_add(next_piece(&mut pieces).await?.total_bytes);
+            let place = self.moves.on_disk(move |all| all.begin_incoming(&name)).await?;
+            // The copy of an earlier attempt must not count as used space.
+            self.moves.on_disk(|all| Ok(all.sweep(std::time::SystemTime::now()))).await?;
+            let create = move || {
+                let receiver = TreeReceiver::create(&place.content, &place.scratch)?;
+                receiver.require_room(total_bytes).map_err(|why| Error::NoRoom(total_bytes, why))?;
+                Ok::<_, Error>(receiver)
+            };
+            self.streams.push(VolumeStream { requests, pieces, receiver: spawn_blocking(create).await?? });
+        }
+        self.moves.report(&self.id, |report| report.total_bytes = total_bytes);
+        Ok(())
+    }
+
+    /// Makes one pass over all volumes. Returns the bytes that have travelled.
+    async fn copy(&mut self, order: &MoveOrder) -> Result<u64, Error> {
+        let last = order.phase() == MovePhase::LastCopy;
+        let mut bytes = PassBytes { sent: 0, examined: 0, reported_at: Instant::now() };
+        for VolumeStream { requests, mut pieces, mut receiver } in std::mem::take(&mut self.streams) {
+            // If the call has ended, the next piece says why.
+            drop(requests.send(CopyVolumeRequest { pass: order.pass, last, ..CopyVolumeRequest::default() }).await);
+            let mut is_complete = false;
+            while !is_complete {
+                let piece = next_piece(&mut pieces).await?;
+                is_complete = piece.end;
+                bytes.sent = bytes.sent.saturating_add(piece.encoded_len() as u64);
+                bytes.examined = bytes.examined.saturating_add(piece.examined_bytes);
+                receiver = spawn_blocking(move || receiver.apply(piece).map(|()| receiver)).await??;
+                if bytes.reported_at.elapsed() >= PROGRESS_INTERVAL {
+                    bytes.reported_at = Instant::now();
+                    self.moves.report(&self.id, |report| report.examined_bytes = bytes.examined);
+                }
+            }
+            self.streams.push(VolumeStream { requests, pieces, receiver });
+        }
+        Ok(bytes.sent)
+    }
+
+    async fn install(&mut self, order: &MoveOrder) -> Result<(), Error> {
+        let (id, adopt, volumes) = (self.id.clone(), order.adopt, order.volumes.clone());
+        let install = self.moves.on_disk(move |all| {
+            volumes.into_iter().try_for_each(|volume| match adopt {
+                true => all.adopt(&volume.name, volume.labels),
+                false => all.install_incoming(&volume.name, &id, volume.labels),
+            })
+        });
+        install.await?;
+        tracing::info!("the volumes belong to this node");
+        self.moves.report(&self.id, |report| (report.installed, report.error) = (true, String::new()));
+        Ok(())
+    }
+}
+
+async fn next_piece(pieces: &mut Streaming<TreePiece>) -> Result<TreePiece, Error> {
+    pieces.message().await?.ok_or_else(|| Error::Connection("it has ended the call".to_owned()))
+}

@@ -1,0 +1,143 @@
+//! Connects the volumes of this node to the managers: passes their claims to the engine, applies their plans for backups, and
+//! reports which named volumes the node has.
+
+mod sizes;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message as _;
+use skep_common::labels::BackupPlan;
+use skep_engine::{TaskContainer, VolumeClaims, VolumeInventory, Volumes};
+use skep_proto::time::{NS_PER_SECOND, UnixTime};
+use skep_proto::v1::{MountType, NodeVolumes, VolumeClaim, VolumeFacts};
+use tokio::sync::watch;
+
+use crate::assignments::Assignments;
+use crate::facts::Facts;
+use sizes::Sizes;
+
+/// Time between two checks whether the directories of claimed volumes are still there.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Size limit of a report in bytes. It is enough for some thousand volumes.
+const MAX_REPORT_BYTES: usize = 350 << 10;
+/// How long the first report of a new daemon waits for the disk.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time of a backup is reported to the minute, because a schedule may be much shorter.
+const MINUTE_NS: i64 = 60 * NS_PER_SECOND;
+
+/// What the managers expect of this node's volumes. `None`: no manager has said it yet.
+pub(crate) fn claims(assignments: &Assignments, containers: &[Arc<TaskContainer>]) -> Option<VolumeClaims> {
+    let listed = assignments.node()?.volumes.iter();
+    let mut claims: VolumeClaims = listed.map(|claim| (claim.name.clone(), claim.clone())).collect();
+    // Managers have no objects for the volumes of global services, and older managers have none at all.
+    let mounts = containers.iter().flat_map(|task| &task.container.spec).flat_map(|spec| &spec.mounts);
+    for mount in mounts.filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty()) {
+        let unlisted = || VolumeClaim { name: mount.source.clone(), ..VolumeClaim::default() };
+        claims.entry(mount.source.clone()).or_insert_with(unlisted).needed = true;
+    }
+    Some(claims)
+}
+
+/// Reports the volumes after each change. No facts are sent before the first result: managers would forget the volumes.
+pub(crate) fn report(volumes: Volumes, facts: Facts) -> impl Future<Output = ()> + Send + 'static {
+    let hold = facts.hold();
+    volumes.set_reported(Some(0));
+    async move {
+        let (inventories, sizes) = (watch::Sender::new(Arc::default()), watch::Sender::new(Sizes::new()));
+        let mut first = inventories.subscribe();
+        let release = async move {
+            drop(tokio::time::timeout(FIRST_REPORT_TIMEOUT, first.changed()).await);
+            drop(hold);
+        };
+        let measure = sizes::measure(&volumes, inventories.subscribe(), &sizes);
+        tokio::join!(release, measure, follow(&volumes, &facts, &inventories, sizes.subscribe()));
+    }
+}
+
+async fn follow(
+    volumes: &Volumes,
+    facts: &Facts,
+    inventories: &watch::Sender<Arc<VolumeInventory>>,
+    mut sizes: watch::Receiver<Sizes>,
+) {
+    let mut changes = volumes.changes();
+    loop {
+        let change = *changes.borrow_and_update();
+        let Ok(inventory) = volumes.inventory().await else { return };
+        let described = describe(&inventory, &sizes.borrow_and_update());
+        facts.update(|facts| facts.volumes = Some(described));
+        let claims = volumes.claims().unwrap_or_default();
+        apply_plans(volumes, &inventory, &claims).await;
+        inventories.send_replace(Arc::new(inventory));
+        let confirm = async {
+            facts.delivered().await;
+            volumes.set_reported(Some(change));
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = confirm => {}
+            _ = changes.changed() => {}
+            _ = sizes.changed() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL), if !claims.is_empty() => {}
+        }
+    }
+}
+
+/// Gives volumes the plans for backups that have changed in their services, or that they had on another node.
+async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &VolumeClaims) {
+    for name in inventory.present.iter().map(|volume| &volume.record.name) {
+        if let Some(claim) = claims.get(name).filter(|claim| claim.backup_pending)
+            && let Err(error) = volumes.set_backup_labels(name, claim.backup_labels.clone()).await
+        {
+            tracing::warn!(volume = name, %error, "the volume's plan for backups can't be changed");
+        }
+    }
+}
+
+fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
+    let mut report = NodeVolumes { removed: inventory.removed.clone(), ..NodeVolumes::default() };
+    let mut bytes = report.encoded_len();
+    for volume in &inventory.present {
+        let (record, usage) = (&volume.record, sizes.get(&volume.record.name));
+        let facts = VolumeFacts {
+            size_bytes: usage.map(|usage| usage.size),
+            changed_ns: usage.map_or(0, |usage| usage.changed.as_ns()),
+            shared: record.is_shared(),
+            backup_labels: BackupPlan::labels(&record.labels),
+            backup_ns: volume.backup.good.map_or(0, UnixTime::as_ns) / MINUTE_NS * MINUTE_NS,
+            backup_failed: volume.backup.has_failed,
+        };
+        // The entry of the map has a few bytes of its own.
+        bytes += record.name.len() + facts.encoded_len() + 8;
+        if bytes > MAX_REPORT_BYTES {
+            report.partial = true;
+            break;
+        }
+        report.present.insert(record.name.clone(), facts);
+    }
+    report
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_engine::{LastBackup, PresentVolume};
+    use skep_proto::v1::LocalVolume;
+
+    use super::*;
+
+    #[test]
+    fn a_report_that_would_be_too_large_says_that_it_is_partial() {
+        for (count, partial) in [(100, false), (10_000, true)] {
+            let volume = |number: usize| PresentVolume {
+                record: Arc::new(LocalVolume { name: format!("{number:0>60}"), ..LocalVolume::default() }),
+                is_open: false,
+                backup: LastBackup::default(),
+            };
+            let inventory = VolumeInventory { present: (0..count).map(volume).collect(), removed: Vec::new() };
+            let report = describe(&inventory, &Sizes::new());
+            assert_eq!((report.partial, report.present.len() < count), (partial, partial));
+            assert!(report.encoded_len() <= MAX_REPORT_BYTES);
+        }
+    }
+}
