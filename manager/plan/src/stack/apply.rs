@@ -16,6 +16,7 @@ use skep_state::State;
 use super::Error;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::content::{self, FileVersion};
+use super::takeover::{self, FormerWriter};
 use crate::allocate::is_mesh;
 use crate::orchestrate::{replaces_tasks, same_meaning};
 use crate::{progress, validate};
@@ -198,6 +199,16 @@ impl Goal<'_> {
             put(batch, next)?;
         }
         Ok(())
+    }
+
+    /// Starts the removal of the services whose data a specification takes over. Returns one whose tasks have not stopped yet.
+    pub(super) fn free_data(&self, batch: &mut StepBatch, wanted: &ServiceSpec) -> Result<Option<FormerWriter>, Stop> {
+        let is_leaving = |service: &Service| service.removing || self.removals.contains(&service_object(service));
+        let writers = takeover::former_writers(&batch.state, self.stack, wanted, is_leaving);
+        for writer in writers.iter().filter(|writer| !writer.service.removing) {
+            put(batch, Service { removing: true, ..writer.service.as_ref().clone() })?;
+        }
+        Ok(writers.into_iter().next())
     }
 
     fn spec_of(&self, service: &str) -> Option<&ServiceSpec> {

@@ -1,6 +1,7 @@
 //! Takes the next steps of a deployment, and ends it with its result.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skep_proto::id::ServiceId;
 use skep_proto::time::{UnixTime, duration};
@@ -11,8 +12,10 @@ use skep_state::State;
 
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
-use super::verdict::{self, DeploymentFailure, Verdict, Watch};
+use super::takeover::FormerWriter;
+use super::verdict::{self, DeploymentFailure, STALL_TIMEOUT, Verdict, Watch};
 use super::{RoundTimes, content, history};
+use crate::defaults;
 use crate::orchestrate::replaces_tasks;
 
 /// The author of what the managers do without a request.
@@ -31,9 +34,7 @@ impl From<Stop> for Halt {
     fn from(stop: Stop) -> Self {
         match stop {
             Stop::Full => Self::Waits(None),
-            Stop::Refused(error) => {
-                Self::Failed(DeploymentFailure { cause: error.cause(), ..DeploymentFailure::default() })
-            }
+            Stop::Refused(error) => Self::Failed(DeploymentFailure::because(error.cause())),
         }
     }
 }
@@ -64,8 +65,7 @@ fn take_steps(
 ) -> Result<(), Halt> {
     let content = content::without(content::of(&batch.state, deployment), &work.skipped);
     if content.services.len() != work.steps.len() {
-        let cause = "the content of the revision is missing".to_owned();
-        return Err(Halt::Failed(DeploymentFailure { cause, ..DeploymentFailure::default() }));
+        return Err(Halt::Failed(DeploymentFailure::because("the content of the revision is missing".to_owned())));
     }
     let (author, is_rollback) = (deployment.author.clone(), deployment.restores != 0);
     let goal = Goal { stack, content: &content, removals: &work.removals, author: &author, is_rollback };
@@ -89,15 +89,19 @@ fn take_steps(
         goal.put_objects(batch, ids)?;
         work.has_objects = true;
     }
+    let mut deadlines = Vec::new();
     for (step, service) in work.steps.iter_mut().zip(&content.services).filter(|(step, _)| step.applied_ns == 0) {
-        if is_due(service, &verdicts, step.is_changed && !is_rollback)? {
-            let applied = goal.put_service(batch, service.spec(), ids)?;
-            step.service_id.clone_from(&applied.id);
-            (step.service_revision, step.applied_ns) = (applied.revision, times.now.as_ns());
-            verdicts.insert(step.name.clone(), judge(&batch.state, step));
+        if !is_due(service, &verdicts, step.is_changed && !is_rollback)? {
+            continue;
         }
+        if let Some(writer) = goal.free_data(batch, service.spec())? {
+            deadlines.push(wait_for_writer(&batch.state, &step.name, &writer, timeout, times)?);
+            continue;
+        }
+        *step = applied(&*goal.put_service(batch, service.spec(), ids)?, step.is_changed, times.now);
+        verdicts.insert(step.name.clone(), judge(&batch.state, step));
     }
-    let wake = verdicts.values().filter_map(Verdict::next_look).min();
+    let wake = verdicts.values().filter_map(Verdict::next_look).chain(deadlines).min();
     // The tasks of a service that has just changed are not planned yet.
     if wake.is_some() || verdicts.len() < work.steps.len() || !batch.is_empty() {
         return Err(Halt::Waits(wake));
@@ -116,6 +120,36 @@ fn take_steps(
         }
     }
     Ok(())
+}
+
+/// The step of a service that has just got its specification.
+fn applied(service: &Service, is_changed: bool, now: UnixTime) -> StackStep {
+    StackStep {
+        name: service.name().to_owned(),
+        service_id: service.id.clone(),
+        service_revision: service.revision,
+        is_changed,
+        applied_ns: now.as_ns(),
+    }
+}
+
+/// Until when a service waits for the tasks of a removed one, whose data it gets. Fails after that time.
+fn wait_for_writer(
+    state: &State,
+    name: &str,
+    FormerWriter { service, data }: &FormerWriter,
+    timeout: Option<Duration>,
+    times: RoundTimes,
+) -> Result<UnixTime, Halt> {
+    // The removal may have begun in this round.
+    let removed_at = state.service(service.id()).map_or(times.now, |removed| removed.meta().updated_at());
+    let until = removed_at.max(times.elected_at) + defaults::stop_grace(service) + timeout.unwrap_or(STALL_TIMEOUT);
+    if until > times.now {
+        return Ok(until);
+    }
+    let former = service.name();
+    let cause = format!("service {name} can't use {data}: tasks of the removed service {former} do not stop");
+    Err(Halt::Failed(DeploymentFailure::because(cause)))
 }
 
 /// Fails if a service has failed that the deployment has changed. Another one that fails does not prevent deployments: it is a problem

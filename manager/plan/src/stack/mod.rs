@@ -16,6 +16,7 @@ mod history;
 mod preview;
 mod removal;
 mod request;
+mod takeover;
 mod verdict;
 mod view;
 

@@ -5,7 +5,7 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, ServiceSpec, Stack,
+    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceSpec, Stack,
     StackDeployment, StackDocument, StackObject, StackRevision,
 };
 use skep_state::State;
@@ -14,7 +14,7 @@ use super::apply::Goal;
 use super::batch::{COMMAND_BYTES, StepBatch, Stop};
 use super::preview::{self, Preview};
 use super::verdict::{self, Verdict, Watch};
-use super::{Error, content, document, history};
+use super::{Error, content, document, history, takeover};
 
 /// Maximum length of the name of a stack, which is a part of the names of its services.
 const MAX_NAME: usize = 63;
@@ -141,6 +141,7 @@ fn deploy(
     check_places(state, &given, &mut preview)?;
     others.retain(|object| !preview.removals.contains(object));
     if !request.prune {
+        check_leftover_writers(state, &stack.id, &given, &others)?;
         preview
             .notes
             .extend(others.iter().map(|object| format!("{object} is not in the file, and stays without --prune")));
@@ -188,6 +189,27 @@ fn check_places(state: &State, given: &StackRevision, preview: &mut Preview) -> 
     let notes = findings.notes.iter().filter(|note| preview.changes_service(&note.service));
     let notes: Vec<String> = notes.map(|note| format!("service {}: {}", note.service, note.text)).collect();
     preview.notes.extend(notes);
+    Ok(())
+}
+
+/// Refuses a service that would write to the data of one that the document lacks, and that stays. It is usually the same service with
+/// another name.
+fn check_leftover_writers(
+    state: &State,
+    stack: &str,
+    given: &StackRevision,
+    leftovers: &[StackObject],
+) -> Result<(), Error> {
+    let stays = |other: &Service| !other.removing && leftovers.contains(&StackObject::new(Kind::Service, other.name()));
+    for wanted in &given.services {
+        if let Some(writer) = takeover::former_writers(state, stack, wanted.spec(), stays).first() {
+            let (name, former, data) = (wanted.name(), writer.service.name(), &writer.data);
+            return Err(Error::refused(
+                format!("service {name} would write to {data} while service {former}, which is not in the file, still does"),
+                format!("--prune stops {former} first; if both are to run, keep both in the file"),
+            ));
+        }
+    }
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use crate::{defaults, progress};
 /// After so many failures in one slot, a service has failed. The first ones may only show that a dependency was not ready.
 const MAX_FAILURES: u64 = 3;
 /// How long a changed service may make no progress: enough to fetch a large image.
-const STALL_TIMEOUT: Duration = Duration::from_mins(15);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// The same for a service that the deployment does not change, and that must not hold up the result.
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// The same for a job whose task runs: a migration may take hours.
@@ -62,6 +62,13 @@ pub(super) struct DeploymentFailure {
     pub(super) service: String,
     /// The task whose log may say more.
     pub(super) task: Option<OwnedTaskId>,
+}
+
+impl DeploymentFailure {
+    /// A failure that no task explains.
+    pub(super) fn because(cause: String) -> Self {
+        Self { cause, ..Self::default() }
+    }
 }
 
 /// What counts for a verdict.

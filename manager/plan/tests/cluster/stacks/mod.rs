@@ -120,6 +120,11 @@ impl Shop {
         };
         let jobs: Vec<String> = self.w.state.tasks().filter(ends).map(|task| task.id.clone()).collect();
         jobs.iter().for_each(|id| self.w.end(id, TaskState::Complete));
+        self.take_steps();
+    }
+
+    /// Commits the steps that are due.
+    fn take_steps(&mut self) {
         loop {
             let round = self.plan();
             round.commands.into_iter().for_each(|actions| self.commit(actions));

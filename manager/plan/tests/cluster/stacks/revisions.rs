@@ -1,12 +1,13 @@
 //! Revisions: what a request stores or refuses, and where a rollback leads.
 
-use skep_plan::validate;
+use skep_plan::{stack, validate};
 use skep_proto::id::ServiceId;
+use skep_proto::time::UnixTime;
 use skep_proto::v1::DependencyCondition::{Completed, Healthy};
 use skep_proto::v1::*;
 
 use super::{BROKEN, Shop, after, document, job, request, rollback, service, with, with_objects};
-use crate::world::{annotations, attach, constrain, container, published, scale, spec};
+use crate::world::{annotations, attach, constrain, container, published, scale, spec, volume};
 
 #[test]
 fn a_request_with_any_error_changes_nothing() {
@@ -155,4 +156,39 @@ fn a_document_may_be_larger_than_a_log_entry() {
     assert!(shop.stack().newest().unwrap().parts.len() > 1 && shop.run(&rollback(0)).is_good());
     assert_eq!(shop.w.state.find_config("c2").unwrap().spec().data[0], b'a');
     assert!(shop.service("s6").unwrap().spec().task().container().env[1].ends_with('a'));
+}
+
+#[test]
+fn a_service_gets_the_data_of_a_removed_one_only_when_that_has_stopped() {
+    let database = |name, image| {
+        request(document([with(service(name, image), |spec| container(spec).mounts = vec![volume("data")])]))
+    };
+    let pruning = |name, image| DeployStackRequest { prune: true, ..database(name, image) };
+    let table = [
+        ("renamed", false, pruning("postgres", "1"), "postgres"),
+        ("renamed, and rolled back", false, pruning("postgres", BROKEN), "db"),
+        ("removed, and deployed at once", true, database("db", "1"), "db"),
+    ];
+    for (what, is_removed, next, expected) in table {
+        let mut shop = Shop::new();
+        shop.run(&database("db", "1"));
+        let refusal = shop.send(&database("postgres", "1")).unwrap_err().to_string();
+        assert!(refusal.contains("would write to data while service db"), "{refusal}");
+        if is_removed {
+            let (actions, _) = stack::remove(&shop.w.state, "shop", UnixTime::from_ns(shop.w.now)).unwrap();
+            shop.commit(actions);
+            shop.take_steps();
+        }
+        shop.send(&next).unwrap();
+        shop.take_steps();
+        shop.until(500, |shop| {
+            let state = &shop.w.state;
+            let has_task = |id: &ServiceId| state.tasks_of_service(id).any(|task| !task.observed().is_terminal());
+            let writers = state.services().filter(|service| !service.removing || has_task(service.id()));
+            assert!(writers.count() <= 1, "{what}: two services have the volume");
+            shop.stack().deploying().is_none()
+        });
+        assert!(shop.stack().newest().unwrap().is_good(), "{what}: {:#?}", shop.stack());
+        assert_eq!(shop.w.ready(&shop.id(expected)).len(), 1, "{what}");
+    }
 }
