@@ -64,7 +64,7 @@ fn take_steps(
     ids: &mut dyn FnMut() -> String,
 ) -> Result<(), Halt> {
     let content = content::without(content::of(&batch.state, deployment), &work.skipped);
-    if content.services.len() != work.steps.len() {
+    if content.services.len() > work.steps.len() {
         return Err(Halt::Failed(DeploymentFailure::because("the content of the revision is missing".to_owned())));
     }
     let (author, is_rollback) = (deployment.author.clone(), deployment.restores != 0);
@@ -86,7 +86,16 @@ fn take_steps(
         check_failures(&work.steps, &verdicts)?;
     }
     if !work.has_objects {
-        goal.put_objects(batch, ids)?;
+        let before = batch.state.clone();
+        let result = goal.put_objects(batch, ids);
+        // Services outside of the revision have got new secrets or configs. Their steps follow those of the revision.
+        for user in batch.state.since(&before).services.into_iter().filter_map(|(_, new)| new) {
+            let step = applied(&user, true, times.now);
+            verdicts.insert(step.name.clone(), judge(&batch.state, &step));
+            work.steps.retain(|earlier| earlier.name != step.name);
+            work.steps.push(step);
+        }
+        result?;
         work.has_objects = true;
     }
     let mut deadlines = Vec::new();

@@ -17,7 +17,7 @@ use crate::constraint::Class;
 use crate::validate;
 
 /// The most objects of a stack. Its record lists them, and is a part of each command of a deployment.
-const MAX_OBJECTS: usize = 1000;
+pub(super) const MAX_OBJECTS: usize = 1000;
 
 /// The content that a document describes, and the new versions of secrets and configs to which it refers. These are former versions
 /// until the deployment gives them their names.

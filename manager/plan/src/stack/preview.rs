@@ -9,6 +9,7 @@ use super::Error;
 use super::apply::{self, Goal};
 use super::batch::{StepBatch, Stop};
 use super::content::{self, FileVersion};
+use super::document::MAX_OBJECTS;
 use crate::orchestrate::{canonical, replaces_tasks, tasks_to_replace};
 use crate::validate;
 
@@ -89,7 +90,12 @@ pub(super) fn run(
     let others = after.since(before).services.into_iter().filter_map(|(_, new)| new);
     let is_listed = |name: &str| goal.content.services.iter().any(|service| service.name() == name);
     let others = others.filter(|service| !service.removing && !is_listed(service.name()));
-    changes.extend(others.filter_map(|service| service_change(before, &after, &service)));
+    let others: Vec<StackChange> = others.filter_map(|service| service_change(before, &after, &service)).collect();
+    if !others.is_empty() && goal.content.services.len() + others.len() > MAX_OBJECTS {
+        let message = format!("with the users of its secrets and configs, the stack has more than {MAX_OBJECTS} services");
+        return Err(Error::refused(message, "give the secret or config another name in the file"));
+    }
+    changes.extend(others);
     changes.extend(removals.iter().map(|object| change(object, StackAction::Remove)));
     if goal.is_rollback {
         let services = changes.iter().filter(|change| change.kind() == Kind::Service);

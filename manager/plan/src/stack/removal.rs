@@ -1,8 +1,10 @@
 //! The removal of a stack. Its volumes stay.
 
+use std::sync::Arc;
+
 use skep_proto::id::{ServiceId, StackId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Action, DeploymentResult, RemoveStackResponse, Stack, StackAction, StackWork};
+use skep_proto::v1::{Action, DeploymentResult, RemoveStackResponse, Service, Stack, StackAction, StackWork};
 use skep_state::State;
 
 use super::batch::{StepBatch, Stop};
@@ -34,7 +36,8 @@ pub fn remove(state: &State, name: &str, now: UnixTime) -> Result<(Vec<Action>, 
 
 /// Whether all objects of a stack were removed one by one, as `docker stack rm` does. Its revisions would keep its secrets for ever.
 pub(super) fn is_abandoned(state: &State, stack: &Stack) -> bool {
-    let exists = |id: &str| state.service(ServiceId::new(id)).is_some_and(|service| !service.removing);
+    let is_member = |service: Arc<Service>| !service.removing && content::stack_of(&service) == Some(&*stack.id);
+    let exists = |id: &str| state.service(ServiceId::new(id)).is_some_and(is_member);
     // The first test is cheap, and decides for nearly all stacks.
     !stack.work().steps.iter().any(|step| exists(&step.service_id)) && content::members(state, &stack.id).is_empty()
 }

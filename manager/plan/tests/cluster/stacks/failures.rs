@@ -147,3 +147,23 @@ fn a_removal_leaves_nothing_also_during_a_deployment_and_by_the_docker_command()
         assert_eq!(state.stack_revisions().count(), 0);
     }
 }
+
+#[test]
+fn a_service_of_no_stack_that_fails_with_a_new_secret_fails_the_deployment() {
+    let mut shop = Shop::new();
+    let version = |data| with_objects(document([service("web", "1")]), "own", data);
+    shop.deploy(version("old"));
+    let mut other = service("other", "fragile").spec.unwrap();
+    container(&mut other).secrets.clone_from(&shop.service("web").unwrap().spec().task().container().secrets);
+    shop.w.start("other", other);
+    shop.deploy(version("new"));
+    assert!(skep_plan::progress::of(&shop.w.state, &shop.w.service("other")).converged);
+
+    shop.w.failing_images.insert("fragile".to_owned());
+    shop.send(&request(version("wrong"))).unwrap();
+    shop.until(500, |shop| shop.stack().deployments.len() == 4);
+    shop.w.failing_images.clear();
+    let failed = shop.finish(3);
+    assert!(failed.result() == RolledBack && failed.cause.contains("service other has failed"), "{:#?}", shop.stack());
+    assert_eq!([shop.secret("web"), shop.secret("other")], ["new"; 2]);
+}
