@@ -167,10 +167,18 @@ fn deploy(
     let mut whole = content.clone();
     content::capture(&preview.after, &mut whole, &others, true);
     let number = history::next_number(stack);
-    let parts = content::split(state, &stack.id, number, whole);
-    (deployment.number, deployment.origin) = (number, number);
-    deployment.parts = parts.iter().map(|part| part.id.clone()).collect();
-    actions.extend(parts.into_iter().map(Action::put));
+    deployment.number = number;
+    let last_good = stack.deployments.iter().find(|earlier| earlier.is_good());
+    if let Some(same) = last_good.filter(|good| content::of(state, good) == whole) {
+        // A rollback to that revision would change nothing, so it has to lead further back.
+        deployment.origin = same.origin;
+        deployment.parts.clone_from(&same.parts);
+    } else {
+        let parts = content::split(state, &stack.id, number, whole);
+        deployment.origin = number;
+        deployment.parts = parts.iter().map(|part| part.id.clone()).collect();
+        actions.extend(parts.into_iter().map(Action::put));
+    }
     history::start(state, stack, deployment, (&content, others), &preview);
     Ok((actions, answer(preview, DeployDecision::Started)))
 }

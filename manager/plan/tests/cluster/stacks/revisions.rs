@@ -89,6 +89,8 @@ fn rollbacks_go_back_through_the_good_revisions_whatever_was_done_to_the_service
         shop.deploy(version(image));
     }
     shop.run(&request(version(BROKEN)));
+    // A further revision with the same content is no step on the way back.
+    shop.deploy(version("3"));
     for expected in ["2", "1"] {
         shop.w.update(&shop.id("web"), |spec| scale(spec, 2));
         assert!(shop.run(&rollback(0)).is_good());
