@@ -5,7 +5,7 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceSpec, Stack,
+    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress, ServiceSpec, Stack,
     StackDeployment, StackDocument, StackObject, StackRevision,
 };
 use skep_state::State;
@@ -256,7 +256,14 @@ fn problems(state: &State, content: &StackRevision, now: UnixTime) -> Vec<String
     let mut problems = Vec::new();
     for service in content.services.iter().filter_map(|service| content::service(state, service.name())) {
         match verdict::of(state, &service, Watch::of_present(now)) {
-            Verdict::Ready { .. } | Verdict::Converging { .. } => {}
+            Verdict::Ready { .. } => {}
+            Verdict::Converging { .. } => {
+                let ServiceProgress { running, wanted, .. } = crate::progress::of(state, &service);
+                if running < wanted {
+                    let text = format!("service {} has only {running} of {wanted} tasks so far", service.name());
+                    history::list(&mut problems, &text);
+                }
+            }
             Verdict::Incomplete(text) => history::list(&mut problems, &text),
             Verdict::Failed(failure) => history::list(&mut problems, &failure.cause),
         }

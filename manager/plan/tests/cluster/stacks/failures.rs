@@ -167,3 +167,14 @@ fn a_service_of_no_stack_that_fails_with_a_new_secret_fails_the_deployment() {
     assert!(failed.result() == RolledBack && failed.cause.contains("service other has failed"), "{:#?}", shop.stack());
     assert_eq!([shop.secret("web"), shop.secret("other")], ["new"; 2]);
 }
+
+#[test]
+fn an_unchanged_stack_names_a_service_whose_task_is_not_ready() {
+    let mut shop = Shop::new();
+    let same = request(document([service("web", "slow")]));
+    shop.run(&same);
+    shop.w.late_images.insert("slow".to_owned());
+    shop.w.fail(shop.tasks("web").first().unwrap());
+    (0..4).for_each(|_| shop.turn(500));
+    assert_eq!(shop.send(&same).unwrap().problems, ["service web has only 0 of 1 tasks so far"]);
+}
