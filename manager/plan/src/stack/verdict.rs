@@ -134,8 +134,7 @@ impl Judge<'_> {
 
     /// The tasks of a slot end again and again.
     fn crash_loop(&self) -> Option<Verdict> {
-        // A restart policy with more attempts gets them.
-        let limit = MAX_FAILURES.max(self.service.spec().task().restart().max_attempts.saturating_add(1));
+        let limit = self.max_failures();
         let is_in_doubt = |task: &Task| match self.watch.applied {
             Some((at, _)) => !task.counts_as_running() && task.meta().created_at() >= at,
             None => !task.counts_as_running() || self.stable_at(task) > self.watch.times.now,
@@ -152,6 +151,11 @@ impl Judge<'_> {
             return Some(Verdict::Failed(failure));
         }
         (self.progress.running + looping as u64 >= self.progress.wanted).then_some(Verdict::Incomplete(failure.cause))
+    }
+
+    /// A restart policy with more attempts than [`MAX_FAILURES`] gets them.
+    fn max_failures(&self) -> u64 {
+        MAX_FAILURES.max(self.service.spec().task().restart().max_attempts.saturating_add(1))
     }
 
     /// How many tasks have ended by themselves in the slot of a task, one after the other.
@@ -194,13 +198,15 @@ impl Judge<'_> {
     /// Waits for the service, unless nothing has happened for too long.
     fn converging(&self) -> Verdict {
         // Not the changes of a running task: its node could report them for ever.
-        let last_event = |task: &&Task| {
+        let last_event = |task: &Task| {
             let ended = if task.observed().is_terminal() { task.meta().updated_at() } else { UnixTime::EPOCH };
             task.meta().created_at().max(task.not_before()).max(task.drained_at()).max(ended)
         };
         let start = self.watch.since().max(self.watch.times.elected_at).max(self.service.meta().created_at());
         let timeout = self.stall_timeout();
-        let until = self.tasks.iter().map(last_event).fold(start, UnixTime::max) + timeout + self.configured_waits();
+        // Restarts in a slot whose failures the policy tolerates would never end.
+        let is_progress = |task: &&Task| task.history().restarts < self.max_failures();
+        let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max) + timeout + self.configured_waits();
         if until > self.watch.times.now {
             let has_run = |task: &&Task| {
                 task.spec_version == self.service.spec_version
