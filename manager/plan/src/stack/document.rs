@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Config, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision, StackService,
+    Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision, StackService,
     service_spec::Mode,
 };
 use skep_state::State;
 
 use super::Error;
-use super::apply::invalid;
+use super::apply::{invalid, runs_once};
 use super::content::{self, FileVersion};
 use crate::constraint::Class;
 use crate::validate;
@@ -40,6 +40,7 @@ pub(super) fn read(
         let message = format!("volume {name} is external, and no node has it");
         return Err(Error::refused(message, format!("create it first: skep volume create {name}")));
     }
+    check_awaited(services)?;
     let mut content = StackRevision { services: in_order(services.clone())?, ..StackRevision::default() };
     for service in &mut content.services {
         service.is_leftover = false;
@@ -72,6 +73,20 @@ pub(super) fn read(
         return Err(Error::refused(format!("the stack has {twice} twice"), "give one of them another name"));
     }
     Ok((content, versions))
+}
+
+/// Refuses to wait for the end of a service that has none.
+fn check_awaited(services: &[StackService]) -> Result<(), Error> {
+    let dependencies = services.iter().flat_map(|service| &service.depends_on);
+    let awaited = dependencies.filter(|dependency| dependency.condition() == DependencyCondition::Completed);
+    let awaited: BTreeSet<&str> = awaited.map(|dependency| dependency.service.as_str()).collect();
+    match services.iter().find(|service| awaited.contains(service.name()) && !runs_once(service.spec())) {
+        None => Ok(()),
+        Some(endless) => Err(Error::refused(
+            format!("another service waits for the end of service {}, which does not run just once", endless.name()),
+            "make it a job without a schedule, or wait for another condition",
+        )),
+    }
 }
 
 fn has_volume(state: &State, name: &str) -> bool {
@@ -137,12 +152,17 @@ fn in_order(mut rest: Vec<StackService>) -> Result<Vec<StackService>, Error> {
 /// Refuses a service whose new constraints exclude all nodes: its tasks would stop, and no others could start.
 pub(super) fn check_place(state: &State, spec: &ServiceSpec) -> Result<(), Error> {
     let (name, class) = (&spec.annotations().name, Class::of(spec.task().placement()));
+    let old = content::service(state, name);
     let has_tasks = match spec.mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas > 0,
         Some(Mode::ReplicatedJob(job)) => job.total_completions > 0,
-        Some(Mode::Global(_) | Mode::GlobalJob(_)) | None => false,
+        // Without tasks, it may be meant for nodes that join later.
+        Some(Mode::Global(_)) => {
+            old.as_ref().is_some_and(|old| state.tasks_of_service(old.id()).any(|task| task.is_ready()))
+        }
+        Some(Mode::GlobalJob(_)) | None => false,
     };
-    let is_new = content::service(state, name).is_none_or(|old| Class::of(old.spec().task().placement()) != class);
+    let is_new = old.is_none_or(|old| Class::of(old.spec().task().placement()) != class);
     if !has_tasks || !is_new || state.nodes().any(|node| class.check(node).is_ok()) {
         return Ok(());
     }

@@ -36,6 +36,10 @@ fn a_request_with_any_error_changes_nothing() {
         (request(internal), "network own exists and is not internal"),
         (request(external), "volume data is external, and no node has it"),
         (request(document(circle)), "these services wait for each other: a, b"),
+        (
+            request(document([service("a", "1"), after(service("b", "1"), "a", Completed)])),
+            "waits for the end of service a",
+        ),
         (DeployStackRequest { expected_revision: Some(0), ..request(last(|_| {})) }, "has revision 1, not 0"),
         (rollback(0), "has no good revision before the current one"),
         (rollback(7), "does not have revision 7"),
@@ -45,6 +49,16 @@ fn a_request_with_any_error_changes_nothing() {
         let error = shop.send(&request).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+    assert_eq!(shop.w.index, index);
+    let global = |constraint| {
+        request(document([with(service("agent", "1"), |spec| {
+            spec.mode = Some(service_spec::Mode::Global(Global {}));
+            constrain(spec, constraint);
+        })]))
+    };
+    assert!(shop.run(&global("node.id!=node0")).is_good());
+    let index = shop.w.index;
+    assert!(shop.send(&global("node.labels.a==b")).unwrap_err().to_string().contains("no node satisfies"));
     let pruning = DeployStackRequest { prune: true, confirmed: false, ..request(document([service("z", "1")])) };
     assert_eq!((shop.send(&pruning).unwrap().decision(), shop.w.index), (DeployDecision::Unconfirmed, index));
     shop.w.change_cluster(|cluster| cluster.wire_version = 2);
