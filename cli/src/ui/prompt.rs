@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 
 use anyhow::{Result, ensure};
 
-use crate::ui::output;
+use crate::ui::{output, style};
 
 /// Whether a person can answer: standard input is a terminal.
 pub(crate) fn is_interactive() -> bool {
@@ -25,7 +25,12 @@ pub(crate) fn require_consent(warning: &str) -> Result<()> {
 
 /// Prints a question and reads one line, which is returned without surrounding white space.
 pub(crate) fn ask(question: &str) -> Result<String> {
-    output::text(question)?;
+    if is_interactive() && !std::io::stdout().is_terminal() {
+        // In a file, nobody would see why the command waits.
+        eprint!("{}", style::printable(question));
+    } else {
+        output::text(question)?;
+    }
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(answer.trim().to_owned())

@@ -9,7 +9,7 @@ use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
 use skep_common::Hinted;
 use skep_compose::Converted;
-use skep_model::stack::{DeployAnswer, DeployDecision, DeployOptions, DeployRequest, OnFailure, RollbackRequest};
+use skep_model::stack::{DeployAnswer, DeployDecision, DeployOptions, DeployRequest, OnFailure, RollbackRequest, StackAction};
 
 use super::files::ComposeFlags;
 use super::plan::{self, Detail};
@@ -148,8 +148,11 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
             let message = format!("this deployment removes something, and there is no terminal to ask on:\n{plan}");
             bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
         }
-        let plan = plan::text(&answer, Detail::Values, width());
-        ensure!(prompt::confirmed(&plan)?, "the deployment was cancelled; nothing was changed");
+        show(&answer)?;
+        let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
+        let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
+        let warning = format!("WARNING! This will remove {}.", removed.join(", "));
+        ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");
         (request.confirmed, request.options.expected_revision) = (true, Some(answer.revision));
         shown = Some(answer.changes);
         answer = client.stacks().deploy(stack, &request).await.map_err(|error| unanswered(stack, error))?;
