@@ -8,7 +8,7 @@ use skep_model::service::{Rebalance, RebalanceQuery, ServiceMoves};
 use super::{WaitFlags, wait};
 use crate::ui::names::NameCache;
 use crate::ui::output::{error_text, join_errors, line};
-use crate::ui::progress::{Changed, Operation};
+use crate::ui::progress::{Changed, Interrupted, Operation};
 
 /// Flags of `rebalance`.
 #[derive(Debug, clap::Args)]
@@ -54,8 +54,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
         }
     }
     for (id, name) in moving.into_iter().filter(|_| !args.dry_run) {
-        if let Err(error) = wait(client, args.waiting, &Changed { id, revision: None }, Operation::Rebalance).await {
-            failed.push(format!("{name}: {}", error_text(&error)));
+        match wait(client, args.waiting, &Changed { id, revision: None }, Operation::Rebalance).await {
+            Err(error) if error.is::<Interrupted>() => return Err(error),
+            result => failed.extend(result.err().map(|error| format!("{name}: {}", error_text(&error)))),
         }
     }
     join_errors(failed)

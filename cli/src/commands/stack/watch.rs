@@ -29,12 +29,10 @@ const MAX_REMARKS: usize = 50;
 /// Waits for the result of a revision, and of the rollback that may follow it. `shown`: notes that the plan has had.
 pub(super) async fn deployment(client: &Client, stack: &str, revision: u64, shown: &[String]) -> Result<()> {
     let mut watcher = DeploymentWatcher::new(client, stack, shown);
+    // No advice to roll back: after a failure the managers do that, and a second rollback would go one revision too far.
     let interrupted = || {
-        let message = format!("interrupted; the managers continue to deploy revision {revision} of stack {stack}");
-        Hinted::new(
-            message,
-            format!("\"skep stack wait {stack}\" shows the result, and \"skep stack rollback {stack}\" undoes it"),
-        )
+        let message = format!("interrupted; the managers continue the deployment of stack {stack}");
+        Hinted::new(message, format!("\"skep stack wait --revision {revision} {stack}\" shows its result"))
     };
     tokio::select! {
         result = Box::pin(watcher.run(revision)) => result,
