@@ -103,6 +103,12 @@ impl Error {
         if self.is_not_found() { Self::TooOld(action) } else { self }
     }
 
+    /// Like [`Self::or_too_old`], for a request whose object may be missing too.
+    pub(crate) fn or_without_route(self, action: &'static str) -> Self {
+        let is_about_route = matches!(&self, Self::Response { message, .. } if message == "page not found");
+        if is_about_route { self.or_too_old(action) } else { self }
+    }
+
     /// Whether the object has changed since it was read.
     pub fn is_version_conflict(&self) -> bool {
         matches!(self, Self::Response { message, .. } if OUT_OF_SEQUENCE.is_in(message))

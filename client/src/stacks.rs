@@ -16,7 +16,7 @@ impl Stacks<'_> {
 
     /// Reads a stack, with its revisions and the progress of its deployment.
     pub async fn get(self, stack: &str) -> Result<StackDetails> {
-        self.0.get(path(stack)).json().await
+        self.0.get(path(stack)).json().await.map_err(|error| error.or_without_route("describe stacks"))
     }
 
     /// Stores a revision, or only asks for its plan. The managers deploy it after the call has returned.
@@ -27,12 +27,13 @@ impl Stacks<'_> {
 
     /// Like [`Self::deploy`], with the content of an earlier revision.
     pub async fn rollback(self, stack: &str, request: &RollbackRequest) -> Result<DeployAnswer> {
-        self.0.post(format!("{}/rollback", path(stack))).body(request).json().await
+        let answer = self.0.post(format!("{}/rollback", path(stack))).body(request).json().await;
+        answer.map_err(|error| error.or_without_route("roll back stacks"))
     }
 
     /// Starts the removal of a stack. It is listed until its tasks have stopped.
     pub async fn remove(self, stack: &str) -> Result<StackRemoval> {
-        self.0.delete(path(stack)).json().await
+        self.0.delete(path(stack)).json().await.map_err(|error| error.or_without_route("remove stacks"))
     }
 }
 
