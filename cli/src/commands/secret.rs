@@ -2,17 +2,20 @@
 
 use std::io::Read;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
 use skep_client::secrets::Secrets;
+use skep_client::services::{ContainerSpecExt, ServiceSpecExt};
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
+use skep_common::Hinted;
 use skep_model::docker::{Secret, SecretSpec};
 
 use crate::flags::parse;
 use crate::ui::output::{ListArgs, line};
+use crate::ui::progress::{self, Changed};
 use crate::ui::table::Table;
 use crate::ui::{batch, human};
 
@@ -33,8 +36,12 @@ pub(crate) enum Command {
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: String,
     },
-    /// Change the content to that of a file or STDIN. The services that use it are updated; the command does not wait for them
+    /// Change the content to that of a file or STDIN, and wait until the services that use it are updated
     Update {
+        /// Exit immediately instead of waiting for the services
+        #[arg(short, long, num_args = 0..=1, default_missing_value = "true", default_value_t = false,
+              require_equals = true, action = clap::ArgAction::Set)]
+        detach: bool,
         /// Name
         name: String,
         /// File with the content; - is STDIN
@@ -69,16 +76,71 @@ pub(crate) async fn run(client: &Client, api: Secrets<'_>, command: Command) -> 
             let (labels, data) = (Some(parse::pairs(&labels)), Some(data(&file)?));
             line(api.create(&SecretSpec { name: Some(name), labels, data, ..SecretSpec::default() }).await?)
         }
-        Command::Update { name, file } => {
+        Command::Update { detach, name, file } => {
             let current = api.get(&name).await?;
             let spec = SecretSpec { data: Some(data(&file)?), ..current.spec.clone().unwrap_or_default() };
+            let users = if detach { Vec::new() } else { users_of(client, api.kind(), &current).await? };
             api.update(&current, &spec).await?;
-            line(name)
+            line(name)?;
+            wait_for(client, api.kind(), &users).await
         }
         Command::Ls(args) => ls(api, &args).await,
         Command::Inspect { format, names } => batch::inspect(client, api.kind(), &names, format.as_deref()).await,
         Command::Rm { names } => batch::change(&names, |name| api.remove(name)).await,
     }
+}
+
+/// A service that uses a secret or config, as it was before an update of that object.
+struct UsingService {
+    id: String,
+    name: String,
+    revision: u64,
+    /// It has the newest content. After a rollback it may have an earlier one.
+    is_current: bool,
+}
+
+async fn users_of(client: &Client, kind: ObjectKind, object: &Secret) -> Result<Vec<UsingService>> {
+    let name = object.spec.as_ref().and_then(|spec| spec.name.as_ref());
+    let mut users = Vec::new();
+    for service in client.services().list(&Filters::default()).await? {
+        let Some(container) = service.spec.container() else { continue };
+        let used = if kind == ObjectKind::Secret {
+            container.secrets.iter().flatten().find(|it| it.secret_name.as_ref() == name).map(|it| &it.secret_id)
+        } else {
+            container.configs.iter().flatten().find(|it| it.config_name.as_ref() == name).map(|it| &it.config_id)
+        };
+        let Some(version) = used else { continue };
+        users.push(UsingService {
+            id: service.id.clone(),
+            name: service.spec.name().to_owned(),
+            revision: revision_of(client, &service.id).await?,
+            is_current: *version == object.id,
+        });
+    }
+    Ok(users)
+}
+
+async fn revision_of(client: &Client, service: &str) -> Result<u64> {
+    Ok(client.services().history(service).await?.first().map_or(0, |newest| newest.revision))
+}
+
+/// Waits until the services run with the new content. The same content changes no service, but an earlier attempt may have failed.
+async fn wait_for(client: &Client, kind: ObjectKind, users: &[UsingService]) -> Result<()> {
+    let (mut changed, mut failed) = (Vec::new(), Vec::new());
+    for UsingService { id, name, revision, is_current } in users {
+        if revision_of(client, id).await? > *revision {
+            changed.push((name.as_str(), Changed { id: id.clone(), revision: Some(revision + 1) }));
+        } else if *is_current {
+            let stopped = client.services().progress(id).await?.stopped;
+            failed.extend((!stopped.is_empty()).then(|| (name.as_str(), anyhow!(stopped))));
+        } else {
+            let message = format!("the service was rolled back to an earlier content of the {kind}, and keeps it");
+            let hint = format!("\"skep service update --{kind}-rm\" with \"--{kind}-add\" gives it the newest one");
+            failed.push((name.as_str(), Hinted::new(message, hint).into()));
+        }
+    }
+    failed.extend(progress::wait_for_all(client, &changed).await?);
+    progress::join_errors(&failed)
 }
 
 /// The content of a file or of standard input, in Base64.

@@ -295,7 +295,8 @@ fn services(terminal: &mut Terminal<'_>) -> Result<()> {
 /// A Compose file, its changes, and what the cluster says about them.
 fn stacks(terminal: &mut Terminal<'_>) -> Result<()> {
     let file = "services:\n  web:\n    image: whoami\n    expose: [80]\n    environment: { MODE: \"${MODE}\" }\n    configs: \
-                [settings]\nconfigs: { settings: { content: \"${MODE}\" } }\n";
+                [settings]\n    deploy: { update_config: { monitor: 100ms } }\n\
+                configs: { settings: { content: \"${MODE}\" } }\n";
     std::fs::write(terminal.directory.path().join("compose.yaml"), file)?;
     terminal.run(
         "skep stack diff shop

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use futures::{StreamExt, stream};
 use skep_client::Client;
 use skep_client::services::ServiceSpecExt;
 use skep_common::Hinted;
@@ -26,6 +27,9 @@ use display::{Display, Status};
 
 /// Interval between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The most services that are polled at the same time: as many bars as fit on a terminal.
+const PARALLEL_WAITS: usize = 20;
 
 /// How often the tasks of a service with errors are checked for repeated failures.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +79,7 @@ impl Outcome {
 #[error("{1}")]
 pub(crate) struct NotCompleted(pub(crate) Outcome, pub(crate) String);
 
-/// The user has ended the wait for the service with this id.
+/// The user has ended the wait for the services with these ids or names.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted; the operation continues in background: \"skep service ps {0}\" shows its progress")]
 pub(crate) struct Interrupted(String);
@@ -96,16 +100,44 @@ pub(crate) async fn wait(
 ) -> Result<()> {
     let bars = Bars::stdout();
     let mut display = Display::new(output, bars.clone(), 0);
-    let converge = async {
-        let service = client.services().get(&changed.id).await?;
-        Wait::new(client, service, operation, &bars, &mut display).run(changed.revision).await
-    };
     let result = tokio::select! {
-        done = Box::pin(converge) => done,
+        done = Box::pin(converge(client, changed, operation, &bars, &mut display)) => done,
         _ = tokio::signal::ctrl_c() => Err(Interrupted(changed.id.clone()).into()),
     };
     let printed = print(&bars, display.end(result.is_ok()));
     result.and(printed)
+}
+
+/// Waits for several changed services at the same time, each with its name. Returns the errors by name; fails only after Ctrl-C.
+pub(crate) async fn wait_for_all<'a>(
+    client: &Client,
+    services: &[(&'a str, Changed)],
+) -> Result<Vec<(&'a str, anyhow::Error)>> {
+    let bars = &Bars::stdout();
+    let names: Vec<&str> = services.iter().map(|(name, _)| *name).collect();
+    let name_width = names.iter().map(|name| name.len()).max().unwrap_or(0);
+    let waits = services.iter().map(|(name, changed)| async move {
+        let mut display = Display::new(ProgressOutput::Named((*name).to_owned()), bars.clone(), name_width);
+        let result = Box::pin(converge(client, changed, Operation::Change, bars, &mut display)).await;
+        result.and_then(|()| print(bars, display.note("updated"))).err().map(|error| (*name, error))
+    });
+    tokio::select! {
+        results = stream::iter(waits).buffered(PARALLEL_WAITS).collect::<Vec<_>>() => {
+            Ok(results.into_iter().flatten().collect())
+        }
+        _ = tokio::signal::ctrl_c() => Err(Interrupted(names.join(" ")).into()),
+    }
+}
+
+async fn converge(
+    client: &Client,
+    changed: &Changed,
+    operation: Operation,
+    bars: &Bars,
+    display: &mut Display,
+) -> Result<()> {
+    let service = client.services().get(&changed.id).await?;
+    Wait::new(client, service, operation, bars, display).run(changed.revision).await
 }
 
 /// Prints lines that stay above the bars.
