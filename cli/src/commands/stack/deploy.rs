@@ -9,7 +9,9 @@ use skep_client::Client;
 use skep_client::services::ContainerSpecExt;
 use skep_common::Hinted;
 use skep_compose::Converted;
-use skep_model::stack::{DeployAnswer, DeployDecision, DeployOptions, DeployRequest, OnFailure, RollbackRequest, StackAction};
+use skep_model::stack::{
+    DeployAnswer, DeployDecision, DeployOptions, DeployRequest, OnFailure, RollbackRequest, StackAction,
+};
 
 use super::files::ComposeFlags;
 use super::plan::{self, Detail};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use skep_proto::id::VolumeId;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision, StackService,
-    service_spec::Mode,
+    Config, DependencyCondition, Secret, ServiceSpec, Stack, StackDocument, StackFile, StackNetwork, StackRevision,
+    StackService, service_spec::Mode,
 };
 use skep_state::State;
 

@@ -5,8 +5,8 @@ use skep_proto::id::StackId;
 use skep_proto::time::UnixTime;
 use skep_proto::v1::StackObjectKind as Kind;
 use skep_proto::v1::{
-    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress, ServiceSpec, Stack,
-    StackDeployment, StackDocument, StackObject, StackRevision,
+    Action, DeployDecision, DeployStackRequest, DeployStackResponse, DeploymentResult, Service, ServiceProgress,
+    ServiceSpec, Stack, StackDeployment, StackDocument, StackObject, StackRevision,
 };
 use skep_state::State;
 
@@ -213,7 +213,9 @@ fn check_leftover_writers(
         if let Some(writer) = takeover::former_writers(state, stack, wanted.spec(), stays).first() {
             let (name, former, data) = (wanted.name(), writer.service.name(), &writer.data);
             return Err(Error::refused(
-                format!("service {name} would write to {data} while service {former}, which is not in the file, still does"),
+                format!(
+                    "service {name} would write to {data} while service {former}, which is not in the file, still does"
+                ),
                 format!("--prune stops {former} first; if both are to run, keep both in the file"),
             ));
         }

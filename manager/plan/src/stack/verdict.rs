@@ -206,7 +206,9 @@ impl Judge<'_> {
         let timeout = self.stall_timeout();
         // Restarts in a slot whose failures the policy tolerates would never end.
         let is_progress = |task: &&Task| task.history().restarts < self.max_failures();
-        let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max) + timeout + self.configured_waits();
+        let until = self.tasks.iter().copied().filter(is_progress).map(last_event).fold(start, UnixTime::max)
+            + timeout
+            + self.configured_waits();
         if until > self.watch.times.now {
             let has_run = |task: &&Task| {
                 task.spec_version == self.service.spec_version

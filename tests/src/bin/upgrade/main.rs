@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -82,6 +82,7 @@ fn with_stack(cluster: &Cluster, earlier: &Path, upgrade: impl FnOnce() -> Resul
     let (stack, home) = (Notes::of(cluster), format!("n{NODES}"));
     stack.create(earlier, &home)?;
     let tasks = stack.tasks()?;
+    ensure!(tasks.lines().count() == 2, "the stack has the tasks {tasks:?}");
     upgrade()?;
     stack.adopt()?;
     ensure!(stack.tasks()? == tasks, "tasks of the stack were replaced");
@@ -90,20 +91,17 @@ fn with_stack(cluster: &Cluster, earlier: &Path, upgrade: impl FnOnce() -> Resul
     Ok(())
 }
 
-/// Creates configs on all managers in turn until `stop` is set. Returns the acknowledged ones.
-fn write(managers: &[PathBuf], stop: &AtomicBool) -> BTreeSet<String> {
+/// Creates configs on all managers in turn until the sender of `stop` is dropped. Returns the acknowledged ones.
+fn write(managers: &[PathBuf], stop: &Receiver<()>) -> BTreeSet<String> {
     let mut written = BTreeSet::new();
-    for (number, socket) in managers.iter().cycle().enumerate() {
-        if stop.load(Ordering::Relaxed) {
-            break;
-        }
+    let is_running = || stop.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Timeout);
+    for (number, socket) in managers.iter().cycle().take_while(|_| is_running()).enumerate() {
         let name = format!("config-{number}");
         let spec = json!({ "Name": name, "Data": "eA==" });
         let create = |stream| request(stream, "POST", "/configs/create", Some(&spec), ANSWER_TIMEOUT);
         if let Ok(Ok((201, _))) = UnixStream::connect(socket).map(create) {
             written.insert(name);
         }
-        std::thread::sleep(WRITE_INTERVAL);
     }
     written
 }
@@ -121,11 +119,11 @@ fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Res
     // A version that answers DNS queries in its daemon loses them while the daemon restarts.
     let has_resolver = Layout::new(cluster.name())?.node_run_dir("n1").join("net/resolver").exists();
     let during = has_resolver.then(|| Lookups::of_service(lab, "web")).transpose()?;
-    let stop = AtomicBool::new(false);
     let (done, written) = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| write(&managers, &stop));
+        let (running, stop) = mpsc::channel();
+        let writer = scope.spawn(move || write(&managers, &stop));
         let done = nodes(lab, cluster, &load);
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         (done, writer.join())
     });
     let (sent, failed) = load.stop();
@@ -134,6 +132,7 @@ fn upgrade(lab: &Lab, cluster: &Cluster, nodes: fn(&Lab, &Cluster, &Load) -> Res
     lookups.more(REQUESTS)?;
     lookups.stop()?;
     let written = written.ok().context("the writer panicked")?;
+    ensure!(!written.is_empty(), "no manager has acknowledged a config");
     ensure!(failed.is_empty(), "{} of {sent} requests failed: {}", failed.len(), failed.join("; "));
     for node in lab.nodes().iter().take(MANAGERS) {
         let listed = cluster.skep(node, &["config", "ls", "--format", "{{.Name}}"])?;
