@@ -21,16 +21,18 @@ use crate::pins::Pins;
 
 /// The number of paths that a round probes in turn. A node that reaches none of the others finds that in any such selection.
 const PATHS_PER_ROUND: usize = 16;
-/// The most paths without an answer that are remembered, and probed in each round.
+/// The most paths with lost probes that are remembered, and probed in each round.
 const MAX_SUSPECTS: usize = 32;
-/// A node is silent after this many rounds in a row without an answer. A link that loses a third of its packets stays below it.
+/// A node is silent after this many rounds in a row without an answer.
 const SILENT_AFTER: u8 = 7;
+/// How many answers make up for one lost probe. So a node also becomes silent if more than a third of its probes are lost.
+const ANSWERS_PER_LOSS: u8 = 2;
 /// How long a round waits for answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The sizes of the packets of one probe, in bytes.
-const PACKETS: [u16; 2] = [64, 64];
+/// The size of a probe in bytes.
+const PACKET: u16 = 64;
 
-/// The nodes that don't answer.
+/// The nodes that don't answer, or too rarely.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SilentPeers {
     /// Ids of the nodes that don't answer over an unencrypted network, sorted.
@@ -39,7 +41,7 @@ pub struct SilentPeers {
     pub encrypted: Vec<String>,
     /// Whether several nodes are silent on one of these two paths, and none answers there.
     pub is_isolated: bool,
-    /// Whether further nodes have begun to miss probes. The next round should follow soon.
+    /// Whether probes were lost recently. The next round should follow soon.
     pub has_suspects: bool,
 }
 
@@ -82,7 +84,7 @@ impl PeerProbe {
 /// The balancers on a network that answer.
 async fn answering(pins: &Pins, network: &str, due: &[(PeerPath, Ipv4Addr)]) -> Result<BTreeMap<Ipv4Addr, u16>> {
     let (pin, addresses) = (pins.balancer(network)?, due.iter().map(|(_, address)| *address).collect::<Vec<_>>());
-    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &PACKETS, ANSWER_TIMEOUT))
+    Ok(spawn_blocking(move || largest_answered(&Namespace::open(&pin)?, &addresses, &[PACKET], ANSWER_TIMEOUT))
         .await??)
 }
 
@@ -121,12 +123,33 @@ fn targets(desired: &Desired) -> BTreeMap<PeerPath, ProbeTarget> {
     targets
 }
 
+/// The recent losses of a path.
+#[derive(Debug, Clone, Copy, Default)]
+struct PathLoss {
+    /// The number of answers that would make up for them.
+    debt: u8,
+    is_silent: bool,
+}
+
+impl PathLoss {
+    const MAX_DEBT: u8 = SILENT_AFTER * ANSWERS_PER_LOSS;
+
+    /// A single answer does not end the silence: a path that loses most packets would change with each round.
+    fn after(self, has_answered: bool) -> Self {
+        let debt =
+            if has_answered { self.debt.saturating_sub(1) } else { (self.debt + ANSWERS_PER_LOSS).min(Self::MAX_DEBT) };
+        Self { debt, is_silent: debt == Self::MAX_DEBT || (self.is_silent && debt > Self::MAX_DEBT / 2) }
+    }
+}
+
 /// The results so far, and which paths come next. Pure.
 #[derive(Debug, Default)]
 struct PeerPaths {
     targets: BTreeMap<PeerPath, ProbeTarget>,
-    /// The number of rounds in a row without an answer, for paths that were probed.
-    misses: BTreeMap<PeerPath, u8>,
+    /// The paths with recent losses.
+    suspects: BTreeMap<PeerPath, PathLoss>,
+    /// The number of rounds since any node has answered, without and with encryption.
+    unanswered_rounds: [u8; 2],
     /// The position in `targets` at which the next round continues.
     next: usize,
 }
@@ -134,49 +157,43 @@ struct PeerPaths {
 impl PeerPaths {
     fn set_targets(&mut self, mut targets: BTreeMap<PeerPath, ProbeTarget>) {
         // The tasks of a silent node may be unready because of the fault, so such a node is probed until it answers.
-        let is_silent = |path: &PeerPath| self.misses.get(path).is_some_and(|misses| *misses >= SILENT_AFTER);
+        let is_silent = |path: &PeerPath| self.suspects.get(path).is_some_and(|loss| loss.is_silent);
         targets.retain(|path, target| target.has_ready_task || is_silent(path));
-        self.misses.retain(|path, _| targets.contains_key(path));
+        self.suspects.retain(|path, _| targets.contains_key(path));
         self.targets = targets;
     }
 
-    fn suspects(&self) -> impl Iterator<Item = &PeerPath> {
-        self.misses.iter().filter(|(_, misses)| **misses > 0).map(|(path, _)| path)
-    }
-
+    /// Begins a round.
     fn take_due(&mut self) -> BTreeMap<PeerPath, ProbeTarget> {
+        self.unanswered_rounds = self.unanswered_rounds.map(|rounds| rounds.saturating_add(1));
         let start = self.next.checked_rem(self.targets.len()).unwrap_or(0);
         self.next = start + PATHS_PER_ROUND;
         let in_turn = self.targets.iter().cycle().skip(start).take(PATHS_PER_ROUND.min(self.targets.len()));
-        let suspects = self.suspects().filter_map(|path| self.targets.get_key_value(path));
+        let suspects = self.suspects.keys().filter_map(|path| self.targets.get_key_value(path));
         in_turn.chain(suspects).map(|(path, target)| (path.clone(), target.clone())).collect()
     }
 
     fn record(&mut self, path: PeerPath, has_answered: bool) {
-        let misses = self.misses.remove(&path).unwrap_or(0);
-        if !has_answered {
-            if self.suspects().count() < MAX_SUSPECTS {
-                self.misses.insert(path, (misses + 1).min(SILENT_AFTER));
-            }
-        } else if self.targets.get(&path).is_some_and(|target| target.has_ready_task) {
-            self.misses.insert(path, 0);
-        } else {
+        if has_answered {
+            self.unanswered_rounds[usize::from(path.encrypted)] = 0;
+        }
+        let loss = self.suspects.remove(&path).unwrap_or_default().after(has_answered);
+        if !loss.is_silent && self.targets.get(&path).is_none_or(|target| !target.has_ready_task) {
             self.targets.remove(&path);
+        } else if loss.debt > 0 && self.suspects.len() < MAX_SUSPECTS {
+            self.suspects.insert(path, loss);
         }
     }
 
     fn silent(&self) -> SilentPeers {
-        let nodes = |encrypted: bool, count: u8| {
-            let found = self.misses.iter().filter(|(path, misses)| path.encrypted == encrypted && **misses == count);
+        let nodes = [false, true].map(|encrypted| {
+            let found = self.suspects.iter().filter(|(path, loss)| path.encrypted == encrypted && loss.is_silent);
             found.map(|(path, _)| path.node_id.clone()).collect::<Vec<_>>()
-        };
-        let is_isolated = |encrypted| nodes(encrypted, SILENT_AFTER).len() > 1 && nodes(encrypted, 0).is_empty();
-        SilentPeers {
-            plain: nodes(false, SILENT_AFTER),
-            encrypted: nodes(true, SILENT_AFTER),
-            is_isolated: is_isolated(false) || is_isolated(true),
-            has_suspects: self.misses.values().any(|misses| (1..SILENT_AFTER).contains(misses)),
-        }
+        });
+        let is_isolated =
+            nodes.iter().zip(self.unanswered_rounds).any(|(silent, rounds)| silent.len() > 1 && rounds >= SILENT_AFTER);
+        let [plain, encrypted] = nodes;
+        SilentPeers { plain, encrypted, is_isolated, has_suspects: !self.suspects.is_empty() }
     }
 }
 
@@ -210,12 +227,26 @@ mod tests {
         rounds(&mut paths, SILENT_AFTER - 1, |node| node != "n1");
         assert_eq!(paths.silent(), SilentPeers { has_suspects: true, ..SilentPeers::default() });
         rounds(&mut paths, 1, |node| node != "n1");
-        let silent = SilentPeers { plain: vec!["n1".into()], ..SilentPeers::default() };
+        let silent = SilentPeers { plain: vec!["n1".into()], has_suspects: true, ..SilentPeers::default() };
         assert_eq!(paths.silent(), silent);
         paths.set_targets(peers(3, false));
         assert_eq!((rounds(&mut paths, 1, |_| false).len(), paths.silent()), (1, silent), "its tasks became unready");
-        rounds(&mut paths, 1, |_| true);
+        rounds(&mut paths, SILENT_AFTER, |_| true);
         assert_eq!((paths.take_due().len(), paths.silent()), (0, SilentPeers::default()));
+    }
+
+    #[test]
+    fn a_path_that_loses_many_probes_becomes_silent_and_stays_so() {
+        // `x`: a probe is lost.
+        for (pattern, expected_changes) in [("x...", 0), ("xxx.......", 0), ("x.", 1), ("xxx.", 1), ("xxxxxxxx..", 1)] {
+            let (mut loss, mut changes) = (PathLoss::default(), 0);
+            for probe in pattern.chars().cycle().take(200) {
+                let next = loss.after(probe == '.');
+                changes += u8::from(next.is_silent != loss.is_silent);
+                loss = next;
+            }
+            assert_eq!(changes, expected_changes, "{pattern}");
+        }
     }
 
     #[test]
@@ -232,9 +263,12 @@ mod tests {
     fn in_a_large_cluster_all_nodes_are_probed_in_turn_and_isolation_is_found_as_fast() {
         let mut paths = PeerPaths::default();
         paths.set_targets(peers(1000, true));
+        assert_eq!(rounds(&mut paths, 63, |_| true).len(), 1000);
         rounds(&mut paths, SILENT_AFTER, |_| false);
         assert!(paths.silent().is_isolated);
-        assert_eq!(rounds(&mut paths, 63, |_| true).len(), 1000);
+        rounds(&mut paths, 1, |_| true);
+        assert!(!paths.silent().is_isolated, "the node can take tasks again");
+        rounds(&mut paths, PathLoss::MAX_DEBT, |_| true);
         assert_eq!(paths.silent(), SilentPeers::default());
     }
 }

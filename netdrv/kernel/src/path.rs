@@ -20,8 +20,6 @@ const ECHO_REPLY: u8 = 0;
 const ICMP: u8 = 1;
 /// IP flags: don't fragment.
 const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
-/// Maximum size of an IP packet.
-const MAX_PACKET: usize = 65_535;
 /// The most packets that are read after the timeout, so that a flood does not prolong the wait.
 const MAX_LATE_READS: usize = 256;
 
@@ -53,7 +51,8 @@ pub fn largest_answered(
         }
     }
     let (mut found, until) = (BTreeMap::new(), Instant::now() + timeout);
-    let (mut buffer, mut missing, mut late_reads) = (vec![0; MAX_PACKET], addresses.len() * sizes.len(), 0);
+    let largest_request = sizes.iter().copied().map(usize::from).fold(HEADERS, usize::max);
+    let (mut buffer, mut missing, mut late_reads) = (vec![0; largest_request], addresses.len() * sizes.len(), 0);
     while missing > 0 && late_reads < MAX_LATE_READS {
         // Answers that have arrived count also after the timeout: this thread may have waited for a processor.
         let left = until.saturating_duration_since(Instant::now());

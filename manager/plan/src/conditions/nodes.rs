@@ -323,7 +323,7 @@ fn overlay(state: &State, node: &Node, fault: &OverlayFault, peers: &[Arc<Node>]
     let port = defaults::data_path_port(state);
     let (networks, port) = if is_plain { ("overlay", port) } else { ("encrypted", port.saturating_add(1)) };
     let predicate =
-        format!("gets no answer over {networks} networks from {}", names(peers.iter().map(|peer| peer.name())));
+        format!("gets few or no answers over {networks} networks from {}", names(peers.iter().map(|peer| peer.name())));
     let hint = format!("open {port}/udp between the nodes; {}", on(node, "skep doctor"));
     finding(node, ConditionKind::OverlayDown, &predicate).critical().hint(hint)
 }
