@@ -15,16 +15,18 @@ use skep_proto::v1::node_fault::Kind;
 use skep_proto::v1::{CertificateFault, NetworkFault, OverlayFault};
 
 use super::disk::Disks;
-use super::memory::MemoryGauge;
 use super::{Facts, FactsHold, FaultSource};
 use crate::Connector;
 
-/// The time between two rounds. With the rounds that confirm a fault, the managers know it within 12 s.
-const INTERVAL: Duration = Duration::from_secs(3);
-/// The time between two probes of a node that has begun to miss them.
+/// The time between two rounds while all is well. They are the cost of an idle node, so they are as rare as possible: with the 7 s
+/// that confirm a fault, the managers know it within 12 s.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two rounds while the machine has a fault, or may have one.
+const FAULT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two probes of a node that has missed some.
 const SUSPECT_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rounds in a row after which a fault begins or ends.
-const CONFIRMATIONS: u8 = 3;
+const CONFIRMATIONS: u8 = 4;
 
 /// Looks for the faults of this node.
 pub(crate) struct Monitor {
@@ -50,19 +52,19 @@ impl Monitor {
 
     async fn watch_machine(mut self) {
         let (facts, driver) = (&self.facts, self.engine.network().driver().status());
-        let mut gauge = MemoryGauge::default();
         let [mut memory, mut network, mut certificate]: [ConfirmedFault; 3] = Default::default();
         loop {
             let started = Instant::now();
             let disks = self.disks.check(self.engine.volumes()).await;
             facts.set_faults(FaultSource::Disks, disks.into_iter().map(Kind::Disk));
             drop(self.hold.take());
-            facts.set_faults(FaultSource::Memory, memory.observe(gauge.read().map(Kind::Memory)));
+            facts.set_faults(FaultSource::Memory, memory.observe(super::memory::shortage().map(Kind::Memory)));
             let error = driver.borrow().last_error.clone().map(|error| Kind::Network(NetworkFault { error }));
             facts.set_faults(FaultSource::Network, network.observe(error));
             let expiry = self.connector.overdue_certificate().map(|at| CertificateFault { expires_ns: unix_ns(at) });
             facts.set_faults(FaultSource::Certificate, certificate.observe(expiry.map(Kind::Certificate)));
-            pause(started, INTERVAL).await;
+            let is_calm = self.disks.is_calm() && [&memory, &network, &certificate].iter().all(|it| it.is_calm());
+            pause(started, if is_calm { INTERVAL } else { FAULT_INTERVAL }).await;
         }
     }
 }
@@ -101,6 +103,11 @@ impl ConfirmedFault {
         }
         self.fault.clone()
     }
+
+    /// Whether there is no fault, and no sign of one.
+    fn is_calm(&self) -> bool {
+        self.fault.is_none() && self.contrary == 0
+    }
 }
 
 #[cfg(test)]
@@ -108,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_begins_and_ends_after_three_rounds_and_keeps_its_details() {
+    fn a_fault_begins_and_ends_after_four_rounds_and_keeps_its_details() {
         let mut confirmed = ConfirmedFault::default();
         let observe = |seen: char| match confirmed
             .observe((seen != '-').then(|| Kind::Network(NetworkFault { error: seen.into() })))
@@ -116,6 +123,6 @@ mod tests {
             Some(Kind::Network(fault)) => fault.error,
             _ => "-".to_owned(),
         };
-        assert_eq!("ab-cdef--g---".chars().map(observe).collect::<String>(), "-----eeeeeee-");
+        assert_eq!("abc-defg---h----".chars().map(observe).collect::<String>(), "-------gggggggg-");
     }
 }

@@ -21,7 +21,7 @@ use level::{DiskUsage, Supply};
 /// How long a round waits for a measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A disk does not answer if a measurement outlasts this many rounds: at least 7 s, which a disk that is only busy does not need.
-const STALLED_AFTER: u8 = 3;
+const STALLED_AFTER: u8 = 4;
 /// The most volumes that are measured in a round.
 const MAX_VOLUMES: usize = 32;
 /// The name of a directory that does not exist.
@@ -82,6 +82,12 @@ impl Disks {
         }
         let of_volumes = self.volumes.values().filter_map(|volume| volume.disk.fault.clone()).take(MAX_VOLUMES);
         self.data.fault.clone().into_iter().chain(of_volumes).collect()
+    }
+
+    /// Whether all disks answer in time and take writes.
+    pub(super) fn is_calm(&self) -> bool {
+        let mut disks = self.volumes.values().map(|volume| &volume.disk).chain([&self.data]);
+        disks.all(|disk| disk.pending.is_none() && disk.fault.as_ref().is_none_or(|it| it.state() == DiskState::Low))
     }
 
     /// Watches the volumes that containers have now.
@@ -195,9 +201,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_is_stalled_from_the_third_round_until_a_prompt_answer() {
+    async fn a_disk_is_stalled_from_the_fourth_round_until_a_prompt_answer() {
         let (mut disk, (release, released)) = (WatchedDisk::default(), std::sync::mpsc::channel::<()>());
         disk.check("", move || released.recv().map_err(|_| Errno::IO).and_then(|()| healthy())).await;
+        disk.check("", healthy).await;
         disk.check("", healthy).await;
         assert_eq!(state(&disk), None);
         disk.check("", healthy).await;
