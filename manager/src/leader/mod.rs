@@ -160,7 +160,7 @@ async fn plan_loop(control: &Control) {
     let (mut planner, mut last_resync) = (Planner::default(), Instant::now());
     let mut silent_nodes = SilentNodes::default();
     let mut events = control.store.events();
-    let elected = Instant::now();
+    let mut stacks = stacks::StackRounds::new();
     loop {
         let started = Instant::now();
         applied.borrow_and_update();
@@ -172,7 +172,7 @@ async fn plan_loop(control: &Control) {
         let mut reasons = BTreeMap::new();
         let round = async {
             let next_plan = plan_once(control, &mut planner, &mut reasons).await?;
-            let next_step = stacks::advance(control, elected.elapsed()).await?;
+            let next_step = stacks.run(control).await?;
             Ok::<_, store::Error>(next_step.map_or(next_plan, |next_step| next_step.min(next_plan)))
         };
         let next_plan = match round.await {

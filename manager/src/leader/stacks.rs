@@ -3,7 +3,7 @@
 //! They are commands of their own for two reasons: a step and its record have to succeed or fail together, and tasks refer to the log
 //! index at which their service has changed, which is not known in the same command.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use skep_plan::stack::{self, RoundTimes, StackRound};
 use skep_proto::time::UnixTime;
@@ -14,9 +14,37 @@ use crate::store;
 
 /// The most rounds in a row. Each stores up to 1 MiB for a stack, and nodes and tasks must not wait for all of a large one.
 const MAX_ROUNDS: usize = 8;
+/// The time between two rounds while the state does not change. They only find the parts of revisions that were never committed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Takes the steps that are due. `led_for`: the time since the election. Returns the time until the next steps are due.
-pub(super) async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration>, store::Error> {
+/// Decides when the stacks are planned, so that those of an idle cluster cost nothing.
+pub(super) struct StackRounds {
+    elected: Instant,
+    /// The log index and the time of the last round, if it had nothing to wait for.
+    idle: Option<(u64, Instant)>,
+}
+
+impl StackRounds {
+    /// Call when this manager was elected.
+    pub(super) fn new() -> Self {
+        Self { elected: Instant::now(), idle: None }
+    }
+
+    /// Takes the steps that are due. Returns the time until the next ones are.
+    pub(super) async fn run(&mut self, control: &Control) -> Result<Option<Duration>, store::Error> {
+        let store::View { index, state } = control.store.view();
+        if self.idle.is_some_and(|(planned, at)| planned == index && at.elapsed() < IDLE_INTERVAL) {
+            return Ok(None);
+        }
+        let next_step = advance(control, self.elected.elapsed()).await?;
+        let is_at_rest = state.stacks().all(|stack| !stack.removing && stack.deploying().is_none());
+        self.idle = (is_at_rest && next_step.is_none()).then(|| (index, Instant::now()));
+        Ok(next_step)
+    }
+}
+
+/// `led_for`: the time since the election.
+async fn advance(control: &Control, led_for: Duration) -> Result<Option<Duration>, store::Error> {
     for _ in 0..MAX_ROUNDS {
         let state = control.store.view().state;
         if state.stacks().next().is_none() && state.stack_revisions().next().is_none() {
