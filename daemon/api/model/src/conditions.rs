@@ -126,7 +126,7 @@ pub enum Severity {
 pub struct ObjectState {
     /// The object, or a service of the named stack.
     pub object: ConditionObject,
-    /// `healthy`, `ready`, `stopped` or `unknown`. Empty: the object has conditions.
+    /// `healthy`, `ready`, `stopped`, `completed` or `unknown`. Empty: the object has conditions.
     pub state: String,
     /// The number of tasks on a node, by the name of the service.
     pub tasks: BTreeMap<String, u64>,

@@ -7,7 +7,7 @@ use skep_proto::v1::{ConditionKind, ConditionSubject, ObjectState, SubjectKind};
 use skep_state::{FindError, State};
 
 use super::finding::{Finding, Findings};
-use super::{count_tasks, listed_services, nodes, services, stacks, volumes};
+use super::{TaskCounts, count_tasks, listed_services, nodes, services, stacks, volumes};
 
 /// A shorter reference is only a name: `n1` would often be the start of an id by chance.
 const MIN_PREFIX: usize = 4;
@@ -85,7 +85,11 @@ fn word_without_conditions(state: &State, subject: &ConditionSubject) -> &'stati
         SubjectKind::Node | SubjectKind::Volume => "ready",
         SubjectKind::Service => {
             let service = state.service(ServiceId::new(&subject.id)).filter(|service| !service.is_job());
-            if service.is_some_and(|service| count_tasks(state, &service).desired == 0) { "stopped" } else { "healthy" }
+            match service.map(|service| count_tasks(state, &service)) {
+                Some(TaskCounts { desired: 0, .. }) => "stopped",
+                Some(TaskCounts { running: 0, .. }) => "completed",
+                _ => "healthy",
+            }
         }
         SubjectKind::Stack | SubjectKind::Swarm => "healthy",
     }

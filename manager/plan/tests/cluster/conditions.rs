@@ -274,6 +274,45 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "",
         ),
         (
+            "a service that should run always has used up its restarts",
+            |w| {
+                let mut quits = spec("quits", 1);
+                task(&mut quits).restart = Some(RestartPolicy { max_attempts: 1, ..RestartPolicy::default() });
+                w.start("quits", quits);
+                for _ in 0..2 {
+                    w.end(&live(w, "quits").id, TaskState::Complete);
+                    w.rest(20);
+                }
+            },
+            &["quits failed!"],
+            "has exited with 0",
+        ),
+        (
+            "a reboot has ended a task that is never restarted",
+            |w| {
+                let mut once = spec("once", 1);
+                never_restart(&mut once);
+                w.start("once", once);
+                let task = live(w, "once");
+                let status = TaskStatus { state: TaskState::Failed.into(), lost: true, ..task.status().clone() };
+                w.must(vec![Action::new(TaskChange { id: task.id, status: Some(status), ..TaskChange::default() })]);
+                w.turn(500, 0);
+            },
+            &["once failed!"],
+            "is not started again",
+        ),
+        (
+            "no node is suitable for a global service",
+            |w| {
+                let mut agent = spec("agent", 1);
+                agent.mode = Some(service_spec::Mode::Global(Global {}));
+                constrain(&mut agent, "node.labels.zone==moon");
+                w.start("agent", agent);
+            },
+            &["agent unplaced"],
+            "no active node satisfies its constraints",
+        ),
+        (
             "a node delays the rotation of the CA",
             |w| {
                 let root_ca = Some(RootCa { public_key: "new".into(), ..RootCa::default() });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{ConditionKind, Task, TaskState};
+use skep_proto::v1::{ConditionKind, RestartCondition, Task, TaskState};
 
 use super::{ExaminedService, node_name, serves, task_name};
 use crate::conditions::explained;
@@ -28,6 +28,7 @@ const START_GRACE: Duration = Duration::from_secs(300);
 
 /// The tasks of a slot that say something about its present.
 struct SlotHistory<'a> {
+    newest: Option<&'a Task>,
     /// The newest task that should run.
     live: Option<&'a Task>,
     /// The tasks directly before it that have ended by themselves, the newest first.
@@ -44,7 +45,7 @@ impl<'a> SlotHistory<'a> {
             by_itself && task.drain_version == 0 && Some(task.spec_version) == version
         };
         let ended = tasks.iter().copied().skip_while(is_live).take_while(has_ended).collect();
-        Self { live: tasks.iter().copied().find(is_live), ended }
+        Self { newest: tasks.first().copied(), live: tasks.iter().copied().find(is_live), ended }
     }
 
     /// The live task, and the number of consecutive ends before it, unless it has run long enough to end the loop.
@@ -74,6 +75,7 @@ pub(super) fn derive(examined: &ExaminedService<'_>) -> Option<Finding> {
         .or_else(|| in_any_slot(&|slot| examined.crash_loop(slot)))
         .or_else(|| in_any_slot(&|slot| examined.unhealthy(slot)))
         .or_else(|| examined.missing(&slots))
+        .or_else(|| examined.without_nodes(&slots))
 }
 
 impl ExaminedService<'_> {
@@ -97,23 +99,31 @@ impl ExaminedService<'_> {
         self.nodes.harm(task.node_id()?)
     }
 
-    /// The last task of a slot, if the restart policy allows no other one.
+    /// The last task of a slot, if the restart policy allows no other one. The policy also applies after a reboot of its node.
     fn final_task<'t>(&self, slot: &SlotHistory<'t>) -> Option<&'t Task> {
-        let last = *slot.ended.first().filter(|_| slot.live.is_none())?;
-        delay_if_allowed(self.service.spec().task().restart(), last).is_none().then_some(last)
+        use TaskState::{Complete, Failed, Rejected};
+        let last = slot.newest.filter(|task| task.drain_version == 0 && slot.live.is_none())?;
+        let has_ended = matches!(last.observed(), Complete | Failed | Rejected);
+        (has_ended && delay_if_allowed(self.service.spec().task().restart(), last).is_none()).then_some(last)
     }
 
     /// A job with a schedule has a list of runs for this.
     fn given_up(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
-        let task = self.final_task(slot).filter(|task| task.has_failed() && self.service.runs.is_none())?;
+        let task = self.final_task(slot).filter(|_| self.service.runs.is_none())?;
+        let must_run =
+            !self.service.is_job() && self.service.spec().task().restart().condition() == RestartCondition::Any;
+        let (end, verb) = match task.observed() {
+            TaskState::Complete if must_run => ("has exited with 0", "logs"),
+            TaskState::Complete => return None,
+            _ => ("has failed", "failures"),
+        };
         let (name, node) = (self.name_of(task), node_name(self.state, task));
-        let reason =
-            explained(&format!("task {name} has failed on {node}, and is not started again"), &task.status().error);
+        let reason = explained(&format!("task {name} {end} on {node}, and is not started again"), &task.status().error);
         let found = match self.service.is_job() {
             true => self.finding(ConditionKind::JobFailed, &format!("has not completed: {reason}")),
             false => self.shortage(&reason),
         };
-        Some(found.since(task.status().at()).hint(self.command("failures")).caused_by(self.cause_on_node(task)))
+        Some(found.since(task.status().at()).hint(self.command(verb)).caused_by(self.cause_on_node(task)))
     }
 
     fn unplaced(&self, slot: &SlotHistory<'_>) -> Option<Finding> {
@@ -191,6 +201,16 @@ impl ExaminedService<'_> {
         };
         let cause = self.cause_on_node(task).or_else(|| self.cause_on_node(failed?));
         Some(found.since(since).hint(self.command(verb)).caused_by(cause))
+    }
+
+    /// A global service that no node suits lacks no task, although nothing runs.
+    fn without_nodes(&self, slots: &[SlotHistory<'_>]) -> Option<Finding> {
+        let has_task = self.counts.desired > 0 || slots.iter().any(|slot| self.final_task(slot).is_some());
+        if has_task || !self.service.is_global() || self.service.is_job() || self.is_updating() {
+            return None;
+        }
+        let found = self.finding(ConditionKind::Unplaced, "has no task: no active node satisfies its constraints");
+        Some(found.hint(self.command("inspect --pretty")))
     }
 
     fn starting(&self, progress: &str) -> Finding {
