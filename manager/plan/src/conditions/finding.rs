@@ -66,12 +66,14 @@ impl Finding {
     }
 
     fn to_condition(&self, cause: Option<u32>) -> Condition {
+        // The error of a node or task may have a hint, which becomes a part of the sentence.
+        let message = self.message.replace("\nHint: ", "; ");
         Condition {
             subject: Some(self.subject.clone()),
             kind: self.kind.into(),
             severity: self.severity.into(),
             since_ns: self.since.as_ns(),
-            message: shortened(&text::line(&self.message, usize::MAX), MAX_MESSAGE_CHARS),
+            message: shortened(&text::line(&message, usize::MAX), MAX_MESSAGE_CHARS),
             hint: text::line(&self.hint, MAX_MESSAGE_CHARS),
             cause,
         }

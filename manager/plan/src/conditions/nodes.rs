@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use skep_common::phrases::NodeProblem;
-use skep_proto::id::{NodeId, OwnedNodeId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
 use skep_proto::v1::node_fault::Kind as Fault;
 use skep_proto::v1::{
@@ -275,7 +275,7 @@ fn add_fault(
         }
         Fault::Backup(backup) => {
             let message = format!("volume {} on {} is not backed up: {}", backup.volume, node.name(), backup.error);
-            let found = Finding::new(&volume_subject(state, &backup.volume), ConditionKind::BackupFailed, message);
+            let found = Finding::new(&volumes::subject(state, &backup.volume), ConditionKind::BackupFailed, message);
             (found.hint(format!("skep volume backup {} --node {}", backup.volume, node.name())), None)
         }
     };
@@ -285,10 +285,6 @@ fn add_fault(
     if !isolated.contains(node.id()) {
         peers.iter().for_each(|peer| causes.of(peer.id()).dangers.push((id, Danger::Network)));
     }
-}
-
-fn volume_subject(state: &State, name: &str) -> ConditionSubject {
-    volumes::subject(name, state.volume(VolumeId::new(name)).as_deref())
 }
 
 fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding, Option<Danger>) {
@@ -311,7 +307,7 @@ fn disk(state: &State, node: &Node, disk: &DiskFault, effect: &str) -> (Finding,
         "" => (finding(node, kind, &format!("{predicate}{effect}")), Danger::Disk),
         volume => {
             let message = format!("volume {volume} on {} {predicate}", node.name());
-            (Finding::new(&volume_subject(state, volume), kind, message), Danger::Volume(volume.to_owned()))
+            (Finding::new(&volumes::subject(state, volume), kind, message), Danger::Volume(volume.to_owned()))
         }
     };
     let refuses_writes = disk.state() != DiskState::Low;

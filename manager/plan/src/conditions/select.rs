@@ -17,11 +17,13 @@ pub(super) struct Selected {
     subjects: Vec<ConditionSubject>,
     /// Selects the conditions of the stack itself and of its volumes, too.
     stack: Option<String>,
+    /// The ids of the nodes that have a volume without an object. Only their conditions say whether it can be used.
+    holders: Vec<String>,
 }
 
 /// Names have precedence over prefixes of ids. Among names: services, nodes, stacks, volumes.
 pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError> {
-    let one = |subject| Ok(Selected { subjects: vec![subject], stack: None });
+    let one = |subject| Ok(Selected { subjects: vec![subject], stack: None, holders: Vec::new() });
     if let Some(service) = listed_services(state).find(|service| service.name() == reference) {
         return one(services::subject(service));
     }
@@ -35,10 +37,15 @@ pub(super) fn find(state: &State, reference: &str) -> Result<Selected, FindError
         subjects.push(stacks::subject(reference));
     }
     if !subjects.is_empty() {
-        return Ok(Selected { subjects, stack: Some(reference.to_owned()) });
+        return Ok(Selected { subjects, stack: Some(reference.to_owned()), holders: Vec::new() });
     }
-    if let Some(volume) = state.volume(VolumeId::new(reference)) {
-        return one(volumes::subject(reference, Some(&volume)));
+    if state.volume(VolumeId::new(reference)).is_some() {
+        return one(volumes::subject(state, reference));
+    }
+    let copies = crate::volumes::copies(state, reference);
+    if !copies.is_empty() {
+        let holders = copies.iter().map(|(node, _)| node.id.clone()).collect();
+        return Ok(Selected { subjects: vec![volumes::subject(state, reference)], stack: None, holders });
     }
     if reference.len() < MIN_PREFIX {
         return Err(FindError::NotFound);
@@ -56,7 +63,15 @@ impl Selected {
         use ConditionKind::{NoLeader, NoQuorum, NotStoring, TwoSwarms};
         self.subjects.contains(&finding.subject)
             || self.stack.as_ref() == Some(&finding.subject.stack)
+            || self.harms_holder(finding)
             || matches!(finding.kind, NoQuorum | NoLeader | NotStoring | TwoSwarms)
+    }
+
+    fn harms_holder(&self, finding: &Finding) -> bool {
+        use ConditionKind::{DiskError, DiskFull, DiskHangs, Down};
+        matches!(finding.kind, Down | DiskFull | DiskHangs | DiskError)
+            && finding.subject.kind() == SubjectKind::Node
+            && self.holders.contains(&finding.subject.id)
     }
 
     pub(super) fn service_names(&self) -> impl Iterator<Item = &str> {
@@ -69,7 +84,7 @@ impl Selected {
     /// A word for each object without conditions, and the tasks of a node.
     pub(super) fn states(&self, state: &State, findings: &Findings, is_current: bool) -> Vec<ObjectState> {
         let describe = |subject: &ConditionSubject| {
-            let word = match findings.iter().any(|(_, finding)| finding.subject == *subject) {
+            let word = match findings.iter().any(|(_, found)| found.subject == *subject || self.harms_holder(found)) {
                 true => "",
                 false if is_current => word_without_conditions(state, subject),
                 false => "unknown",

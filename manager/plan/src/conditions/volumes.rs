@@ -1,6 +1,7 @@
 //! Conditions of volumes. Failed backups and the disks of single volumes are faults that nodes report: see `nodes`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::id::{NodeId, VolumeId};
@@ -10,9 +11,9 @@ use skep_proto::v1::{
 };
 use skep_state::State;
 
-use super::explained;
 use super::finding::{Finding, FindingId, Findings};
 use super::nodes::{Danger, NodeCauses};
+use super::{explained, listed_services};
 use crate::volumes::{VolumeProblem, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
@@ -33,9 +34,16 @@ impl VolumeCauses {
     }
 }
 
-/// `volume`: `None` if only nodes know the name.
-pub(super) fn subject(name: &str, volume: Option<&Volume>) -> ConditionSubject {
-    let stack = volume.map(|volume| volume.stack.clone()).unwrap_or_default();
+/// A volume of which each node has its own, or that is ambiguous, has no object. It belongs to the stack of a service that mounts it.
+pub(super) fn subject(state: &State, name: &str) -> ConditionSubject {
+    let of_user = || {
+        let mounts = |service: &&Arc<Service>| {
+            service.spec().task().container().volumes_of_node().any(|mount| mount.source == name)
+        };
+        let stack = listed_services(state).filter(mounts).find_map(|service| service.spec().annotations().stack());
+        stack.unwrap_or_default().to_owned()
+    };
+    let stack = state.volume(VolumeId::new(name)).map_or_else(of_user, |volume| volume.stack.clone());
     ConditionSubject { kind: SubjectKind::Volume.into(), id: name.to_owned(), name: name.to_owned(), stack }
 }
 
@@ -43,7 +51,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
     let mut causes = VolumeCauses::default();
     for VolumeProblem { volume, state: problem, services, text, .. } in problems(state) {
         let kind = if problem == VolumeState::Split { ConditionKind::Ambiguous } else { ConditionKind::Missing };
-        let subject = subject(&volume, state.volume(VolumeId::new(&volume)).as_deref());
+        let subject = subject(state, &volume);
         let id =
             findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));
         causes.by_service.extend(services.into_iter().map(|service| (service, id)));
@@ -55,7 +63,7 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
         if volume.kind() == VolumeKind::Named {
             let finding = |kind, predicate: &str| {
                 let message = format!("volume {} on {} {predicate}", volume.id, node.name());
-                Finding::new(&subject(&volume.id, Some(volume)), kind, message)
+                Finding::new(&subject(state, &volume.id), kind, message)
             };
             if node.status().state() == NodeState::Down {
                 findings.add(finding(ConditionKind::Unavailable, "is not available").caused_by(obstacle));

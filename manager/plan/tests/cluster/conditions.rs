@@ -400,6 +400,24 @@ fn an_object_has_its_own_conditions_with_their_causes_and_effects() {
 }
 
 #[test]
+fn a_volume_that_only_a_node_knows_has_its_own_conditions_and_those_of_that_node() {
+    let failed = Fault::Backup(BackupFault { volume: "data".into(), at_ns: 1, error: "denied\nHint: log in".into() });
+    for (fault, expected) in [
+        (disk(DiskState::Low), &[][..]),
+        (disk(DiskState::Full), &["node1 disk-full!"]),
+        (failed, &["data backup-failed"]),
+    ] {
+        let mut w = crate::world(2);
+        w.set_wire_versions(WIRE, WIRE);
+        report(&mut w, "node1", [fault]);
+        let found = conditions::of_object(&w.state, &observed(&w), "data").unwrap();
+        assert_eq!(outline(&found), expected);
+        assert_eq!(found.selected[0].state == "ready", expected.is_empty());
+        assert!(!texts(&w).contains("Hint"));
+    }
+}
+
+#[test]
 fn a_stack_is_half_deployed_until_a_deployment_has_succeeded() {
     use DeploymentResult::{Deployed, Deploying, Failed};
     for (result, is_blocked, expected) in [
