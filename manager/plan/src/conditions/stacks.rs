@@ -7,8 +7,8 @@ use skep_proto::time::UnixTime;
 use skep_proto::v1::{ConditionKind, ConditionSubject, Severity, SubjectKind};
 use skep_state::State;
 
+use super::explained;
 use super::finding::{Finding, FindingId, Findings};
-use super::{RECENT, explained};
 use crate::stack::{StackState, state_of};
 
 /// A deployment that takes longer leaves the stack half deployed for too long, even if it makes progress.
@@ -46,13 +46,14 @@ pub(super) fn derive(state: &State, now: UnixTime, findings: &mut Findings) {
                 let predicate = explained(&format!("is rolling back, because revision {failed} has failed"), cause);
                 finding(ConditionKind::HalfDeployed, &predicate).since(since).hint(format!("skep stack wait {name}"))
             }
-            StackState::RolledBack { since, .. } if now.since(since) > RECENT => continue,
+            // The application works, and the deployment has failed for its author, so a monitor gets no alarm. But what runs is not
+            // what was requested last, however long ago that was.
             StackState::RolledBack { failed, cause, since } => {
                 let predicate = explained(&format!("was rolled back, because revision {failed} has failed"), cause);
                 finding(ConditionKind::RolledBack, &predicate)
                     .notice()
                     .since(since)
-                    .hint(format!("skep stack history {name}"))
+                    .hint(format!("skep stack history {name}; the next deployment ends this notice"))
             }
             StackState::HalfDeployed { revision, cause, since } => {
                 let predicate = explained(&format!("is half deployed, because revision {revision} has failed"), cause);

@@ -117,6 +117,30 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "has a disk that does not answer; it gets no new tasks",
         ),
         (
+            "memory is short",
+            |w| report(w, "node2", [Fault::Memory(MemoryFault { available_bytes: 20 << 20, total_bytes: 2 << 30 })]),
+            &["node2 memory-low", ">web at-risk"],
+            "20 MB of 2147 MB are available",
+        ),
+        (
+            "a clock is wrong",
+            |w| report(w, "node2", [Fault::Clock(ClockFault { ahead_ns: -90 * SECOND })]),
+            &["node2 clock-differs"],
+            "1m 30s behind",
+        ),
+        (
+            "a certificate expires within a day",
+            |w| report(w, "node2", [Fault::Certificate(CertificateFault { expires_ns: 3600 * SECOND })]),
+            &["node2 certificate-expires!"],
+            "valid until 1970-01-01T01:00:00Z",
+        ),
+        (
+            "the network driver fails",
+            |w| report(w, "node2", [Fault::Network(NetworkFault { error: "address in use".into() })]),
+            &["node2 network-error!", ">web at-risk"],
+            "can't configure its networks: address in use",
+        ),
+        (
             "a backup has failed",
             |w| {
                 report(
@@ -436,6 +460,23 @@ fn a_stack_is_half_deployed_until_a_deployment_has_succeeded() {
         assert_eq!(status(&w), expected, "{result:?}");
         assert_eq!(outline(&conditions::of_object(&w.state, &observed(&w), "shop").unwrap()), expected);
     }
+}
+
+#[test]
+fn a_rollback_is_mentioned_until_the_next_deployment() {
+    use DeploymentResult::{Deployed, RolledBack};
+    let mut w = cluster();
+    let ended = |number, result: DeploymentResult, undoes| StackDeployment {
+        number,
+        result: result.into(),
+        undoes,
+        started_ns: w.now,
+        ..Default::default()
+    };
+    let deployments = vec![ended(3, Deployed, 2), ended(2, RolledBack, 0), ended(1, Deployed, 0)];
+    w.must(vec![Action::put(Stack { id: "shop".into(), deployments, ..Stack::default() })]);
+    w.now += 7 * 86_400 * SECOND;
+    assert_eq!(status(&w), ["shop rolled-back."]);
 }
 
 #[test]
