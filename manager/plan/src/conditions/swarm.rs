@@ -80,11 +80,13 @@ fn no_leader(state: &State, observed: &Observations, reason: &str) -> Finding {
 }
 
 fn stalled(is_disk_full: bool) -> Finding {
-    let (reason, hint) = match is_disk_full {
-        true => ("the disk of this manager is full", "skep system df"),
-        false => ("their disks are full, slow or do not answer", "run \"skep doctor\" on each manager"),
+    let (message, hint) = match is_disk_full {
+        true => ("this manager can't store changes, nor what nodes report: its disk is full", "skep system df"),
+        false => (
+            "the managers can't store changes, nor what nodes report: their disks are full, slow or do not answer",
+            "run \"skep doctor\" on each manager",
+        ),
     };
-    let message = format!("the managers can't store changes, nor what nodes report: {reason}");
     finding(ConditionKind::NotStoring, message).critical().hint(hint)
 }
 
