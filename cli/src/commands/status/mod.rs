@@ -13,6 +13,9 @@ use skep_model::task::Task;
 
 use crate::ui::{changes, human, output};
 
+/// The length of ids in lists. A shorter start of an id could be, by chance, the name of a service that no longer exists.
+const MIN_PREFIX: usize = 12;
+
 /// Flags of `status`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -54,28 +57,42 @@ async fn print(client: &Client, mut report: HealthReport, args: &Args) -> Result
     Ok(report.healthy)
 }
 
-/// Describes a task or a network. They have no conditions.
+/// Describes a task or a network. They have no conditions of their own, and suffer from those of other objects.
 async fn print_other(client: &Client, name: &str, args: &Args) -> Result<bool> {
     // Also says whether the daemon has conditions at all.
-    if !client.swarm().health().await?.current || args.format.is_some() {
+    let mut swarm = client.swarm().health().await?;
+    if !swarm.current || args.format.is_some() {
         bail!("no node, service, stack or volume is called {name}");
     }
-    if let Some(task) = client.tasks().get(name).await.or_none()? {
-        return print_task(client, name, &task).await;
+    let may_be_id = name.len() >= MIN_PREFIX;
+    if (may_be_id || name.contains('.'))
+        && let Some(task) = client.tasks().get(name).await.or_none()?
+    {
+        return print_task(client, name, &task, args).await;
     }
-    let Some(network) = client.networks().get_verbose(name).await.or_none()? else {
+    let network = client.networks().get_verbose(name).await.or_none()?;
+    let Some(network) = network.filter(|found| may_be_id || found.name.as_deref() == Some(name)) else {
         bail!("no node, service, stack, volume, task or network is called {name}");
     };
     let services = network.services.map_or(0, |services| services.len());
     output::line(format!("network {name} is used by {}", human::count(services as u64, "service")))?;
-    Ok(true)
+    let is_overlay = network.driver.as_deref() == Some("overlay");
+    swarm.conditions.retain(|found| is_overlay && matches!(found.kind.as_str(), "overlay-down" | "network-error"));
+    swarm.omitted = 0;
+    output::text(&text::conditions(&swarm, changes::width(), args.all))?;
+    Ok(swarm.conditions.is_empty())
 }
 
-async fn print_task(client: &Client, name: &str, task: &Task) -> Result<bool> {
+async fn print_task(client: &Client, name: &str, task: &Task, args: &Args) -> Result<bool> {
     let node = if task.node_id.is_empty() { None } else { client.nodes().get(&task.node_id).await.or_none()? };
     let place = node.map(|node| format!(" on node {}", node.hostname())).unwrap_or_default();
     let (state, error) = (task.status.state, &task.status.err);
     let separator = if error.is_empty() { "" } else { ": " };
     output::line(format!("task {name} is {state}{place}{separator}{error}"))?;
+    let service = client.swarm().health_of(&task.service_id).await.or_none()?;
+    if let Some(service) = service.filter(|service| !service.healthy) {
+        output::text(&text::conditions(&service, changes::width(), args.all))?;
+        return Ok(false);
+    }
     Ok(error.is_empty() && matches!(state, TaskState::RUNNING | TaskState::COMPLETE | TaskState::SHUTDOWN))
 }

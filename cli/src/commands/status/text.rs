@@ -63,7 +63,8 @@ struct TreePosition {
     effects: usize,
 }
 
-fn conditions(report: &HealthReport, width: usize, all: bool) -> String {
+/// Only the conditions of a report.
+pub(super) fn conditions(report: &HealthReport, width: usize, all: bool) -> String {
     let (mut text, mut is_full) = (String::new(), false);
     let mut positions: Vec<TreePosition> = Vec::with_capacity(report.conditions.len());
     for condition in &report.conditions {

@@ -53,6 +53,9 @@ fn status_names_causes_also_without_a_quorum_and_failures_outlive_their_service(
     let text = String::from_utf8_lossy(&about.stdout);
     ensure!(!about.status.success() && text.contains("  | 100\n") && !text.contains("greedy"), "{text}");
     ensure!(run(&cluster, "status db")? == "service db is healthy\n");
+    let task = run(&cluster, "service ps --quiet db")?;
+    ensure!(run(&cluster, &format!("status {task}")).is_ok());
+    ensure!(run(&cluster, &format!("status {task:.3}")).is_err(), "a name was taken for the start of an id");
 
     run(&cluster, "service rm crash greedy")?;
     wait_for(&cluster, &[])?;
@@ -69,6 +72,7 @@ fn status_names_causes_also_without_a_quorum_and_failures_outlive_their_service(
 
     cluster.lab.fill_disk("n4")?;
     wait_for(&cluster, &["n4 disk-full", "db at-risk < n4 disk-full", "data at-risk < n4 disk-full"])?;
+    ensure!(run(&cluster, "status db.1").is_err(), "the task can't write its data");
     cluster.lab.free_disk("n4")?;
     wait_for(&cluster, &[])?;
 
