@@ -40,7 +40,7 @@ fn many_containers_survive_a_killed_daemon_and_exhausted_resources() -> Result<(
             scope.spawn(move || -> Result<()> {
                 for number in (first..CONTAINERS).step_by(4) {
                     let name = format!("c{number}");
-                    let restart = if number % 2 == 0 { "always" } else { "no" };
+                    let restart = ["unless-stopped", "no", "always", "no"][number % 4];
                     let args = ["run", "--detach", "--restart", restart, "--name", &name, "busybox", "sleep", "100000"];
                     cluster.skep_ok("n1", &args)?;
                 }
@@ -103,6 +103,13 @@ fn many_containers_survive_a_killed_daemon_and_exhausted_resources() -> Result<(
         }
     }
     ensure!(running(&cluster)? == CONTAINERS - 3);
+    // The stop on the full disk was stored afterwards: the next daemon starts c2, whose policy is `always`, and not c0.
+    cluster.lab.restart_daemon("n1")?;
+    eventually("only c2", || {
+        let states = cluster.skep("n1", &["inspect", "--format", "{{.State.Running}}", "c0", "c2"])?;
+        ensure!(states == "false\ntrue\n", "{states}");
+        Ok(())
+    })?;
     let left: Vec<String> = cluster.skep("n1", &["ps", "--all", "--quiet"])?.lines().map(str::to_owned).collect();
     let force: Vec<&str> = ["rm", "--force"].into_iter().chain(left.iter().map(String::as_str)).collect();
     cluster.skep("n1", &force)?;

@@ -6,11 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::BackoffBuilder as _;
 use skep_lifecycle::{Phase, Refusal, Request, RequestAction};
 use tokio::sync::oneshot;
 
 use crate::container::Containers;
 use crate::container::state::{ContainerEntry, ContainerLock};
+use crate::container::supervisor::RETRY;
 use crate::container::{SIGKILL, refused, spec};
 use crate::error::{Error, Result};
 use crate::events::Action;
@@ -166,14 +168,37 @@ impl Containers {
         entry.request(lock, request, options).await
     }
 
-    /// Records that a container is no longer wanted. If the disk refuses that, only this daemon knows it: the container may be
-    /// the one that fills the disk, so it must be possible to end it.
-    fn prevent_restarts(&self, entry: &ContainerEntry) {
+    /// Records that a container is no longer wanted. If the disk refuses that, it is stored later: the container may be the one
+    /// that fills the disk, so it must be possible to end it.
+    pub(super) fn prevent_restarts(&self, entry: &ContainerEntry) {
         if let Err(error) = self.change(entry, |record| record.wanted = false) {
             let mut record = Arc::unwrap_or_clone(entry.record());
-            tracing::warn!(container.id = record.id, %error, "the stop can't be saved; the next daemon may start the container");
+            tracing::warn!(container.id = record.id, %error, "the end of the container can't be saved now");
+            let retries = self.clone().save_end(record.id.clone());
             record.wanted = false;
             entry.set_record(record);
+            self.0.jobs.tasks.spawn(retries);
+        }
+    }
+
+    /// Tries to save the record of a stopped container until that succeeds, and for the last time when the daemon stops.
+    async fn save_end(self, id: String) {
+        for pause in RETRY.build() {
+            let is_last = self.0.jobs.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none();
+            let Some(entry) = self.containers().get(&id).cloned() else { return };
+            let _lock = entry.lock().await;
+            let record = entry.record();
+            // A start has saved the record itself.
+            if record.wanted || entry.phase() == Phase::Removed || self.0.records.save(&id, &record).is_ok() {
+                return;
+            }
+            if is_last {
+                tracing::error!(
+                    container.id = id,
+                    "the end of the container is not saved; the next daemon may start it"
+                );
+                return;
+            }
         }
     }
 

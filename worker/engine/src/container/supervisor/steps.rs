@@ -224,11 +224,8 @@ impl Steps for NodeSteps {
         };
         // A restart that has failed does not count as a stop, so the next daemon tries again.
         let restart_failed = facts.failure.is_some() && facts.restarts.count > 0;
-        if after == AfterRun::Nothing
-            && !restart_failed
-            && let Err(error) = self.0.change(entry, |record| record.wanted = false)
-        {
-            tracing::warn!(container.id = entry.record().id, %error, "the end of the container can't be saved");
+        if after == AfterRun::Nothing && !restart_failed {
+            self.0.prevent_restarts(entry);
         }
         entry.run_state.send_modify(|run_state| {
             run_state.phase = match (after, run_state.phase) {
