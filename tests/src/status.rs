@@ -1,4 +1,4 @@
-//! Reads what the status of a cluster names, and causes a fault for which the lab has no command. For tests and `make chaos`.
+//! Reads what the status of a cluster names, and causes faults for which the lab has no command. For tests and `make chaos`.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -11,6 +11,7 @@ use crate::request;
 
 /// A manager without a quorum needs some seconds for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMINFO: &str = "/proc/meminfo";
 
 /// A condition that makes the cluster unhealthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +55,22 @@ pub fn findings(lab: &Lab, manager: &str) -> Result<Vec<Finding>> {
 pub fn require_healthy(lab: &Lab, manager: &str) -> Result<()> {
     let found = findings(lab, manager)?;
     ensure!(found.is_empty(), "{manager} shows {found:?}");
+    Ok(())
+}
+
+/// Makes a node's memory look used up, by a file that hides `/proc/meminfo`. All nodes of a lab share the real memory.
+pub fn exhaust_memory(lab: &Lab, node: &str) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(file.path(), "MemTotal: 1000000 kB\nMemAvailable: 1000 kB\n")?;
+    let status = lab.exec(node, "mount")?.arg("--bind").arg(file.path()).arg(MEMINFO).status()?;
+    ensure!(status.success(), "{MEMINFO} of {node} can't be replaced");
+    Ok(())
+}
+
+/// Undoes [`exhaust_memory`].
+pub fn restore_memory(lab: &Lab, node: &str) -> Result<()> {
+    let status = lab.exec(node, "umount")?.args(["--lazy", "--no-canonicalize", MEMINFO]).status()?;
+    ensure!(status.success(), "{MEMINFO} of {node} can't be restored");
     Ok(())
 }
 

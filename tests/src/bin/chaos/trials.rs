@@ -20,7 +20,8 @@ const HARMLESS_TIME: Duration = Duration::from_secs(12);
 /// The pause between two questions.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The kinds of conditions that nodes find themselves. Each is a false alarm, unless the fault expects it.
+/// The kinds of conditions that nodes find themselves. Each is a false alarm, unless the fault expects it. The memory is that of the
+/// host, and may really be short.
 const FOUND_BY_NODES: [&str; 9] = [
     "disk-low",
     "disk-full",
@@ -69,6 +70,9 @@ pub(crate) fn run(injector: &Injector<'_>) -> Result<()> {
     backup.set_failing(true)?;
     wrong.extend(trial.observe(FailingBackup::VOLUME, || backup.set_failing(false))?);
     backup.remove()?;
+    let trial = Trial { injector, what: format!("{last} has no memory left"), affected: &[], kinds: &["memory-low"] };
+    status::exhaust_memory(lab, &last)?;
+    wrong.extend(trial.observe(&last, || status::restore_memory(lab, &last))?);
     if clock::can_shift() {
         let trial =
             Trial { injector, what: format!("{last} clock is a day ahead"), affected: &[], kinds: &["clock-differs"] };

@@ -1,7 +1,7 @@
 //! Faults that only their node can see. `make chaos` checks how fast the status shows each of them.
 
 use anyhow::{Result, ensure};
-use skep_tests::status::{FailingBackup, findings, require_healthy};
+use skep_tests::status::{FailingBackup, exhaust_memory, findings, require_healthy, restore_memory};
 use skep_tests::{Cluster, eventually};
 
 const DISK: u64 = 512 << 20;
@@ -29,9 +29,11 @@ fn nodes_report_their_faults_and_get_no_tasks_that_they_can_not_start() -> Resul
     skep("service create --detach --name late --replicas 4 --constraint node.hostname!=n2 whoami")?;
     lab.fill_disk("n2")?;
     lab.block_overlay(&["n4".to_owned()])?;
+    exhaust_memory(lab, "n2")?;
     backup.set_failing(true)?;
     named(&[
         ("disk-full", "n2"),
+        ("memory-low", "n2"),
         ("disk-hangs", "n3"),
         ("overlay-down", "n4"),
         ("backup-failed", FailingBackup::VOLUME),
@@ -47,6 +49,7 @@ fn nodes_report_their_faults_and_get_no_tasks_that_they_can_not_start() -> Resul
     })?;
 
     lab.free_disk("n2")?;
+    restore_memory(lab, "n2")?;
     lab.resume_disk("n3")?;
     lab.heal()?;
     backup.set_failing(false)?;
