@@ -32,8 +32,8 @@ pub(crate) fn requests(lab: &Lab, node: &str, port: u16, begun: Instant, stop: &
     Ok(requests)
 }
 
-/// Waits until all tasks of all services run. Returns their number.
-pub(crate) fn converged(socket: &Path) -> Result<usize> {
+/// Waits until all tasks of all services run. Returns their number. `repair` is called while some do not.
+pub(crate) fn converged(socket: &Path, repair: impl Fn()) -> Result<usize> {
     let until = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
         match running(socket) {
@@ -41,7 +41,10 @@ pub(crate) fn converged(socket: &Path) -> Result<usize> {
                 return Err(error
                     .context(format!("not all tasks run {} s after the last fault", CONVERGENCE_TIMEOUT.as_secs())));
             }
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
+            Err(_) => {
+                repair();
+                std::thread::sleep(POLL_INTERVAL);
+            }
             done => return done,
         }
     }

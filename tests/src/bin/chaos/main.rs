@@ -223,7 +223,7 @@ impl<'a> Run<'a> {
             let tasks = if interrupted.load(Ordering::Relaxed) {
                 Err(anyhow!("interrupted"))
             } else {
-                client::converged(&self.sockets[0].1)
+                client::converged(&self.sockets[0].1, || observer::adopt_volumes(self.lab, &self.sockets))
             };
             if let Ok(tasks) = &tasks {
                 println!("{tasks} tasks run {:.1} s after the last fault", undone.elapsed().as_secs_f64());

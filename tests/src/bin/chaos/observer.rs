@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use skep_lab::{ContainerProcess, Lab, machine};
-use skep_tests::Cluster;
+use skep_tests::{Cluster, status};
 
 /// The pause between two observations.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,7 +58,9 @@ pub(crate) fn prepare(cluster: &Cluster) -> Result<()> {
         let (constraint, mount) = (format!("node.hostname=={node}"), format!("type=volume,source={name},target=/data"));
         let create = ["service", "create", "--detach", "--name", &name, "--constraint", &constraint, "--mount", &mount];
         let rest = ["--stop-grace-period", "3s", "--restart-delay", "100ms", "busybox", "sh", "-c", WRITE_COMMAND];
-        cluster.skep("n1", &[&create[..], &rest].concat())?;
+        // An update that a fault has paused would wait for a user, and the status would say so.
+        let unattended = ["--update-failure-action", "continue"];
+        cluster.skep("n1", &[&create[..], &unattended, &rest].concat())?;
         cluster.wait_for_tasks("n1", &name, 1)?;
     }
     Ok(())
@@ -69,6 +71,18 @@ fn services_with_volumes(lab: &Lab) -> Vec<(String, String)> {
     let nodes = lab.nodes();
     let ends = [nodes.first(), nodes.last()].into_iter().flatten();
     ends.map(|node| (node.clone(), format!("data-{node}"))).collect()
+}
+
+/// Does what a user has to do for a node that was removed and has joined again: its volume belongs to the former node until then.
+pub(crate) fn adopt_volumes(lab: &Lab, managers: &[(String, PathBuf)]) {
+    let answer = managers.iter().find_map(|(manager, _)| Some((manager, status::findings(lab, manager).ok()?)));
+    let Some((manager, found)) = answer else { return };
+    for (node, name) in services_with_volumes(lab) {
+        if found.iter().any(|it| it.kind == "missing" && it.object == name && it.message.contains("was removed")) {
+            // Fails until the node has joined. The next call tries again.
+            drop(lab.skep_ok(manager, &["volume", "move", "--adopt", &name, &node]));
+        }
+    }
 }
 
 /// Replaces the tasks of these services until `stop` is set. Returns the number of accepted updates.
@@ -82,6 +96,7 @@ pub(crate) fn renew(lab: &Lab, managers: &[(String, PathBuf)], stop: &AtomicBool
         if stop.load(Ordering::Relaxed) {
             break;
         }
+        adopt_volumes(lab, managers);
         let update = ["service", "update", "--detach", "--force", name];
         count += usize::from(managers.iter().any(|(node, _)| lab.skep_ok(node, &update).is_ok()));
     }
