@@ -22,11 +22,14 @@ use skep_proto::v1::{self, ApiData, NodeDescription, ReportRequest, SessionReque
 use skep_tests::{Cluster, DEADLINE};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
+/// Shorter than that of a worker, so that a busy machine does not make the impostor late.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// Clears the screen and sets the clipboard, in the 7-bit and the 8-bit form.
 pub(super) const ESCAPES: &str = "\x1b[2J\x1b]52;c;eA==\x07\u{9b}2J\r";
 
@@ -115,13 +118,15 @@ impl Impostor {
         let (mut client, current) =
             (DispatcherClient::new(dialer.channel(&lab.address("n1")?, DEADLINE)?), script.clone());
         runtime.spawn(async move {
+            let mut heartbeats = tokio::time::interval(HEARTBEAT_INTERVAL);
+            heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
+                heartbeats.tick().await;
                 let session_id = current.borrow().session_id.clone();
                 if !current.borrow().is_silent {
                     let heartbeat = ReportRequest { session_id, applied_generation: u64::MAX, ..Default::default() };
                     drop(client.report(heartbeat).await);
                 }
-                tokio::time::sleep(Duration::from_millis(200)).await;
             }
         });
         drop(entered);
