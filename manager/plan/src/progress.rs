@@ -27,6 +27,11 @@ pub fn shown_state(task: &Task) -> TaskState {
     }
 }
 
+/// Whether a task gets traffic although its node reports an error, such as that none of its published ports is open.
+pub(crate) fn serves_with_error(task: &Task) -> bool {
+    task.is_ready() && !error_of(task).is_empty()
+}
+
 /// The progress of a service. Tasks that an update has to replace do not count.
 pub fn of(state: &State, service: &Service) -> ServiceProgress {
     let mut progress = current(state, service);
@@ -128,6 +133,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
     let updating = waits || matches!(state, UpdateState::Updating | UpdateState::RollbackStarted);
     let succeeded = !service.is_job() || live.is_empty();
     let converged = stopped.is_empty() && running == wanted && present == wanted && created && !updating && succeeded;
+    let shown: Vec<&Task> = live.into_iter().filter(|task| !converged || serves_with_error(task)).collect();
     ServiceProgress {
         wanted,
         running,
@@ -136,7 +142,7 @@ fn summary(service: &Service, tasks: &[&Task], is_up: impl Fn(&NodeId) -> bool, 
         stopped,
         update: service.update_status.clone(),
         monitor_ns: update_config::config_of(service, false).monitor_ns,
-        tasks: if converged { Vec::new() } else { summarize(&live, tasks, wanted) },
+        tasks: summarize(&shown, tasks, wanted),
         ..ServiceProgress::default()
     }
 }
@@ -167,6 +173,9 @@ fn finished<'a>(service: &Service, tasks: &[&'a Task]) -> Vec<&'a Task> {
 
 /// The first tasks of a small service, or one task for each error of a large service.
 fn summarize(live: &[&Task], all: &[&Task], wanted: u64) -> Vec<TaskProgress> {
+    if live.is_empty() {
+        return Vec::new();
+    }
     // A task that waits for its restart shows the last error in its slot.
     let mut errors: BTreeMap<SlotKey<'_>, (UnixTime, &str)> = BTreeMap::new();
     for task in all.iter().filter(|task| !error_of(task).is_empty()) {

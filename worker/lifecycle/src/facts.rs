@@ -75,7 +75,7 @@ pub enum Readiness {
     Pending,
     /// It accepts connections, or its service does not require that.
     Ready,
-    /// It did not accept connections in time. It receives traffic anyway.
+    /// Its time is over, and none of its ports accepts connections. It receives traffic anyway.
     TimedOut,
     /// The health check failed, and the balancers must remove the task.
     Unhealthy,

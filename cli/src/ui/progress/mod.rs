@@ -333,6 +333,7 @@ impl<'a> Wait<'a> {
             (format!("Waiting {seconds} seconds to verify that tasks are stable..."), ControlFlow::Continue(()))
         };
         let status = Status { running: progress.wanted, desired: progress.wanted, tasks: &[], verify: Some(&verify) };
+        print(self.bars, self.display.reasons(Status { tasks: &progress.tasks, ..status }, None))?;
         print(self.bars, self.display.show(status))?;
         Ok(step)
     }

@@ -22,6 +22,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 const UNCHANGED_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 /// The same for a job whose task runs: a migration may take hours.
 const JOB_TIMEOUT: Duration = Duration::from_hours(6);
+/// How long a new task may keep all published ports closed after its readiness timeout: enough for most servers that start slowly.
+const PORTS_TIMEOUT: Duration = Duration::from_mins(1);
 /// The most tasks without a node that a verdict names.
 const MAX_NAMED: usize = 5;
 
@@ -41,7 +43,7 @@ pub(super) enum Verdict {
     Ready {
         has_ended: bool,
     },
-    /// Some of its tasks work. The text names the others, which have no node or fail as often as its policy tolerates.
+    /// It has not failed, but the text names tasks that have no node, keep their ports closed, or fail as often as its policy tolerates.
     Incomplete(String),
     Failed(DeploymentFailure),
 }
@@ -180,6 +182,9 @@ impl Judge<'_> {
         if let Some(until) = stable_at.filter(|at| *at > self.watch.times.now) {
             return Some(Verdict::Converging { has_started: true, is_healthy: true, until });
         }
+        if let Some(task) = self.live().find(|task| progress::serves_with_error(task)) {
+            return Some(self.without_ports(task));
+        }
         if converged {
             return Some(Verdict::Ready { has_ended: completed > 0 && completed == wanted });
         }
@@ -193,6 +198,17 @@ impl Judge<'_> {
         } else {
             Verdict::Incomplete(format!("service {name} has tasks without a node: {tasks}"))
         })
+    }
+
+    /// The verdict for a service with a task that has opened no port. That is no failure: the first start of some applications takes
+    /// many minutes, and a rollback would interrupt it.
+    fn without_ports(&self, task: &Task) -> Verdict {
+        let until = self.stable_at(task) + self.watch.timeout.unwrap_or(PORTS_TIMEOUT);
+        if self.watch.is_changed && until > self.watch.times.now {
+            return Verdict::Converging { has_started: true, is_healthy: true, until };
+        }
+        let (name, error) = (self.service.name(), &task.status().error);
+        Verdict::Incomplete(format!("service {name} may lose requests in {}: {error}", self.describe(task)))
     }
 
     /// Waits for the service, unless nothing has happened for too long.

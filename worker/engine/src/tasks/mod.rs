@@ -38,7 +38,7 @@ use manager_link::TaskContext;
 pub(crate) use manager_link::{AssignedTask, ManagerLink};
 use permits::Permits;
 use reservations::Reservations;
-pub(crate) use steps::TaskSteps;
+pub(crate) use steps::{RequiredPorts, TaskSteps};
 
 /// A container that a task of the swarm wants on this node.
 #[derive(Debug, Clone, PartialEq)]

@@ -40,6 +40,15 @@ const EXCLUSIVE_LABEL: &str = "io.skep.exclusive";
 /// Internal labels, which users do not see.
 const OWN_LABELS: [&str; 5] = [spec::IMAGE_LABEL, spec::MOUNTED_LABEL, HEALTH_LABEL, VOLUMES_LABEL, EXCLUSIVE_LABEL];
 
+/// How many of its published ports a task has to serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RequiredPorts {
+    /// Each one, until the readiness timeout.
+    All,
+    /// At least one, afterwards: many services publish a port that they do not use.
+    Any,
+}
+
 /// The effects that only tasks need.
 pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Reads the current state of a task's container and sandbox.
@@ -47,7 +56,7 @@ pub(crate) trait TaskSteps: Send + Sync + 'static {
     /// Fetches the images of a task if this node lacks them.
     fn ensure_image(&self, entry: &ContainerEntry, task: &AssignedTask) -> impl StepFuture<()>;
     /// Probes once whether the process accepts connections on the required ports.
-    fn is_ready(&self, task: &TaskContainer) -> impl Future<Output = bool> + Send;
+    fn is_ready(&self, task: &TaskContainer, required: RequiredPorts) -> impl Future<Output = bool> + Send;
     /// Lists the tasks that have a container or network namespace on this node.
     fn leftovers(&self) -> impl StepFuture<Vec<OwnedTaskId>>;
     /// The exclusive resources of tasks that have not ended.
@@ -114,7 +123,7 @@ impl TaskSteps for NodeSteps {
         Ok(())
     }
 
-    async fn is_ready(&self, task: &TaskContainer) -> bool {
+    async fn is_ready(&self, task: &TaskContainer, required: RequiredPorts) -> bool {
         if task.ready_at.is_empty() {
             return true;
         }
@@ -122,17 +131,20 @@ impl TaskSteps for NodeSteps {
         let probe = move || {
             let namespace = Namespace::open(&path)?;
             for address in addresses {
-                if !namespace.accepts_tcp(address, PROBE_TIMEOUT)? {
-                    return Ok(false);
+                match (required, namespace.accepts_tcp(address, PROBE_TIMEOUT)?) {
+                    (RequiredPorts::All, false) => return Ok(false),
+                    (RequiredPorts::Any, true) => return Ok(true),
+                    (RequiredPorts::All, true) | (RequiredPorts::Any, false) => {}
                 }
             }
-            Ok::<_, NamespaceError>(true)
+            Ok::<_, NamespaceError>(required == RequiredPorts::All)
         };
         match tokio::task::spawn_blocking(probe).await {
             Ok(Ok(ready)) => ready,
             Ok(Err(error)) => {
                 tracing::debug!(task.id = %task.task_id, error = error_chain(&error), "the readiness probe failed");
-                false
+                // That does not show that the ports are closed.
+                required == RequiredPorts::Any
             }
             Err(_) => false,
         }

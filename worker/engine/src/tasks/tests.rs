@@ -61,7 +61,7 @@ impl TaskSteps for Fake {
     async fn ensure_image(&self, _: &ContainerEntry, _: &AssignedTask) -> Result<()> {
         self.note("image")
     }
-    async fn is_ready(&self, _: &TaskContainer) -> bool {
+    async fn is_ready(&self, _: &TaskContainer, _: RequiredPorts) -> bool {
         !self.deaf.load(Ordering::Relaxed)
     }
     async fn leftovers(&self) -> Result<Vec<OwnedTaskId>> {
@@ -508,6 +508,11 @@ async fn a_task_is_ready_when_it_accepts_connections_or_its_time_is_over() {
     assert!(unready(&world));
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!unready(&world), "it gets traffic in any case");
+    let error = |world: &World| world.statuses.get("t").map(|status| status.error.clone()).unwrap_or_default();
+    assert!(error(&world).contains("accepts no connections"));
+    world.steps.deaf.store(false, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(error(&world), "", "it has only started slowly");
     world.steps.exits.notify_one();
     world.reach(TaskState::Failed).await;
 

@@ -95,7 +95,7 @@ pub(super) fn derive(
             counts: count_tasks(state, service),
         };
         let of_tasks = tasks::derive(&examined).map(|finding| findings.add(finding));
-        for finding in [examined.update(of_tasks), examined.last_run()].into_iter().flatten().chain(examined.dangers())
+        for finding in [examined.update(of_tasks), examined.last_run(), examined.closed_ports()].into_iter().flatten().chain(examined.dangers())
         {
             findings.add(finding);
         }
@@ -192,6 +192,14 @@ impl ExaminedService<'_> {
             }
         };
         Some(found.hint(self.command("runs")))
+    }
+
+    fn closed_ports(&self) -> Option<Finding> {
+        let mut tasks = self.state.tasks_of_service(self.service.id());
+        let task = tasks.find(|task| serves(self.state, task) && crate::progress::serves_with_error(task))?;
+        let (name, node) = (task_name(self.state, self.service, task), node_name(self.state, task));
+        let predicate = explained(&format!("may lose requests in task {name} on {node}"), &task.status().error);
+        Some(self.finding(ConditionKind::AtRisk, &predicate).hint(self.command("logs")))
     }
 
     /// One finding for each kind of danger to tasks which still count as running.

@@ -178,3 +178,27 @@ fn an_unchanged_stack_names_a_service_whose_task_is_not_ready() {
     (0..4).for_each(|_| shop.turn(500));
     assert_eq!(shop.send(&same).unwrap().problems, ["service web has only 0 of 1 tasks so far"]);
 }
+
+#[test]
+fn a_deployment_waits_for_a_task_with_closed_ports_and_then_names_it() {
+    const CLOSED: &str = "it accepts no connections";
+    let report = |shop: &mut Shop, error: &str| {
+        let task = shop.w.ready(&shop.id("web")).remove(0);
+        let status = Some(TaskStatus { error: error.to_owned(), ..task.status().clone() });
+        let change = TaskChange { id: task.id, status, reporter_node_id: task.node_id, ..TaskChange::default() };
+        shop.commit(vec![Action::new(change)]);
+    };
+    for opens in [true, false] {
+        let mut shop = Shop::new();
+        shop.send(&request(document([service("web", "1")]))).unwrap();
+        shop.until(500, |shop| shop.service("web").is_some() && !shop.w.ready(&shop.id("web")).is_empty());
+        report(&mut shop, CLOSED);
+        (0..60).for_each(|_| shop.turn(500));
+        assert!(shop.stack().deploying().is_some());
+        if opens {
+            report(&mut shop, "");
+        }
+        let ended = shop.finish(1);
+        assert!(ended.is_good() && ended.problems.concat().contains(CLOSED) != opens, "{ended:#?}");
+    }
+}

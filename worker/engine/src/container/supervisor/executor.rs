@@ -14,7 +14,7 @@ use crate::container::supervisor::steps::Steps;
 use crate::container::{SIGKILL, spec};
 use crate::error::{Error, Result};
 use crate::events::{Action, Event, Observer};
-use crate::tasks::{AssignedTask, TaskContainer, TaskSteps};
+use crate::tasks::{AssignedTask, RequiredPorts, TaskContainer, TaskSteps};
 
 /// Timeout of a command that changes something. Longer than the timeouts inside of a step.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -22,6 +22,13 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// First interval between readiness probes. It doubles up to [`PROBE_INTERVAL_MAX`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// The intervals after the readiness timeout, while no port accepts connections. The task has traffic already, so nothing is urgent.
+const LATE_PROBES: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(250))
+    .with_max_delay(LATE_PROBE_INTERVAL_MAX)
+    .without_max_times();
+const LATE_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// How long balancers may take to remove an unhealthy task, before the task is stopped.
 const DRAIN_DELAY: Duration = Duration::from_secs(1);
@@ -239,6 +246,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
 
     /// Waits until an idle container changes by itself.
     async fn wait(&self, command: Command, lifecycle: &mut Lifecycle, task: Option<&TaskContainer>) -> Result<()> {
+        let (present, started_ns) = (lifecycle.facts.readiness, lifecycle.facts.process.started_ns);
         match command {
             Command::AwaitRestart(delay) => {
                 sleep(delay).await;
@@ -249,7 +257,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             Command::Rest => std::future::pending().await,
             _ => tokio::select! {
                 exit = self.steps.wait(&self.entry) => lifecycle.exited(exit?),
-                readiness = self.next_readiness(command, task, lifecycle.facts.process.started_ns) => {
+                readiness = self.next_readiness(command, task, present, started_ns) => {
                     lifecycle.facts.readiness = readiness;
                 }
             },
@@ -258,7 +266,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     /// Waits until the readiness of a running task changes. Never returns for a user's container.
-    async fn next_readiness(&self, command: Command, task: Option<&TaskContainer>, started_ns: i64) -> Readiness {
+    async fn next_readiness(&self, command: Command, task: Option<&TaskContainer>, present: Readiness, started_ns: i64) -> Readiness {
         let Some(task) = task else { return std::future::pending().await };
         match command {
             Command::AwaitReady => self.await_ready(task, started_ns).await,
@@ -266,15 +274,27 @@ impl<S: Steps + TaskSteps> Executor<S> {
                 sleep(DRAIN_DELAY).await;
                 Readiness::Drained
             }
-            _ => {
-                // The check ends with the process.
-                if let Some(mut health) = self.steps.health(&self.entry)
-                    && health.wait_for(|health| health.status == HealthStatus::Unhealthy).await.is_ok()
-                {
-                    return Readiness::Unhealthy;
-                }
-                std::future::pending().await
-            }
+            _ => tokio::select! {
+                () = self.await_unhealthy() => Readiness::Unhealthy,
+                () = self.await_any_port(task), if present == Readiness::TimedOut => Readiness::Ready,
+            },
+        }
+    }
+
+    async fn await_unhealthy(&self) {
+        // The check ends with the process.
+        if let Some(mut health) = self.steps.health(&self.entry)
+            && health.wait_for(|health| health.status == HealthStatus::Unhealthy).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending::<()>().await;
+    }
+
+    async fn await_any_port(&self, task: &TaskContainer) {
+        let mut pauses = LATE_PROBES.build();
+        while !self.steps.is_ready(task, RequiredPorts::Any).await {
+            sleep(pauses.next().unwrap_or(LATE_PROBE_INTERVAL_MAX)).await;
         }
     }
 
@@ -295,7 +315,8 @@ impl<S: Steps + TaskSteps> Executor<S> {
             }
             if matches!(self.health(), None | Some(HealthStatus::Healthy)) && Instant::now() >= until {
                 tracing::warn!("receives traffic, but not every published port accepts connections");
-                return Readiness::TimedOut;
+                let serves = self.steps.is_ready(task, RequiredPorts::Any).await;
+                return if serves { Readiness::Ready } else { Readiness::TimedOut };
             }
             sleep(pauses.next().unwrap_or(PROBE_INTERVAL_MAX)).await;
         }
@@ -307,7 +328,7 @@ impl<S: Steps + TaskSteps> Executor<S> {
             Some(HealthStatus::Starting) => Readiness::Pending,
             Some(HealthStatus::Unhealthy) => Readiness::Unhealthy,
             Some(HealthStatus::Healthy) | None => {
-                let accepts = task.ready_within.is_none() || self.steps.is_ready(task).await;
+                let accepts = task.ready_within.is_none() || self.steps.is_ready(task, RequiredPorts::All).await;
                 if accepts { Readiness::Ready } else { Readiness::Pending }
             }
         }
