@@ -155,9 +155,12 @@ async fn remove(client: &Client, stacks: &[String], detach: bool) -> Result<()> 
             Err(error) => failed.push(error_text(&error.into())),
         }
     }
-    for (_, removal) in &started {
+    for (stack, removal) in &started {
         removal.changes.iter().try_for_each(|change| line(format!("Removing {} {}", change.kind, change.name)))?;
-        failed.extend_from_slice(&removal.problems);
+        if !removal.problems.is_empty() {
+            let hint = format!("when nothing uses it any more, \"skep stack rm {stack}\" removes the rest");
+            failed.push(Hinted::new(removal.problems.join("\n"), hint).to_string());
+        }
     }
     for (stack, _) in started.iter().filter(|_| !detach) {
         if let Err(error) = watch::removal(client, stack).await {

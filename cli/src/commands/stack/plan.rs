@@ -9,12 +9,15 @@ use crate::ui::style::Tone;
 /// The most lines of a config that are shown.
 const MAX_LINES: usize = 10;
 
+/// The settings that every plan shows, because they can't contain a password.
+const PUBLIC_VALUES: [&str; 2] = ["Mode.Replicated.Replicas", "TaskTemplate.ContainerSpec.Image"];
+
 /// How much of a plan is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// The objects that change.
+    /// The objects that change, with their images and replicas.
     Objects,
-    /// Their old and new values too.
+    /// All old and new values.
     Values,
 }
 
@@ -23,9 +26,9 @@ pub(super) fn text(plan: &DeployAnswer, detail: Detail, width: usize) -> String 
     let mut text = String::new();
     for change in &plan.changes {
         text.push_str(&format!("{}\n", heading(change)));
-        if detail == Detail::Values {
-            text.push_str(&changes::lines(&values(change), width));
-        }
+        let mut shown = values(change);
+        shown.retain(|value| detail == Detail::Values || PUBLIC_VALUES.contains(&value.path.as_str()));
+        text.push_str(&changes::lines(&shown, width));
         text.push_str(&reasons(change, width));
     }
     match plan.unchanged {
@@ -148,5 +151,6 @@ mod tests {
     fn the_plan_for_a_log_has_no_values() {
         let shown = text(&plan(), Detail::Objects, usize::MAX);
         assert!(shown.contains("new content of secret shop_password") && !shown.contains("hunter2"), "{shown}");
+        assert!(shown.contains("frontend:2026.2"), "{shown}");
     }
 }

@@ -101,6 +101,7 @@ impl Goal<'_> {
         self.resolve(&batch.state, &mut spec).map_err(|why| invalid(&object, why))?;
         if let Some(old) = &old {
             self.check_owner(&object, old.spec().annotations())?;
+            check_mode(&object, old.spec(), &spec)?;
             inherit(old.spec(), &mut spec);
         }
         self.free_ports(batch, wanted)?;
@@ -319,6 +320,15 @@ fn versions_mut(spec: &mut ServiceSpec) -> Vec<(StackObject, &mut String)> {
     let secrets = secrets.map(|it| (StackObject::new(Kind::Secret, &it.secret_name), &mut it.secret_id));
     let configs = container.configs.iter_mut();
     secrets.chain(configs.map(|it| (StackObject::new(Kind::Config, &it.config_name), &mut it.config_id))).collect()
+}
+
+/// Refuses another mode. Validation would too, with a hint that does not fit a stack.
+fn check_mode(object: &StackObject, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), Error> {
+    if (old.is_job(), old.is_global()) == (new.is_job(), new.is_global()) {
+        return Ok(());
+    }
+    let hint = format!("remove it with \"skep service rm {}\" first, or give it another name in the file", object.name);
+    Err(Error::refused(format!("{object} has another mode, and that can't be changed"), hint))
 }
 
 /// Refuses a network that lacks a protection which the revision asks for.

@@ -134,7 +134,10 @@ pub(super) fn roll_back(
         author: &deployment.author,
         is_rollback: true,
     };
-    let preview = preview::run(state, goal, deployment.started_at(), ids)?;
+    let mut preview = preview::run(state, goal, deployment.started_at(), ids)?;
+    if !target.is_good() && !target.cause.is_empty() {
+        preview.notes.push(format!("revision {} was never deployed completely: {}", target.number, target.cause));
+    }
     start(state, stack, deployment, (&content, skipped), &preview);
     Ok(preview)
 }

@@ -33,6 +33,7 @@ fn a_request_with_any_error_changes_nothing() {
             request(with_objects(document([service("web", "2")]), "own", "")),
             "secret own: Data: a secret can't be empty",
         ),
+        (request(document([job("web", "1")])), "skep service rm web"),
         (request(internal), "network own exists and is not internal"),
         (request(external), "volume data is external, and no node has it"),
         (request(document(circle)), "these services wait for each other: a, b"),
@@ -105,6 +106,8 @@ fn rollbacks_go_back_through_the_good_revisions_whatever_was_done_to_the_service
     shop.run(&request(version(BROKEN)));
     // A further revision with the same content is no step on the way back.
     shop.deploy(version("3"));
+    let to_broken = shop.send(&DeployStackRequest { dry_run: true, ..rollback(4) }).unwrap();
+    assert!(to_broken.notes.concat().contains("revision 4 was never deployed completely: service web has failed"));
     for expected in ["2", "1"] {
         shop.w.update(&shop.id("web"), |spec| scale(spec, 2));
         assert!(shop.run(&rollback(0)).is_good());
