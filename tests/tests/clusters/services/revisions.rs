@@ -61,6 +61,28 @@ fn application(project: &Project, version: &str) -> Result<Value> {
     Ok(json!({ "services": { "web": app, "migrate": migrate }, "configs": { "a": large, "b": large } }))
 }
 
+/// `config update` exits with the result of the service that uses the config.
+fn check_config_update(project: &Project, node: &str) -> Result<()> {
+    let (cluster, file) = (&project.cluster, project.directory.path().join("script"));
+    let skep = |line: &str| cluster.lab.skep(node, &line.split(' ').collect::<Vec<_>>());
+    let store = |verb: &str, script: &str| {
+        std::fs::write(&file, script)?;
+        skep(&format!("config {verb} script {}", file.display()))
+    };
+    store("create", "sleep 1000")?;
+    let policy = "--update-monitor 500ms --stop-signal SIGKILL --restart-delay 100ms";
+    let created = skep(&format!("service create --name user --config script {policy} busybox sh /script"))?;
+    ensure!(created.status.success(), "{created:?}");
+    // The second attempt changes nothing, and is no success either.
+    for _ in 0..2 {
+        let Output { status, stderr, .. } = store("update", "exit 7")?;
+        let errors = String::from_utf8_lossy(&stderr);
+        ensure!(status.code() == Some(1) && errors.contains("user: service update paused"), "{status}: {errors}");
+    }
+    cluster.skep(node, &["service", "rm", "user"])?;
+    eventually("the removal of the config", || cluster.skep(node, &["config", "rm", "script"])).map(drop)
+}
+
 #[test]
 fn a_deployment_completes_without_its_client_and_its_leader_and_a_failed_one_is_undone() -> Result<()> {
     let project = Project { cluster: Cluster::up("revisions", 4, 3)?, directory: tempfile::tempdir()? };
@@ -107,6 +129,7 @@ fn a_deployment_completes_without_its_client_and_its_leader_and_a_failed_one_is_
 
     project.expect(node, "rollback --timeout 60s", 0, "- service shop_migrate")?;
     ensure!(project.version(node, "web")? == "1");
+    check_config_update(&project, node)?;
     project.expect(node, "rm --detach", 0, "Removing service shop_web")?;
     for list in ["stack ls", "service ls", "config ls --filter label=skep.version-of"] {
         eventually(list, || {
