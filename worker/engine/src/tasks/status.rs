@@ -21,7 +21,9 @@ pub(super) fn status(container_id: &str, state: TaskState, facts: &Facts) -> Tas
         (None, TaskState::Failed, Some(why)) => format!("task: {NON_ZERO_EXIT} ({code}): {why}"),
         (None, TaskState::Failed, None) if oom_killed => format!("task: out of memory; {NON_ZERO_EXIT} ({code})"),
         (None, TaskState::Failed, None) => format!("task: {NON_ZERO_EXIT} ({code})"),
-        (None, TaskState::Running, _) if facts.container == Container::Running && facts.readiness == Readiness::TimedOut => {
+        (None, TaskState::Running, _)
+            if facts.container == Container::Running && facts.readiness == Readiness::TimedOut =>
+        {
             "task: it accepts no connections on its published ports".to_owned()
         }
         _ => String::new(),

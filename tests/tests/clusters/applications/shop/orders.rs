@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -29,21 +29,22 @@ struct Order {
 /// Continuous orders through all nodes in turn. They end when this is dropped.
 pub(super) struct Orders {
     answers: Arc<Mutex<Vec<Result<Order>>>>,
-    stop: Arc<AtomicBool>,
-    sender: Option<JoinHandle<()>>,
+    /// The thread ends when its channel is closed.
+    sender: Option<(JoinHandle<()>, mpsc::Sender<()>)>,
 }
 
 impl Orders {
     pub(super) fn start(lab: Lab, addresses: Vec<SocketAddr>) -> Self {
-        let mut orders = Self { answers: Arc::default(), stop: Arc::default(), sender: None };
-        let (answers, stop) = (Arc::clone(&orders.answers), Arc::clone(&orders.stop));
-        orders.sender = Some(std::thread::spawn(move || {
-            for address in addresses.iter().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
+        let mut orders = Self { answers: Arc::default(), sender: None };
+        let (answers, (running, stop)) = (Arc::clone(&orders.answers), mpsc::channel::<()>());
+        let thread = std::thread::spawn(move || {
+            let is_running = || stop.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout);
+            for address in addresses.iter().cycle().take_while(|_| is_running()) {
                 let answer = order(&lab, *address).with_context(|| address.to_string());
                 answers.lock().push(answer);
-                std::thread::sleep(INTERVAL);
             }
-        }));
+        });
+        orders.sender = Some((thread, running));
         orders
     }
 
@@ -82,8 +83,10 @@ impl Orders {
 
 impl Drop for Orders {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        drop(self.sender.take().map(JoinHandle::join));
+        if let Some((thread, running)) = self.sender.take() {
+            drop(running);
+            drop(thread.join());
+        }
     }
 }
 

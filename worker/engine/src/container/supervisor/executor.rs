@@ -266,7 +266,13 @@ impl<S: Steps + TaskSteps> Executor<S> {
     }
 
     /// Waits until the readiness of a running task changes. Never returns for a user's container.
-    async fn next_readiness(&self, command: Command, task: Option<&TaskContainer>, present: Readiness, started_ns: i64) -> Readiness {
+    async fn next_readiness(
+        &self,
+        command: Command,
+        task: Option<&TaskContainer>,
+        present: Readiness,
+        started_ns: i64,
+    ) -> Readiness {
         let Some(task) = task else { return std::future::pending().await };
         match command {
             Command::AwaitReady => self.await_ready(task, started_ns).await,
