@@ -12,6 +12,8 @@ use super::{Error, content};
 
 /// The number of revisions that a stack keeps.
 const MAX_REVISIONS: usize = 10;
+/// So many good revisions with different contents stay, however many have failed since.
+const KEPT_GOOD: usize = 4;
 /// The most changes, notes and problems that a revision lists. With [`MAX_TEXT`], ten revisions have less than 400 kB.
 const MAX_LISTED: usize = 20;
 /// The most characters of a cause, note or problem.
@@ -61,10 +63,18 @@ pub(super) fn start(
     end(stack, DeploymentResult::Replaced, &cause, deployment.started_at());
     stack.deployments.insert(0, deployment);
     if stack.deployments.len() > MAX_REVISIONS {
-        // The last good revision stays, however many have failed since.
-        let last_good = stack.deployments.iter().position(StackDeployment::is_good);
-        stack.deployments.remove(if last_good == Some(MAX_REVISIONS) { MAX_REVISIONS - 1 } else { MAX_REVISIONS });
+        forget_one(stack);
     }
+}
+
+/// Removes the oldest revision to which none of the next rollbacks would lead.
+fn forget_one(stack: &mut Stack) {
+    let way_back = std::iter::successors(good_before(stack, u64::MAX), |good| good_before(stack, good.origin));
+    let needed: Vec<u64> =
+        way_back.take(KEPT_GOOD).flat_map(|good| [good.number, requested(stack, good).number]).collect();
+    let oldest = stack.deployments.iter().rposition(|kept| !needed.contains(&kept.number));
+    debug_assert!(oldest > Some(1), "a rollback and the revision that it undoes stay");
+    stack.deployments.remove(oldest.unwrap_or(MAX_REVISIONS));
 }
 
 /// Ends the deployment in progress, if there is one.
@@ -95,7 +105,16 @@ pub(super) fn list(texts: &mut Vec<String>, text: &str) {
 pub(super) fn rollback_target(stack: &Stack) -> Option<&StackDeployment> {
     let newest = stack.newest()?;
     let before = if newest.is_good() { newest.origin } else { newest.number };
-    stack.deployments.iter().find(|earlier| earlier.is_good() && earlier.number < before)
+    good_before(stack, before).map(|good| requested(stack, good))
+}
+
+fn good_before(stack: &Stack, number: u64) -> Option<&StackDeployment> {
+    stack.deployments.iter().find(|earlier| earlier.is_good() && earlier.number < number)
+}
+
+/// For a rollback by the managers, the revision that it has restored: users know that number. Otherwise the revision itself.
+fn requested<'a>(stack: &'a Stack, good: &'a StackDeployment) -> &'a StackDeployment {
+    stack.deployment(good.restores).filter(|_| good.undoes != 0).unwrap_or(good)
 }
 
 /// Starts a deployment with the content of an earlier revision. `deployment` has the request: author, time, `restores` and `undoes`.

@@ -211,3 +211,20 @@ fn a_service_gets_the_data_of_a_removed_one_only_when_that_has_stopped() {
         assert_eq!(shop.w.ready(&shop.id(expected)).len(), 1, "{what}");
     }
 }
+
+#[test]
+fn failures_do_not_displace_the_good_revisions() {
+    let mut shop = Shop::new();
+    for image in ["1", "2", "3"] {
+        shop.deploy(document([service("web", image)]));
+    }
+    for _ in 0..6 {
+        shop.run(&request(document([service("web", BROKEN)])));
+        assert_eq!(shop.stack().newest().unwrap().restores, 3);
+    }
+    assert_eq!(shop.stack().deployments.len(), 10);
+    for expected in ["2", "1"] {
+        assert!(shop.run(&rollback(0)).is_good());
+        assert_eq!(shop.image("web"), expected);
+    }
+}
