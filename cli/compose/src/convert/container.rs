@@ -20,7 +20,7 @@ impl Converter<'_> {
         Ok(TaskSpecContainerSpec {
             image: Some(image),
             labels: Some(self.container_labels(service)?),
-            command: entrypoint(service)?,
+            command: service.entrypoint.as_deref().map(entrypoint),
             args: service.command.clone().and_then(given),
             hostname: given(service.hostname.clone()),
             env: given(service.environment.iter().map(variable).collect()),
@@ -54,18 +54,9 @@ impl Converter<'_> {
     }
 }
 
-/// In the Engine API, one empty word removes the entry point of the image.
-fn entrypoint(service: &ComposeService) -> Result<Option<Vec<String>>> {
-    let Some(words) = &service.entrypoint else { return Ok(None) };
-    if !words.iter().all(String::is_empty) {
-        return Ok(Some(words.clone()));
-    }
-    if service.command.as_ref().is_none_or(Vec::is_empty) {
-        return Err(
-            Problem::Expected("the program to run: an empty entrypoint also removes the image's command").at("command")
-        );
-    }
-    Ok(Some(vec![String::new()]))
+/// In a specification, one empty word removes the entry point of the image. As with Compose, the image's command stays.
+fn entrypoint(words: &[String]) -> Vec<String> {
+    if words.is_empty() { vec![String::new()] } else { words.to_vec() }
 }
 
 fn health_check(check: &ServiceHealthcheck) -> HealthConfig {

@@ -93,7 +93,7 @@ fn keys_take_effect() {
             json!(["COUNTRY=NO", "EULA=Y", "GZIP=on"]),
         ),
         ("environment: { T: 'Hello {{name}}' }", container("Env"), json!(["T=Hello {{name}}"])),
-        ("entrypoint: [], command: sh", container("Command"), json!([""])),
+        ("entrypoint: []", container("Command"), json!([""])),
         ("entrypoint: '', command: sh", container("Command"), json!([""])),
         (
             "healthcheck: { test: x, interval: 1d }",
@@ -206,7 +206,6 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
 fn errors_name_the_place() {
     for (text, expected) in [
         ("services: { a: {} }", "services.a.image: write an image, or a build"),
-        ("services: { a: { image: i, entrypoint: [] } }", "services.a.command: write the program to run"),
         ("services: { a: { image: i, volumes: ['x:/x'] } }", "services.a.volumes: there is no volume \"x\""),
         ("services: { a: { image: i, secrets: [x] } }", "services.a.secrets: there is no secret \"x\""),
         (

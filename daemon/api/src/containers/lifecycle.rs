@@ -59,10 +59,11 @@ pub(crate) async fn create(
     // If the image is missing, `create` below returns the error.
     if let Ok(image) = images.inspect(body.image.as_deref().unwrap_or_default()).await {
         body.exposed_ports.get_or_insert_default().extend(image.config.exposed_ports);
-        // An empty list removes the image's entry point, but not its command.
+        // For Docker, an empty list removes the image's entry point, and one empty word also removes its command.
         if body.entrypoint.as_ref().is_some_and(Vec::is_empty) {
             body.entrypoint = Some(vec![String::new()]);
-            body.cmd = body.cmd.take().filter(|cmd| !cmd.is_empty()).or(image.config.cmd);
+        } else if body.entrypoint == Some(vec![String::new()]) && body.cmd.as_ref().is_none_or(Vec::is_empty) {
+            return Err(ApiError::bad_request("No command specified"));
         }
     }
     let mut inherited = Vec::new();

@@ -58,6 +58,7 @@ pub(crate) fn config(record: &LocalContainer, image: &ImageConfig, hostname: &st
     let (entrypoint, command) = match spec.command.as_slice() {
         [] if spec.args.is_empty() => (image.entrypoint.as_deref(), image.cmd.as_deref().unwrap_or_default()),
         [] => (image.entrypoint.as_deref(), spec.args.as_slice()),
+        [cleared] if cleared.is_empty() && spec.args.is_empty() => (None, image.cmd.as_deref().unwrap_or_default()),
         own => (Some(own), spec.args.as_slice()),
     };
     let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();

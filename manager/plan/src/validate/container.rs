@@ -70,9 +70,9 @@ fn check_program(container: &ContainerSpec) -> Result<(), Error> {
             return Err(invalid(field(name), why));
         }
     }
-    // Without a command, the entry point of the image is used. One empty word removes it, and the arguments name the program.
-    let words =
-        if container.command == [""] && !container.args.is_empty() { &container.args } else { &container.command };
+    // Without a command, the entry point of the image is used. One empty word removes it, and the arguments or the image's
+    // command name the program.
+    let words = if container.command == [""] { &container.args } else { &container.command };
     if words.first().is_some_and(String::is_empty) {
         return Err(invalid(field("Command"), "the program to be run has an empty name"));
     }
@@ -249,6 +249,7 @@ mod tests {
             |c| c.env = own(&["A=Hello {{name}}", "B={{"]),
             |c| c.args = own(&["", "-c"]),
             |c| (c.command, c.args) = (own(&[""]), own(&["sh"])),
+            |c| c.command = own(&[""]),
             |c| c.dir = "/proc-like".into(),
             |c| c.user = "www-data:1000".into(),
             |c| c.groups = own(&["audio", "5"]),
@@ -281,7 +282,7 @@ mod tests {
             ("Env: ", |c| c.env = own(&[""])),
             ("Env: ", |c| c.env = own(&["A=\0"])),
             ("Env: ", |c| c.env = own(&["A={{.Node.Nope}}"])),
-            ("Command: ", |c| c.command = own(&[""])),
+            ("Command: ", |c| (c.command, c.args) = (own(&[""]), own(&[""]))),
             ("User: ", |c| c.user = "a b".into()),
             ("User: ", |c| c.user = "a:".into()),
             ("User: ", |c| c.user = "a:b:c".into()),

@@ -12,7 +12,6 @@ services:
   app:
     image: shell
     entrypoint: []
-    command: sleep 100000
     environment: { PW: , COUNTRY: NO, T: "Hello {{name}} from {{.Node.Hostname}}" }
     volumes: [./app.conf:/etc/app.conf, ./site:/www:ro]
     links: ["db:database"]
@@ -29,7 +28,8 @@ secrets: { pw: { environment: PW } }
 fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() -> Result<()> {
     let (cluster, directory) = (Cluster::up("compose", 2, 1)?, tempfile::tempdir()?);
     let archive = shell_archive()?;
-    let changes = ["--change", "ENTRYPOINT [\"false\"]", "--change", "STOPSIGNAL SIGKILL"];
+    let changes = ["ENTRYPOINT [\"false\"]", "CMD [\"sleep\", \"100000\"]", "STOPSIGNAL SIGKILL"];
+    let changes = changes.map(|change| ["--change", change]).concat();
     cluster
         .skep("n1", &[&["image", "import"], &changes[..], &[&archive.path().to_string_lossy(), "shell"]].concat())?;
     let write = |name: &str, text: &str, mode: u32| -> Result<()> {

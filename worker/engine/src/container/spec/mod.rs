@@ -45,13 +45,13 @@ pub fn process(spec: &v1::ContainerSpec, image: &ImageConfig) -> Result<ProcessS
     // A command in the specification replaces the image's entry point, and with it the image's own arguments.
     let mut args = match spec.command.as_slice() {
         [] => image.entrypoint.clone().unwrap_or_default(),
-        // The user has cleared the image's entry point.
+        // The user has cleared the image's entry point, which leaves its command.
         [nothing] if nothing.is_empty() => Vec::new(),
         command => command.to_vec(),
     };
     if !spec.args.is_empty() {
         args.extend(spec.args.iter().cloned());
-    } else if spec.command.is_empty() {
+    } else if spec.command.is_empty() || spec.command == [""] {
         args.extend(image.cmd.iter().flatten().cloned());
     }
     if args.is_empty() {

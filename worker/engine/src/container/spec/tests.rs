@@ -102,6 +102,7 @@ fn command_and_arguments_replace_those_of_the_image() {
     assert_eq!(args(&[], &["client"]), ["/image-entrypoint", "client"]);
     assert_eq!(args(&["/bin/sh"], &[]), ["/bin/sh"]);
     assert_eq!(args(&[""], &["client"]), ["client"], "an empty entry point replaces that of the image");
+    assert_eq!(args(&[""], &[]), ["image-cmd"]);
     assert_eq!(args(&["/bin/sh"], &["-c", "x"]), ["/bin/sh", "-c", "x"]);
     let none = process(&v1::ContainerSpec::default(), &ImageConfig::default());
     assert!(matches!(none, Err(Error::Invalid(_))));
