@@ -18,7 +18,7 @@ pub(crate) struct ImageSizes {
     pub(crate) shared: BTreeMap<String, u64>,
 }
 
-/// Computes the disk usage. `used`: whether a container uses the image with this id.
+/// Computes the disk usage. `used`: whether a container or the swarm uses the image with this id.
 pub(crate) fn images(images: &Layers, used: impl Fn(&str) -> bool) -> ImageSizes {
     let mut holders: BTreeMap<&str, usize> = BTreeMap::new();
     for layer in images.values().flatten() {

@@ -1,6 +1,7 @@
 //! What the images of this node mean to its swarm: the names that a manager gives, and the images that services still need.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use skep_common::Hinted;
 use skep_image::{Descriptor, Digest, Image, ImageUse, Platform, Store};
@@ -9,6 +10,9 @@ use skep_registry::Distribution;
 
 use super::Images;
 use crate::ApiError;
+
+/// How long a report of the disk usage waits for a manager. Users ask for it when a full disk has stopped the swarm.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Images {
     /// Tells the swarm that these names now mean this image of this node. A command reports success only afterwards, so that
@@ -72,6 +76,13 @@ impl Images {
         })?;
         let is_used = |image: &&ImageUse| image.references.iter().any(|reference| used.contains(reference));
         Ok(images.iter().filter(is_used).map(|image| image.id.clone()).collect())
+    }
+
+    /// The ids of the images that a prune keeps for the swarm. If no manager answers, it keeps all.
+    pub(crate) async fn kept_for_swarm(&self) -> Result<HashSet<String>, ApiError> {
+        let images = self.blocking(Store::last_used).await?;
+        let used = tokio::time::timeout(USAGE_TIMEOUT, self.used_by_swarm(&images)).await;
+        Ok(used.ok().and_then(Result::ok).unwrap_or_else(|| images.into_iter().map(|image| image.id).collect()))
     }
 }
 

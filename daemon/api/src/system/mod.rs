@@ -32,7 +32,9 @@ pub(crate) async fn usage(
     }
     let images = store.list().await?;
     let (records, containers) = (store.engine.containers().list(), containers.list().await);
-    let is_used = |image: &str| containers.iter().any(|container| container.record.image_id == image);
+    let kept = store.kept_for_swarm().await?;
+    let is_used =
+        |image: &str| kept.contains(image) || containers.iter().any(|container| container.record.image_id == image);
     let usage = disk_usage::images(&store.layers().await?, is_used);
     let images: Vec<_> = images.iter().map(|image| images::summary(image, &records, Some(&usage.shared))).collect();
     let running = containers.iter().filter(|container| container.status.state.runs()).count();

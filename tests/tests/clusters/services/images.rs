@@ -101,6 +101,8 @@ fn the_image_that_runs_is_the_one_that_was_meant() -> Result<()> {
         shop.run(node, "system prune --force")?;
     }
     shop.wait_for_copies(&first, &NODES)?;
+    let usage = shop.run("n2", "system df --format {{.Type}}:{{.Reclaimable}}")?;
+    ensure!(usage.contains("Images:0B"), "n2 has only layers that a revision needs: {usage}");
     shop.run("n1", "stack rollback shop")?;
     let task = shop.task_with(1)?;
 
