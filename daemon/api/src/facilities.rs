@@ -370,8 +370,17 @@ pub trait TaskLogs: Send + Sync + 'static {
 
 /// Resolves the image names of services.
 pub trait ImageResolver: Send + Sync + 'static {
-    /// The digest of an image name, `sha256:…`. `auth`: the client's header `X-Registry-Auth`; may be empty.
-    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>>;
+    /// The digest of an image name. `auth`: the client's header `X-Registry-Auth`; may be empty.
+    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>>;
+}
+
+/// What the name of an image means.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvedImage {
+    /// `sha256:…`.
+    pub digest: String,
+    /// Why the registry has not said whether it has a newer image. The digest is then the last one that the swarm knows.
+    pub registry_failure: Option<String>,
 }
 
 /// What the nodes say about ports that a service wants to publish.

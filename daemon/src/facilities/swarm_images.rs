@@ -2,6 +2,7 @@
 //! image would decide what the whole swarm runs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use skep_api::ApiError;
 use skep_api::facilities::SwarmState;
@@ -18,6 +19,9 @@ use skep_registry::Distribution;
 use tonic::{Code, Request};
 
 use crate::node::Node;
+
+/// How long a pull or a removal waits for the leader, if it can succeed without it. A prune waits once for each name.
+const OPTIONAL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The image that last got a name on a manager. `None` on workers, too.
 pub(crate) async fn named(node: &Node, name: &str) -> Result<Option<NamedImage>, ApiError> {
@@ -39,19 +43,34 @@ pub(crate) async fn change_names(node: &Node, mut changes: Vec<ImageNameChange>)
         member.worker().announce_image(image.digest.clone());
     }
     let state = manager.store().view().state;
-    // Pulls and removals only concern names that the swarm knows. All others need no leader.
-    changes.retain(|change| {
-        matches!(change.naming(), ImageNaming::Made | ImageNaming::Found)
-            || state.image_name(ImageNameId::new(&tagged_name(&change.name))).is_some_and(|name| name.newest.is_some())
-    });
+    let newest = |change: &ImageNameChange| {
+        state.image_name(ImageNameId::new(&tagged_name(&change.name))).and_then(|name| name.newest.clone())
+    };
+    changes.retain(|change| change.naming() != ImageNaming::Removed || newest(change).is_some());
     // A leader with an older program does not know the call.
     if changes.is_empty() || (state.cluster().is_some() && !has_applications(&state)) {
+        return Ok(());
+    }
+    // Without these changes, the next deployment would use another image.
+    let is_essential = changes.iter().any(|change| match change.naming() {
+        ImageNaming::Made => true,
+        ImageNaming::Registry => newest(change).is_some_and(|image| !image.in_registry),
+        ImageNaming::Found | ImageNaming::Removed => false,
+    });
+    // Users must be able to pull and to free a disk without a leader.
+    let has_leader = manager.raft().leadership().borrow().leader.is_some();
+    if !is_essential && !has_leader {
         return Ok(());
     }
     for image in changes.iter_mut().filter_map(|change| change.image.as_mut()) {
         image.node_id = member.node_id().to_string();
     }
-    manager.control().change_image_names(in_process(ChangeImageNamesRequest { changes })).await?;
+    let stored = manager.control().change_image_names(in_process(ChangeImageNamesRequest { changes }));
+    if is_essential {
+        stored.await?;
+    } else if !matches!(tokio::time::timeout(OPTIONAL_CHANGE_TIMEOUT, stored).await, Ok(Ok(_))) {
+        tracing::warn!("the managers have not stored what has happened to the names of an image");
+    }
     Ok(())
 }
 

@@ -89,7 +89,7 @@ pub(crate) async fn distribution(
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     let name = name.strip_suffix("/json").ok_or_else(|| ApiError::not_found("page not found"))?;
-    let found = images.distribution(name, &credentials(&headers)?).await?;
+    let (found, _) = images.distribution(name, &credentials(&headers)?).await?;
     let descriptor = &found.descriptor;
     Ok(Json(json!({
         "Descriptor": {

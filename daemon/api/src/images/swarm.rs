@@ -42,6 +42,29 @@ impl Images {
         }
     }
 
+    /// Tells the swarm that a name means a newer image in its registry than the one that was pulled.
+    pub(super) async fn record_registry_answer(
+        &self,
+        name: &str,
+        Distribution { descriptor, platforms }: &Distribution,
+    ) {
+        let own = platforms.iter().find(|platform| platform.architecture == skep_image::host_architecture());
+        let Some(platform) = own.or(platforms.first()) else { return };
+        let image = NamedImage {
+            digest: descriptor.digest.to_string(),
+            media_type: descriptor.media_type.clone(),
+            size: descriptor.size,
+            architecture: platform.architecture.clone(),
+            os: platform.os.clone(),
+            in_registry: true,
+            ..NamedImage::default()
+        };
+        if let Err(error) = self.nodes.change_image_names(changes(&image, &[name.to_owned()], ImageNaming::Found)).await
+        {
+            tracing::warn!(image = name, %error, "the swarm does not know the registry's newer image");
+        }
+    }
+
     /// An image of this node, as the swarm stores it.
     pub(super) async fn describe(&self, name: &str) -> Result<NamedImage, ApiError> {
         let name = name.to_owned();

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Images, swarm};
 use crate::ApiError;
-use crate::facilities::{BoxStream, ImageResolver};
+use crate::facilities::{BoxStream, ImageResolver, ResolvedImage};
 
 /// Deadline for a registry to resolve the name of an image that this node has.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,39 +105,47 @@ impl Images {
     }
 
     /// Returns the manifest descriptor of an image name. On a manager, the image that last got the name on any manager counts. If
-    /// that one came from a registry, or if there is none, the registry is asked for a newer one.
-    pub(crate) async fn distribution(&self, name: &str, credentials: &Credentials) -> Result<Distribution, ApiError> {
+    /// that one came from a registry, or if there is none, the registry is asked for a newer one. Also returns why the registry has
+    /// not confirmed an image that came from it.
+    pub(crate) async fn distribution(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+    ) -> Result<(Distribution, Option<String>), ApiError> {
         let reference = parse(name)?;
-        let has_digest = reference.digest().is_some();
-        let named = if has_digest { None } else { self.nodes.named_image(name).await? };
-        let known = match named {
-            Some(named) if !named.in_registry => return swarm::distribution(named),
-            Some(named) => Some(swarm::distribution(named)?),
-            None => match self.local(name.to_owned()).await {
-                Some((local, true)) => Some(local),
-                Some((local, false)) => {
-                    if !has_digest {
-                        self.adopt(name, &local).await;
-                    }
-                    return Ok(local);
-                }
-                None if has_digest => None,
-                None => match self.nodes.find_image(name).await {
-                    Some(found) => return Ok(found),
-                    None => None,
-                },
-            },
+        let pulled = match self.known(name).await? {
+            Some((built, false)) => return Ok((built, None)),
+            Some((pulled, true)) => pulled,
+            None => return Ok((self.registries.distribution(&reference, credentials).await?, None)),
         };
-        let asked = self.registries.distribution(&reference, credentials);
-        let Some(local) = known else { return asked.await.map_err(ApiError::from) };
-        match tokio::time::timeout(REGISTRY_TIMEOUT, asked).await {
-            Ok(Ok(found)) => Ok(found),
-            Ok(Err(error)) => {
-                tracing::info!(image = name, %error, "the registry can't resolve the name; the known image is used");
-                Ok(local)
+        match tokio::time::timeout(REGISTRY_TIMEOUT, self.registries.distribution(&reference, credentials)).await {
+            Ok(Ok(found)) => {
+                if found.descriptor.digest != pulled.descriptor.digest {
+                    self.record_registry_answer(name, &found).await;
+                }
+                Ok((found, None))
             }
-            Err(_) => Ok(local),
+            Ok(Err(error)) => Ok((pulled, Some(error.to_string()))),
+            Err(_) => Ok((pulled, Some("it does not answer".to_owned()))),
         }
+    }
+
+    /// What a name means without a registry, and whether that image came from one.
+    async fn known(&self, name: &str) -> Result<Option<(Distribution, bool)>, ApiError> {
+        if name.contains('@') {
+            return Ok(self.local(name.to_owned()).await);
+        }
+        if let Some(named) = self.nodes.named_image(name).await? {
+            let in_registry = named.in_registry;
+            return Ok(Some((swarm::distribution(named)?, in_registry)));
+        }
+        let Some((local, in_registry)) = self.local(name.to_owned()).await else {
+            return Ok(self.nodes.find_image(name).await.map(|found| (found, false)));
+        };
+        if !in_registry {
+            self.adopt(name, &local).await;
+        }
+        Ok(Some((local, in_registry)))
     }
 
     /// Stores a name that this node has had since before it became a manager, so that the image gets a second copy. If another
@@ -201,16 +209,17 @@ impl Images {
 }
 
 impl ImageResolver for Images {
-    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
+    fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>> {
         Box::pin(async move {
             let credentials = Credentials::from_header(auth).map_err(ApiError::bad_request)?;
             // An earlier build of the image has lost its name, but a service can go back to it.
             if name.contains('@')
                 && let Some(digest) = self.digest_here(name).await
             {
-                return Ok(digest);
+                return Ok(ResolvedImage { digest, registry_failure: None });
             }
-            Ok(self.distribution(name, &credentials).await?.descriptor.digest.to_string())
+            let (found, registry_failure) = self.distribution(name, &credentials).await?;
+            Ok(ResolvedImage { digest: found.descriptor.digest.to_string(), registry_failure })
         })
     }
 }

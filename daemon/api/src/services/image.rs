@@ -9,12 +9,13 @@ use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
 
-use crate::facilities::ImageResolver;
+use crate::facilities::{ImageResolver, ResolvedImage};
 use crate::images::registries;
 use crate::{ApiError, Swarm};
 
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
-/// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found.
+/// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found, or
+/// may not be the newest.
 pub(crate) async fn resolve(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
@@ -43,16 +44,24 @@ pub(crate) async fn resolve(
     if named && before.is_none() {
         return Ok(None);
     }
+    // Stored credentials are for the registry of the stored name.
+    let auth = if same.is_some() { container.registry_auth.as_str() } else { auth };
     let found = resolver.digest(&container.image, auth).await;
     let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
     let mut warning = None;
     match found {
         Ok(_) if named => {}
-        Ok(digest) => container.image_digest = digest,
+        Ok(ResolvedImage { digest, registry_failure }) => {
+            container.image_digest = digest;
+            warning = registry_failure.map(|why| unconfirmed(&container.image, &why));
+        }
         // The managers did not say what the name means. Any other digest could be that of older code.
         Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
         Err(error) => match (own.or(in_services(swarm, container).await?), error) {
-            (Some(digest), _) if !named => container.image_digest = digest,
+            (Some(digest), why) if !named => {
+                container.image_digest = digest;
+                warning = Some(unconfirmed(&container.image, &why.message));
+            }
             // Refuse the update before any task is stopped.
             (None, why) if named && why.status == StatusCode::NOT_FOUND => {
                 return Err(ApiError::bad_request(format!("image {} does not exist: {why}", container.image)));
@@ -73,6 +82,11 @@ pub(crate) async fn resolve(
     Ok(warning)
 }
 
+fn unconfirmed(image: &str, why: &str) -> String {
+    let why = why.lines().next().unwrap_or_default();
+    format!("the last known image {image} is used, because its registry does not say whether it has a newer one: {why}")
+}
+
 /// Adds the ids of the images that were built or loaded in the swarm. `docker images` shows no digest for them.
 pub(crate) async fn add_ids(swarm: &Swarm, revisions: &mut [Revision]) -> Result<(), ApiError> {
     let control = swarm.control().await?;
@@ -88,7 +102,7 @@ pub(crate) async fn add_ids(swarm: &Swarm, revisions: &mut [Revision]) -> Result
                 unknown.insert(control.get_image_name(request).await?.into_inner())
             }
         };
-        revision.image_id = name.id_of(digest).map(str::to_owned);
+        revision.image_id = name.id_of(digest).filter(|id| !id.is_empty()).map(str::to_owned);
     }
     Ok(())
 }

@@ -50,7 +50,7 @@ impl NodeInfo for Fake {
 }
 
 impl ImageResolver for Fake {
-    fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<String, ApiError>> {
+    fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>> {
         Box::pin(async { Err(ApiError::internal("this node reaches no registry")) })
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn affected<'a>(old: &'a State, new: &'a State, difference: &Differen
 
 /// The nodes that may have to keep images: the managers that are up and can store images, and workers if these are too few.
 fn keepers(state: &State) -> Vec<&NodeId> {
-    if state.image_names().next().is_none() {
+    if state.image_names().all(|name| name.images().all(|image| image.in_registry)) {
         return Vec::new();
     }
     let can_keep = |node: &&Arc<Node>| {

@@ -48,7 +48,7 @@ pub fn may_get(state: &State, node_id: &NodeId, digest: &str) -> bool {
 pub fn label(state: &State, container: &ContainerSpec) -> String {
     let Some(digest) = image::digest(container) else { return String::new() };
     let name = state.image_name(ImageNameId::new(&image::tagged_name(&container.image)));
-    match name.as_ref().and_then(|name| name.id_of(digest)) {
+    match name.as_ref().and_then(|name| name.id_of(digest)).filter(|id| !id.is_empty()) {
         Some(id) => id.trim_start_matches(ALGORITHM).chars().take(SHORT_DIGITS).collect(),
         None => digest.chars().take(ALGORITHM.len() + SHORT_DIGITS).collect(),
     }

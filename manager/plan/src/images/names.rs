@@ -1,5 +1,8 @@
 //! Stores which image a name means in the whole swarm: the one that got the name last on any manager. The order is that of the
 //! log, so no clock and no date in an image decides. Called by the cluster API, which workers can't call.
+//!
+//! For a name that was pulled, the registry decides. Its last known image is stored for the time in which it can't be asked: the
+//! manager that resolves the name then may have pulled an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,14 +43,17 @@ pub fn change(state: &State, changes: &[ImageNameChange]) -> Vec<Action> {
 
 /// The name after something has happened to an image with it. `None`: it does not change.
 fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &BTreeSet<String>) -> Option<ImageName> {
-    let in_registry = naming == ImageNaming::Registry;
-    let is_same = name.newest.as_ref().is_some_and(|old| old.digest == image.digest && old.in_registry == in_registry);
+    let in_registry = naming == ImageNaming::Registry || (naming == ImageNaming::Found && image.in_registry);
+    let old = name.newest.as_ref();
+    let has_digest = old.is_some_and(|old| old.digest == image.digest);
     let applies = match naming {
-        ImageNaming::Made => !is_same,
-        ImageNaming::Registry => name.newest.is_some() && !is_same,
-        ImageNaming::Found => name.newest.is_none(),
+        ImageNaming::Made | ImageNaming::Registry => {
+            !has_digest || old.is_some_and(|old| old.in_registry != in_registry)
+        }
+        // No user has asked for this change, so it never replaces a build.
+        ImageNaming::Found => old.is_none_or(|old| old.in_registry && in_registry && !has_digest),
         // Other nodes keep an image that is in use. Without its name, a deployment would return to an older one.
-        ImageNaming::Removed => is_same && !used.contains(&image.digest),
+        ImageNaming::Removed => has_digest && !used.contains(&image.digest),
     };
     if !applies {
         return None;
@@ -64,13 +70,16 @@ fn renamed(mut name: ImageName, image: &NamedImage, naming: ImageNaming, used: &
     Some(ImageName { newest, earlier, ..name })
 }
 
-/// Removes the names that exceed the limit: first those whose images nothing uses, the oldest first.
+/// Removes the names that exceed the limit: first those that a registry can resolve, and those whose images nothing uses; the oldest
+/// first.
 fn make_room(state: &State, changed: &BTreeMap<String, ImageName>, used: &BTreeSet<String>) -> Vec<Action> {
     let mut others: Vec<_> = state.image_names().filter(|name| !changed.contains_key(&name.id)).collect();
     let surplus = (others.len() + changed.len()).saturating_sub(MAX_NAMES);
     if surplus > 0 {
-        others
-            .sort_by_cached_key(|name| (name.images().any(|image| used.contains(&image.digest)), name.meta().version));
+        others.sort_by_cached_key(|name| {
+            let is_built = name.images().any(|image| !image.in_registry);
+            (is_built, name.images().any(|image| used.contains(&image.digest)), name.meta().version)
+        });
     }
     others.into_iter().take(surplus).map(|name| Action::remove(name.id(), name.meta().version)).collect()
 }

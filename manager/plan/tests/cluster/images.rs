@@ -211,7 +211,10 @@ fn a_name_means_the_image_that_got_it_last() {
     let mut w = upgraded(2, 2);
     w.start("web", pinned(4));
     for (n, naming, is_changed, expected) in [
-        (1, Registry, false, None),
+        (5, Registry, true, Some((5, true))),
+        (5, Registry, false, Some((5, true))),
+        (1, Found, false, Some((5, true))),
+        (5, Removed, true, None),
         (1, Found, true, Some((1, false))),
         (2, Found, false, Some((1, false))),
         (2, Made, true, Some((2, false))),
@@ -235,6 +238,20 @@ fn a_name_means_the_image_that_got_it_last() {
     let mut older = world(1);
     older.set_wire_versions(2, 2);
     assert!(!name(&mut older, "api", 1, "node0", Made), "a manager with an older program would lose the name");
+}
+
+#[test]
+fn the_answer_of_a_registry_replaces_a_pulled_image_but_no_build() {
+    for (naming, expected) in [(ImageNaming::Registry, (digest(2), true)), (ImageNaming::Made, (digest(1), false))] {
+        let mut w = upgraded(1, 1);
+        name(&mut w, "api", 1, "node0", naming);
+        let image = Some(NamedImage { digest: digest(2), in_registry: true, ..NamedImage::default() });
+        let answer = [ImageNameChange { name: "api".into(), image, naming: ImageNaming::Found.into() }];
+        let actions = names::change(&w.state, &answer);
+        w.must(actions);
+        assert_eq!((newest(&w, "api:latest"), names::change(&w.state, &answer).len()), (Some(expected), 0));
+        assert_eq!(images::label(&w.state, pinned(2).task().container()), "sha256:000000000000");
+    }
 }
 
 #[test]
