@@ -372,6 +372,9 @@ pub trait TaskLogs: Send + Sync + 'static {
 pub trait ImageResolver: Send + Sync + 'static {
     /// The digest of an image name. `auth`: the client's header `X-Registry-Auth`; may be empty.
     fn digest<'a>(&'a self, name: &'a str, auth: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>>;
+
+    /// The digest that an image name has on the managers. Asks no registry.
+    fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>>;
 }
 
 /// What the name of an image means.

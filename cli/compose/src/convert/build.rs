@@ -56,13 +56,7 @@ impl Converter<'_> {
     /// The name of a service's image. Adds its build.
     pub(super) fn image(&mut self, key: &str, service: &ComposeService) -> Result<String> {
         match (service.pull_policy.as_str(), &service.build) {
-            ("" | "always", None) | ("" | "build" | "never", Some(_)) => {}
-            ("never", None)
-                if self.file.services.values().any(|other| other.build.is_some() && other.image == service.image) => {}
-            ("never", None) => {
-                let advice = "nodes pull an image that no node has; remove the key, or name the image by its digest";
-                return Err(Problem::Unsupported(advice).at("pull_policy"));
-            }
+            ("" | "always" | "never", None) | ("" | "build" | "never", Some(_)) => {}
             (_, None) => {
                 self.ignore("pull_policy", "each deployment resolves the name of the image; see --resolve-image")
             }

@@ -161,7 +161,8 @@ impl Converter<'_> {
         };
         replace_ports(&mut spec, |_| false, self.ports(service)?);
         let depends_on = self.dependencies(service);
-        self.document.services.push(DocumentService { spec, depends_on, ..DocumentService::default() });
+        let never_pull = service.pull_policy == "never";
+        self.document.services.push(DocumentService { spec, depends_on, never_pull, ..DocumentService::default() });
         Ok(())
     }
 

@@ -13,6 +13,7 @@ x-skep: { on_failure: keep }
 services:
   web:
     image: nginx:1
+    pull_policy: never
     container_name: mine
     command: nginx -g 'daemon off;'
     env_file: web.env
@@ -63,6 +64,7 @@ PW=s3cret"#,
     assert_eq!(spec(&converted, "web"), expected);
     let healthy = ServiceDependency { service: "shop_db".to_owned(), condition: DependencyCondition::Healthy };
     assert_eq!((&document.services[1].depends_on, document.on_failure), (&vec![healthy], OnFailure::Keep));
+    assert_eq!([document.services[0].never_pull, document.services[1].never_pull], [false, true]);
     let networks: Vec<_> =
         document.networks.iter().map(|network| (network.name.as_str(), network.driver.as_deref())).collect();
     assert_eq!(networks, [("shop_default", Some("overlay")), ("shop_front", Some("overlay"))]);
@@ -179,7 +181,6 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
         ("ports: ['localhost:1:1']", "ports.host_ip: invalid address"),
         ("security_opt: ['apparmor:mine']", "security_opt: invalid option \"apparmor:mine\""),
         ("runtime: runsc", "runtime: not possible in a swarm"),
-        ("pull_policy: never", "pull_policy: not possible in a swarm"),
         ("read_only: $UNSET", "read_only: write true or false"),
         ("mem_limit: $UNSET", "mem_limit: invalid size \"\""),
         (

@@ -222,6 +222,10 @@ impl ImageResolver for Images {
             Ok(ResolvedImage { digest: found.descriptor.digest.to_string(), registry_failure })
         })
     }
+
+    fn known_digest<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>> {
+        Box::pin(async move { Ok(self.known(name).await?.map(|(found, _)| found.descriptor.digest.to_string())) })
+    }
 }
 
 fn parse(name: &str) -> Result<Reference, ApiError> {

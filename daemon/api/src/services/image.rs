@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use http::{HeaderMap, StatusCode};
+use skep_common::Hinted;
 use skep_image::Reference;
 use skep_model::service::Revision;
 use skep_proto::v1;
@@ -13,15 +14,23 @@ use crate::facilities::{ImageResolver, ResolvedImage};
 use crate::images::registries;
 use crate::{ApiError, Swarm};
 
+/// How the name of an image is resolved.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NameLookup {
+    /// An unchanged name is resolved too.
+    pub(crate) again: bool,
+    /// No registry is asked, and a name that the managers do not know is an error.
+    pub(crate) never_pull: bool,
+}
+
 /// Sets the digest of the spec's image, and the credentials for the nodes. If the image is unchanged, both are copied from
-/// `before`, the current spec. `again`: an unchanged name is resolved too. Returns a warning if the image was not found, or
-/// may not be the newest.
+/// `before`, the current spec. Returns a warning if the image was not found, or may not be the newest.
 pub(crate) async fn resolve(
     swarm: &Swarm,
     resolver: &dyn ImageResolver,
     spec: &mut v1::ServiceSpec,
     before: Option<&v1::ServiceSpec>,
-    again: bool,
+    NameLookup { again, never_pull }: NameLookup,
     headers: &HeaderMap,
 ) -> Result<Option<String>, ApiError> {
     let (auth, credentials) = (registries::auth(headers), registries::credentials(headers)?);
@@ -46,7 +55,11 @@ pub(crate) async fn resolve(
     }
     // Stored credentials are for the registry of the stored name.
     let auth = if same.is_some() { container.registry_auth.as_str() } else { auth };
-    let found = resolver.digest(&container.image, auth).await;
+    let found = if never_pull && !named {
+        Ok(without_registry(resolver, &container.image).await?)
+    } else {
+        resolver.digest(&container.image, auth).await
+    };
     let own = same.map(|before| before.image_digest.clone()).filter(|digest| !digest.is_empty());
     let mut warning = None;
     match found {
@@ -80,6 +93,14 @@ pub(crate) async fn resolve(
     }
     keep_notation(container, before);
     Ok(warning)
+}
+
+async fn without_registry(resolver: &dyn ImageResolver, image: &str) -> Result<ResolvedImage, ApiError> {
+    let Some(digest) = resolver.known_digest(image).await? else {
+        let message = format!("no manager has image {image}, and the pull_policy is never");
+        return Err(ApiError::bad_request(Hinted::new(message, "build, load or pull it on a manager")));
+    };
+    Ok(ResolvedImage { digest, registry_failure: None })
 }
 
 fn unconfirmed(image: &str, why: &str) -> String {

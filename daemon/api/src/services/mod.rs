@@ -22,7 +22,7 @@ use crate::protocol::caller::Caller;
 use crate::protocol::filters::Filters;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::warning::with_warning;
-use crate::services::image as service_image;
+use crate::services::image::{self as service_image, NameLookup};
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
@@ -96,7 +96,7 @@ pub(crate) async fn create(
     let (id, mut spec) = (skep_proto::id::new(), convert::service::spec_in(body)?);
     let port_warning = check_ports(&swarm, &spec, None).await?;
     // In a header, because the `docker` command has its own warning about the image.
-    let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, false, &headers).await?;
+    let warning = service_image::resolve(&swarm, &*resolver, &mut spec, None, NameLookup::default(), &headers).await?;
     let annotations = spec.annotations.get_or_insert_default();
     if annotations.name.is_empty() {
         annotations.name = names::from_id(&id);
@@ -240,8 +240,8 @@ pub(crate) async fn update(
             _ => current.spec.as_ref(),
         };
         // `resolveImage` is an extension.
-        warning =
-            service_image::resolve(&swarm, &*resolver, spec, before, params.flag("resolveImage"), &headers).await?;
+        let lookup = NameLookup { again: params.flag("resolveImage"), never_pull: false };
+        warning = service_image::resolve(&swarm, &*resolver, spec, before, lookup, &headers).await?;
     }
     let request = v1::UpdateServiceRequest { reference, version: params.number("version")?, spec, rollback, revision };
     let mut response = control.update_service(swarm.call_by(&caller, request).await).await?.into_inner();

@@ -53,6 +53,10 @@ impl ImageResolver for Fake {
     fn digest<'a>(&'a self, _: &'a str, _: &'a str) -> BoxFuture<'a, Result<ResolvedImage, ApiError>> {
         Box::pin(async { Err(ApiError::internal("this node reaches no registry")) })
     }
+
+    fn known_digest<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Option<String>, ApiError>> {
+        Box::pin(async { Ok(None) })
+    }
 }
 
 fn two_lines(task_id: &TaskId, node_id: &NodeId) -> v1::LogBatch {

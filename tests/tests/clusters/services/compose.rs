@@ -11,6 +11,7 @@ const COMPOSE: &str = r#"
 services:
   app:
     image: shell
+    pull_policy: never
     entrypoint: []
     environment: { PW: , COUNTRY: NO, T: "Hello {{name}} from {{.Node.Hostname}}" }
     volumes: [./app.conf:/etc/app.conf, ./site:/www:ro]
@@ -68,6 +69,8 @@ fn variables_names_and_files_of_a_compose_file_reach_a_task_on_another_node() ->
     deploy(true, &["shop_app: its tasks are replaced"])?;
     prints("cat /etc/app.conf", "second")?;
 
+    write("compose.override.yaml", "services: { app: { image: unknown } }", 0o644)?;
+    deploy(false, &["no manager has image unknown"])?;
     let missing = directory.path().join("missing");
     let broken = format!("services: {{ late: {{ image: shell, volumes: ['{}:/a:ro'] }} }}", missing.display());
     write("compose.override.yaml", &broken, 0o644)?;
