@@ -39,6 +39,9 @@ pub struct BuildOptions<'a> {
     /// Images that may have results of earlier builds.
     #[serde(skip)]
     pub cache_from: &'a [String],
+    /// Reuses the steps of the image that has the first name in the swarm, on whichever manager it was built.
+    #[serde(rename = "swarmcache")]
+    pub swarm_cache: bool,
     /// Pulls base images even if the node has them.
     pub pull: bool,
     /// The network of `RUN` commands.

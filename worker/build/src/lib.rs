@@ -89,6 +89,9 @@ pub struct CacheOptions {
     pub from: Vec<String>,
     /// Add cache metadata to the new image.
     pub inline: bool,
+    /// Use the steps of the image that has the first name in the swarm, and add cache metadata for the next build. So the same files
+    /// give the same image on each manager.
+    pub from_swarm: bool,
 }
 
 /// Resource limits of a command; `None` and empty = no limit.

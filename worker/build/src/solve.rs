@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -31,6 +32,9 @@ const COMMANDS_PER_PROCESSOR: usize = 2;
 /// Maximum size of all variables of a stage in bytes. The kernel's limit for a program is two MiB.
 const MAX_VARIABLES: usize = 2 << 20;
 
+/// How long a build waits for the image that it replaces. The node that has it may be down.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// A built image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Built {
@@ -56,7 +60,14 @@ pub(crate) struct Context {
     results: Mutex<Vec<(Digest, CacheEntry)>>,
     /// Results from images with cache metadata (`--cache-from`).
     imported: OnceCell<HashMap<Digest, CacheEntry>>,
+    predecessor: OnceCell<Option<Predecessor>>,
     pub(crate) commands: Semaphore,
+}
+
+/// The image that has the name of the new one in the swarm; see [`crate::CacheOptions::from_swarm`].
+struct Predecessor {
+    id: String,
+    steps: HashMap<Digest, CacheEntry>,
 }
 
 type Stage = Shared<BoxFuture<'static, Result<Arc<StageState>, Error>>>;
@@ -160,6 +171,7 @@ pub async fn build(
         stages: Mutex::default(),
         results: Mutex::default(),
         imported: OnceCell::new(),
+        predecessor: OnceCell::new(),
         commands: Semaphore::new(processors * COMMANDS_PER_PROCESSOR),
     });
     let _stages = DropStages(Arc::clone(&context));
@@ -235,12 +247,21 @@ impl Context {
     fn finish(&self, target: Result<Arc<StageState>, Error>) -> Result<Built, Error> {
         remember(&self.workspace, &self.take_results());
         let state = target?;
-        let mut image = state.image.clone();
-        image.add_labels(&self.options.labels);
-        image.set_cached_steps(if self.options.cache.inline { &state.steps } else { &[] });
         let wrong = |error: &dyn std::error::Error| Error::Invalid(format!("the image can't be stored: {error}"));
-        let fixed = fixed_time(&self.options.args);
-        let document = image.finish(state.files.diff_ids(), Timestamp::now(), fixed).map_err(|error| wrong(&error))?;
+        let configuration = |steps: &[CachedStep]| {
+            let mut image = state.image.clone();
+            image.add_labels(&self.options.labels);
+            image.set_cached_steps(steps);
+            let fixed = fixed_time(&self.options.args);
+            image.finish(state.files.diff_ids(), Timestamp::now(), fixed).map_err(|error| wrong(&error))
+        };
+        let mut document = configuration(&[])?;
+        // Cache metadata alone must not make a new image: that would replace the tasks of an unchanged project.
+        let predecessor = self.predecessor.get().and_then(Option::as_ref);
+        let is_unchanged = predecessor.is_some_and(|image| image.id == Digest::of(&document).as_str());
+        if self.options.cache.inline || (self.options.cache.from_swarm && !is_unchanged) {
+            document = configuration(&state.steps)?;
+        }
         if document.len() as u64 > Limits::default().json_bytes {
             return Err(Error::Invalid("the configuration of the image is too long for a registry".to_owned()));
         }
@@ -289,8 +310,29 @@ impl Context {
         Ok(Files::Layers { workspace, facilities, snapshot })
     }
 
-    /// Finds an image on the node, or pulls it.
+    /// Finds an image in the swarm or on the node, or pulls it.
     async fn image(&self, name: &str, platform: &str) -> Result<(Image, Snapshot), Error> {
+        // No registry has an image under its id, such as the result of another build.
+        let is_id = name.starts_with("sha256:");
+        // This node may have an older image with the name, and so may a registry.
+        if !self.options.pull
+            && !is_id
+            && !name.contains('@')
+            && let Some(id) = self.facilities.swarm_image(name).await.map_err(StepError::from)?
+            && let Some(found) = self.local_image(&id, platform).await?
+        {
+            return Ok(found);
+        }
+        let mut found = if self.options.pull && !is_id { None } else { self.local_image(name, platform).await? };
+        if found.is_none() {
+            self.facilities.fetch_image(name, self.options.pull, platform).await.map_err(StepError::from)?;
+            found = self.local_image(name, platform).await?;
+        }
+        found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
+    }
+
+    /// An image of this node, if it is for the platform.
+    async fn local_image(&self, name: &str, platform: &str) -> Result<Option<(Image, Snapshot)>, Error> {
         let find = |name: String| {
             let workspace = Arc::clone(&self.workspace);
             blocking(move || match workspace.image(&name) {
@@ -299,27 +341,17 @@ impl Context {
                 Err(error) => Err(error.into()),
             })
         };
-        let find = async || -> Result<Option<(Image, Snapshot)>, Error> {
-            let mut found = find(name.to_owned()).await?;
-            if found.is_none()
-                && let Some(id) = self.facilities.listed_image(name).await
-            {
-                found = find(id).await?;
-            }
-            let Some((files, document)) = found else { return Ok(None) };
-            let malformed = |error| Error::Invalid(format!("image {name} is malformed: {error}"));
-            let image = Image::parse(&document).map_err(malformed)?;
-            let fits = platform.is_empty() || platform.split('/').nth(1) == Some(image.architecture());
-            Ok(fits.then_some((image, files)))
-        };
-        // No registry has an image under its id, such as the result of another build.
-        let is_id = name.starts_with("sha256:");
-        let mut found = if self.options.pull && !is_id { None } else { find().await? };
-        if found.is_none() {
-            self.facilities.fetch_image(name, self.options.pull, platform).await.map_err(StepError::from)?;
-            found = find().await?;
+        let mut found = find(name.to_owned()).await?;
+        if found.is_none()
+            && let Some(id) = self.facilities.listed_image(name).await
+        {
+            found = find(id).await?;
         }
-        found.ok_or_else(|| Error::Invalid(format!("No such image: {name} {platform}").trim_end().to_owned()))
+        let Some((files, document)) = found else { return Ok(None) };
+        let malformed = |error| Error::Invalid(format!("image {name} is malformed: {error}"));
+        let image = Image::parse(&document).map_err(malformed)?;
+        let fits = platform.is_empty() || platform.split('/').nth(1) == Some(image.architecture());
+        Ok(fits.then_some((image, files)))
     }
 
     /// Builds a stage. A step starts after the stages that it needs, so that clients do not show the wait as its work.
@@ -459,14 +491,26 @@ impl Context {
                     continue;
                 }
             };
-            for step in image.cached_steps() {
-                if let (Some(snapshot), Ok(created)) = (files.first(step.layers), step.created.parse()) {
-                    let description = format!("from {name}");
-                    imported.insert(step.key, CacheEntry { snapshot, note: String::new(), description, created });
-                }
-            }
+            imported.extend(cache_entries(name, &image, &files));
         }
         imported
+    }
+
+    /// Gets the image that this build replaces. `None`: there is none, or it does not arrive; the steps then run again.
+    async fn find_predecessor(&self) -> Option<Predecessor> {
+        let name = self.options.names.first().filter(|_| self.options.cache.from_swarm)?.familiar();
+        let id = match tokio::time::timeout(PREDECESSOR_TIMEOUT, self.facilities.swarm_image(&name)).await {
+            Ok(Ok(id)) => id?,
+            Ok(Err(_)) | Err(_) => {
+                tracing::info!(
+                    image = name,
+                    "the swarm's image does not arrive, so the build does not reuse its steps"
+                );
+                return None;
+            }
+        };
+        let (image, files) = self.local_image(&id, &self.options.platform).await.ok()??;
+        Some(Predecessor { steps: cache_entries(&name, &image, &files), id })
     }
 
     /// Gets the result of a step from the cache, or executes the step.
@@ -478,6 +522,11 @@ impl Context {
         work: impl Future<Output = Result<Snapshot, Error>>,
     ) -> Result<(CacheEntry, bool), Error> {
         if self.uses_cache(stage) {
+            // Before the node's own cache, which may have another result of the same step.
+            let predecessor = self.predecessor.get_or_init(|| self.find_predecessor()).await;
+            if let Some(entry) = predecessor.as_ref().and_then(|image| image.steps.get(&key)) {
+                return Ok((entry.clone(), true));
+            }
             let (workspace, given, key) = (Arc::clone(&self.workspace), key.clone(), key.clone());
             let found = blocking(move || workspace.recall(&key).map_err(StepError::from)).await;
             if let Some(entry) = found? {
@@ -492,6 +541,15 @@ impl Context {
         self.results.lock().push((key, entry.clone()));
         Ok((entry, false))
     }
+}
+
+/// The results of the steps in the cache metadata of an image.
+fn cache_entries(name: &str, image: &Image, files: &Snapshot) -> HashMap<Digest, CacheEntry> {
+    let entry = |step: CachedStep| {
+        let (snapshot, created) = (files.first(step.layers)?, step.created.parse().ok()?);
+        Some((step.key, CacheEntry { snapshot, note: String::new(), description: format!("from {name}"), created }))
+    };
+    image.cached_steps().into_iter().filter_map(entry).collect()
 }
 
 /// Short id of a file system, for messages.

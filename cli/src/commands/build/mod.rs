@@ -77,7 +77,7 @@ impl Args {
             file: build.dockerfile,
             dockerfile_text: build.dockerfile_text,
             offer: session::SessionArgs::of_service(build.secrets, build.ssh),
-            cache: CacheArgs { cache_from: Vec::new(), no_cache: build.no_cache },
+            cache: CacheArgs { cache_from: Vec::new(), no_cache: build.no_cache, from_swarm: true },
             pull: build.pull,
             network: build.network,
             allow: build.entitlements,
@@ -110,6 +110,9 @@ struct CacheArgs {
     /// Do not use cache when building the image
     #[arg(long)]
     no_cache: bool,
+    /// A stack must get the same image on each manager, or an unchanged project would replace its tasks.
+    #[arg(skip)]
+    from_swarm: bool,
 }
 
 /// Flags for the resulting image.
@@ -148,6 +151,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         platform: &args.platform,
         no_cache: args.cache.no_cache,
         cache_from: &args.cache.cache_from,
+        swarm_cache: args.cache.from_swarm,
         pull: args.pull,
         network: &args.network,
         hosts: &args.hosts,

@@ -259,6 +259,10 @@ impl Facilities for Sandbox {
         Box::pin(async move { self.images.engine.containers().image_of_task(name).await.map(|image| image.id) })
     }
 
+    fn swarm_image<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Option<String>>> {
+        Box::pin(async move { self.images.fetch_newest(name).await.map_err(|error| io::Error::other(error.message)) })
+    }
+
     /// Pulls an image from its registry, or else from a manager. Uses the local image if the registry can't be asked
     /// for a newer version.
     fn fetch_image<'a>(&'a self, name: &'a str, always: bool, platform: &'a str) -> BoxFuture<'a, io::Result<()>> {

@@ -35,6 +35,8 @@ pub(super) fn read(params: &Params) -> Result<Options, ApiError> {
             off: params.flag("nocache"),
             from: list("cachefrom", params.get("cachefrom"))?,
             inline: inline_cache,
+            // An extension.
+            from_swarm: params.flag("swarmcache"),
             ..CacheOptions::default()
         },
         pull: params.flag("pull"),

@@ -54,6 +54,7 @@ pub(super) fn read(attributes: &HashMap<String, String>, names: &str) -> Result<
                 off_for: stages.unwrap_or_default(),
                 from: cache_from(attributes),
                 inline: get("build-arg:BUILDKIT_INLINE_CACHE") == Some("1"),
+                from_swarm: false,
             },
             pull: get("image-resolve-mode") == Some("pull"),
             network: network(get("force-network-mode").unwrap_or_default())?,

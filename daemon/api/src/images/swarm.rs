@@ -65,6 +65,24 @@ impl Images {
         }
     }
 
+    /// The id of the image that was last built or loaded under this name on any manager, after copying it to this node. `None`:
+    /// there is none for this architecture. Without a leader there is none either: a build then can't give its result a name.
+    pub(crate) async fn fetch_newest(&self, name: &str) -> Result<Option<String>, ApiError> {
+        let Ok(Some(named)) = self.nodes.named_image(name).await else { return Ok(None) };
+        if named.in_registry || named.architecture != skep_image::host_architecture() {
+            return Ok(None);
+        }
+        if self.inspect(&named.id).await.is_err() {
+            let digest = Digest::parse(&named.digest).map_err(ApiError::internal)?;
+            self.nodes.fetch_image(name, &digest).await.map_err(|error| {
+                let message =
+                    format!("the newest image {name} of the swarm can't be copied to this node: {}", error.message);
+                ApiError::new(error.status, Hinted::new(message, "build, load or pull it again on this node"))
+            })?;
+        }
+        Ok(Some(named.id))
+    }
+
     /// An image of this node, as the swarm stores it.
     pub(super) async fn describe(&self, name: &str) -> Result<NamedImage, ApiError> {
         let name = name.to_owned();
