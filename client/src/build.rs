@@ -19,6 +19,8 @@ pub struct Builds<'a>(pub(crate) &'a Client);
 /// The options of a build. An empty text means the default.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct BuildOptions<'a> {
+    /// The address from which the node fetches the build context. The request then has none.
+    pub remote: &'a str,
     /// The path of the Dockerfile in the build context.
     pub dockerfile: &'a str,
     /// The names of the image, each `name` or `name:tag`.

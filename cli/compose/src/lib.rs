@@ -26,6 +26,7 @@ pub use convert::{Build, Converted};
 pub use error::{Error, Problem};
 pub use files::{DirectoryEntry, PathInfo, PathKind, ProjectFiles};
 pub use load::Sources;
+pub use model::is_remote;
 pub use ports::{NewPort, replace_ports};
 
 /// Label of all objects of a stack, with the stack's name.

@@ -15,9 +15,9 @@ pub struct Build {
     pub image: String,
     /// Further names of the image.
     pub tags: Vec<String>,
-    /// The directory with the files.
+    /// The directory with the files, or the URL of a repository or an archive.
     pub context: String,
-    /// The Dockerfile, if it has not the default name.
+    /// The Dockerfile, if it does not have the default name.
     pub dockerfile: Option<PathBuf>,
     /// The text of the Dockerfile, if the Compose file contains it.
     pub dockerfile_text: Option<String>,
@@ -68,23 +68,28 @@ impl Converter<'_> {
         let image =
             given(service.image.clone()).unwrap_or_else(|| format!("{}-{key}:latest", self.stack).to_lowercase());
         let build = self.build(build, &service.platform)?;
-        self.builds.push(Build { image: image.clone(), ..build });
+        self.builds.insert(key.to_owned(), Build { image: image.clone(), ..build });
         Ok(image)
     }
 
-    fn build(&self, build: &ServiceBuild, platform: &str) -> Result<Build> {
-        if is_remote(&build.context) {
-            return Err(Problem::Unsupported("clone the repository, and name its directory").at("build.context"));
+    fn build(&mut self, build: &ServiceBuild, platform: &str) -> Result<Build> {
+        let is_remote = is_remote(&build.context);
+        if is_remote && !build.dockerfile_inline.is_empty() {
+            return Err(Problem::Contradicts("a context with a URL").at("build.dockerfile_inline"));
         }
+        // The path of a Dockerfile in a repository stays relative.
+        let directory = Path::new(if is_remote { "" } else { build.context.as_str() });
         if !build.dockerfile.is_empty() && !build.dockerfile_inline.is_empty() {
             return Err(Problem::Contradicts("dockerfile").at("build.dockerfile_inline"));
         }
         let platform = match (platform, &build.platforms[..]) {
             ("", [only]) => only.as_str(),
             ("", [_, _, ..]) => {
-                return Err(
-                    Problem::Unsupported("a build has one platform; choose it with `platform`").at("build.platforms")
+                self.ignore(
+                    "build.platforms",
+                    "the image is built for the manager's platform, or for that in `platform`",
                 );
+                ""
             }
             (platform, _) => platform,
         };
@@ -107,7 +112,7 @@ impl Converter<'_> {
             image: String::new(),
             tags: build.tags.clone(),
             context: build.context.clone(),
-            dockerfile: given(build.dockerfile.as_str()).map(|name| Path::new(&build.context).join(name)),
+            dockerfile: given(build.dockerfile.as_str()).map(|name| directory.join(name)),
             dockerfile_text: given(build.dockerfile_inline.clone()),
             target: build.target.clone(),
             args: build.args.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?))).collect(),

@@ -33,7 +33,7 @@ const MAX_ERRORS: usize = 20;
 pub struct Converted {
     /// What the managers deploy, with the notes for the plan.
     pub document: Document,
-    /// The images to build first.
+    /// The images to build first, in the order of `depends_on`: an image may start from that of another service.
     pub builds: Vec<Build>,
     /// The paths of the keys that have no effect, or only a partial one. The notes of the document name them, too.
     pub ignored: Vec<String>,
@@ -54,7 +54,7 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
         );
     }
     let file = &project.file;
-    check_order(file)?;
+    let order = start_order(file)?;
     let mut converter = Converter {
         stack,
         file,
@@ -65,7 +65,7 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
         place: String::new(),
         notes: project.notes.clone(),
         document: Document { on_failure: file.extension.on_failure.unwrap_or_default(), ..Document::default() },
-        builds: Vec::new(),
+        builds: BTreeMap::new(),
     };
     let mut errors = Vec::new();
     for other in project.other_keys.iter().filter(|other| other.is_set()) {
@@ -82,7 +82,7 @@ pub(crate) fn stack(project: &Project, stack: &str, access: &dyn ProjectFiles) -
     }
     errors.truncate(MAX_ERRORS);
     Error::all(errors)?;
-    Ok(converter.finish())
+    Ok(converter.finish(&order))
 }
 
 struct Converter<'a> {
@@ -98,7 +98,8 @@ struct Converter<'a> {
     place: String,
     notes: Vec<Note>,
     document: Document,
-    builds: Vec<Build>,
+    /// By the key of the service.
+    builds: BTreeMap<String, Build>,
 }
 
 impl Converter<'_> {
@@ -184,14 +185,15 @@ impl Converter<'_> {
         converted.collect()
     }
 
-    fn finish(mut self) -> Converted {
+    fn finish(mut self, order: &[&String]) -> Converted {
         let lines: BTreeSet<String> = self.notes.iter().map(|note| format!("{}: {}", note.place, note.text)).collect();
         self.document.notes = lines.into_iter().collect();
         self.document.external_volumes.sort();
         self.document.external_volumes.dedup();
         let ignored: BTreeSet<_> =
             self.notes.into_iter().filter(|note| note.is_without_effect).map(|note| note.place).collect();
-        Converted { document: self.document, builds: self.builds, ignored: ignored.into_iter().collect() }
+        let builds = order.iter().filter_map(|key| self.builds.remove(*key)).collect();
+        Converted { document: self.document, builds, ignored: ignored.into_iter().collect() }
     }
 }
 
@@ -199,8 +201,9 @@ fn no_effect(reason: &str) -> String {
     format!("it has no effect: {reason}")
 }
 
-/// Refuses services that wait for each other.
-fn check_order(file: &ComposeFile) -> Result<()> {
+/// The keys of the services, each after those that it waits for. Refuses services that wait for each other.
+fn start_order(file: &ComposeFile) -> Result<Vec<&String>> {
+    let mut order = Vec::new();
     let mut waiting: BTreeMap<&String, &ComposeService> = file.services.iter().collect();
     while !waiting.is_empty() {
         let can_start = |service: &ComposeService| !service.depends_on.keys().any(|other| waiting.contains_key(other));
@@ -211,9 +214,10 @@ fn check_order(file: &ComposeFile) -> Result<()> {
         }
         for name in next {
             waiting.remove(name);
+            order.push(name);
         }
     }
-    Ok(())
+    Ok(order)
 }
 
 /// A value, unless it is the default. The cluster's defaults apply to what a specification leaves out.

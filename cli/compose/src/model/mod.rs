@@ -39,6 +39,7 @@ use std::collections::BTreeMap;
 
 pub(crate) use deploy::*;
 pub(crate) use read::read;
+pub use service::is_remote;
 pub(crate) use service::*;
 pub(crate) use units::*;
 

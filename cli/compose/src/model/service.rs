@@ -223,7 +223,7 @@ pub(crate) fn seccomp_file(option: &str) -> Option<&str> {
     }
 }
 
-/// Whether the context of a build is a repository or an address.
-pub(crate) fn is_remote(context: &str) -> bool {
+/// Whether the context of a build is the address of a repository or an archive, and not a path.
+pub fn is_remote(context: &str) -> bool {
     context.contains("://") || context.starts_with("git@") || context.starts_with("github.com/")
 }

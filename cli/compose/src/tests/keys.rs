@@ -170,6 +170,22 @@ networks: { other: }",
 }
 
 #[test]
+fn images_are_built_in_the_order_of_the_dependencies() {
+    let converted = Example::new(
+        "services:
+  app: { build: { context: 'https://git.example/app.git#main', dockerfile: ci/Dockerfile }, depends_on: [base] }
+  base: { build: { platforms: [linux/amd64, linux/arm64] } }",
+    )
+    .convert()
+    .unwrap();
+    let [base, app] = &converted.builds[..] else { panic!("{:?}", converted.builds) };
+    assert_eq!((base.image.as_str(), base.platform.as_str()), ("shop-base:latest", ""));
+    assert_eq!(converted.ignored, ["services.base.build.platforms"]);
+    assert_eq!(app.context, "https://git.example/app.git#main");
+    assert_eq!(app.dockerfile, Some("ci/Dockerfile".into()));
+}
+
+#[test]
 fn a_key_that_protects_and_can_not_take_effect_is_refused() {
     for (keys, expected) in [
         ("networks: { default: { ipv4_address: 10.0.0.5 } }", "networks.default.ipv4_address: not possible in a swarm"),

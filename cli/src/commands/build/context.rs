@@ -26,6 +26,13 @@ impl Dockerfile {
     pub(super) fn external(text: Vec<u8>) -> Self {
         Self { name: EXTERNAL_DOCKERFILE.to_owned(), text: Some(text) }
     }
+
+    /// A Dockerfile in a build context that the node fetches. `file`: its path there.
+    pub(super) fn remote(file: Option<&Path>) -> Result<Self> {
+        let name = file.unwrap_or(Path::new("Dockerfile")).to_string_lossy().into_owned();
+        ensure!(name != "-", "a build context with a URL has to contain its Dockerfile");
+        Ok(Self { name, text: None })
+    }
 }
 
 /// Path that a Dockerfile from outside the build context gets in it.

@@ -7,13 +7,12 @@ mod steps;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use clap::{ArgAction, ValueEnum};
 use futures::TryStreamExt as _;
 use indicatif::ProgressBar;
 use skep_client::Client;
 use skep_client::build::BuildOptions;
-use skep_common::Hinted;
 
 use crate::ui::bars::Bars;
 use crate::ui::{output, upload};
@@ -131,11 +130,12 @@ struct ImageArgs {
 
 /// Builds an image and prints the build's output.
 pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
-    if args.path.contains("://") {
-        bail!(Hinted::new(format!("{}: this command takes no URL", args.path), "clone it, or use `docker build`"));
-    }
-    ensure!(args.path == "-" || Path::new(&args.path).is_dir(), "the build context {} is not a directory", args.path);
+    let is_remote = skep_compose::is_remote(&args.path) && !Path::new(&args.path).is_dir();
     let dockerfile = match &args.dockerfile_text {
+        _ if is_remote => context::Dockerfile::remote(args.file.as_deref())?,
+        _ if args.path != "-" && !Path::new(&args.path).is_dir() => {
+            bail!("the build context {} is not a directory", args.path)
+        }
         Some(text) => context::Dockerfile::external(text.clone().into_bytes()),
         None => context::dockerfile(&args.path, args.file.as_deref())?,
     };
@@ -143,6 +143,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
     let bars = Bars::stdout();
     let is_live = !args.quiet && args.progress == ProgressMode::Auto && !bars.is_hidden();
     let options = BuildOptions {
+        remote: if is_remote { args.path.as_str() } else { "" },
         dockerfile: &dockerfile.name.clone(),
         tags: &args.tags,
         args: variables(&args.image.build_args),
@@ -161,7 +162,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<()> {
         steps: is_live,
     };
     let path = args.path.clone();
-    let archive = upload::stream(move |out| context::write(&path, &dockerfile.name, dockerfile.text.as_deref(), out));
+    let archive = upload::stream(move |out| {
+        if is_remote { Ok(()) } else { context::write(&path, &dockerfile.name, dockerfile.text.as_deref(), out) }
+    });
     let sent = if is_live { bars.bytes("Sending the build context", None) } else { ProgressBar::hidden() };
     let messages = client.builds().start(&options, upload::counted(archive, sent.clone())).await;
     sent.finish_and_clear();
