@@ -165,6 +165,10 @@ impl Converter<'_> {
 
     pub(super) fn ports(&mut self, service: &ComposeService) -> Result<Vec<NewPort>> {
         if service.network_mode != "host" {
+            let is_internal = |key: &String| self.file.networks.get(key).is_some_and(|network| network.internal);
+            if !service.ports.is_empty() && !service.networks.is_empty() && service.networks.keys().all(is_internal) {
+                self.note("ports", "they are published although all networks of the service are internal; Compose would not publish them");
+            }
             return service.ports.iter().map(|port| self.port(port)).collect();
         }
         // With the node's network, Compose publishes nothing either. An address would suggest a limit that does not exist.

@@ -215,6 +215,9 @@ fn a_key_that_protects_and_can_not_take_effect_is_refused() {
     let network = "networks: { default: { driver_opts: { com.docker.network.bridge.enable_icc: 'false' } } }";
     let error = Example::new(&format!("services: {{ a: {{ image: i }} }}\n{network}")).error();
     assert!(error.contains("enable_icc: not possible in a swarm"), "{error}");
+    let internal = "services: { a: { image: i, ports: [80] } }\nnetworks: { default: { internal: true } }";
+    let notes = Example::new(internal).convert().unwrap().document.notes.concat();
+    assert!(notes.starts_with("services.a.ports: they are published although"), "{notes}");
     let inactive = "services: { a: { image: i, oom_kill_disable: false }, b: { image: i, profiles: [p], uts: host } }";
     assert_eq!(Example::new(inactive).convert().unwrap().document.notes, [""; 0]);
 }
