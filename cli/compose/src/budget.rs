@@ -23,7 +23,7 @@ const FILE_BYTES: usize = 8 << 10;
 pub(crate) struct Budget(Cell<usize>);
 
 impl Budget {
-    /// Counts bytes.
+    /// Adds bytes to the total, and fails if that exceeds the limit.
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), Problem> {
         self.0.set(self.0.get().saturating_add(bytes));
         if self.0.get() <= MAX_BYTES { Ok(()) } else { Err(Problem::TooLarge(MAX_BYTES >> 20)) }

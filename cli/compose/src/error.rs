@@ -11,13 +11,13 @@ use skep_common::Hinted;
 pub struct Error {
     /// The file, or the path of a key such as `services.web.ports`, or both.
     pub place: String,
-    /// What is wrong there.
+    /// What is wrong with the file or the key.
     pub problem: Problem,
     /// Further errors of the project, so that the user can correct all of them at once.
     pub more: Vec<Error>,
 }
 
-/// What is wrong at a place. No variant contains the value of a variable in `environment`, which is often a secret.
+/// What is wrong with a file or a key. No variant contains the value of a variable in `environment`, which is often a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
     /// No file was named, and the directory has none with a default name.
@@ -31,7 +31,7 @@ pub enum Problem {
     Syntax {
         /// The number of the line, from 1.
         line: usize,
-        /// What the parser has found.
+        /// The parser's message.
         reason: String,
     },
     /// A value has the wrong form. The text describes the right one.
@@ -42,24 +42,24 @@ pub enum Problem {
     Invalid {
         /// What the value should be, such as `port`.
         kind: &'static str,
-        /// The value.
+        /// The value as the file has it, shortened if it is long.
         value: String,
-        /// Valid values.
+        /// Valid values, which the message shows as examples.
         example: &'static str,
     },
-    /// A value is none of these words.
+    /// A value is not one of the words that its key allows. The list has those words.
     #[error("use one of: {}", .0.join(", "))]
     NotOneOf(&'static [&'static str]),
     /// A value does not fit its type, such as a negative number of replicas.
     #[error("{0}")]
     OutOfRange(String),
-    /// The key does not exist. It may be a misspelling of this one.
+    /// The specification has no such key. The value is the most similar key that it has.
     #[error("the Compose specification has no such key here{}", .0.map_or(String::new(), |key| format!("; did you mean {key:?}?")))]
     UnknownKey(Option<&'static str>),
     /// The key is valid for Compose, and a swarm can't honour it. The text says what to do instead.
     #[error("not possible in a swarm: {0}")]
     Unsupported(&'static str),
-    /// The key contradicts this other one.
+    /// The key contradicts another setting, which the text names.
     #[error("it contradicts {0}: remove one of them")]
     Contradicts(&'static str),
     /// The project does not define a network, volume, secret or config.
@@ -67,7 +67,7 @@ pub enum Problem {
     Undefined {
         /// The kind of object, in the singular.
         kind: &'static str,
-        /// Its key.
+        /// The name by which a service refers to it.
         name: String,
     },
     /// The project has no service of this name.
@@ -81,7 +81,7 @@ pub enum Problem {
     VariableRequired {
         /// The name of the variable.
         name: String,
-        /// The file's own message, or nothing.
+        /// The message in `${NAME:?message}`; may be empty.
         advice: String,
     },
     /// Files or services refer to each other without an end.
@@ -99,7 +99,7 @@ pub enum Problem {
     /// The project exceeds the limit for its expanded size, in MiB.
     #[error("the project expands to more than {0} MiB; look for files, aliases or variables that repeat each other")]
     TooLarge(usize),
-    /// The project exceeds another limit: a number, and what it counts.
+    /// The project exceeds a limit. The values are the maximum, and what it counts in the plural.
     #[error("it has more than {0} {1}")]
     TooMany(usize, &'static str),
     /// The project can't be written as YAML.

@@ -10,7 +10,7 @@ use crate::error::{Problem, Result};
 /// Maximum number of entries that are read from a directory. No larger directory travels with a stack.
 pub(crate) const MAX_ENTRIES: usize = 64;
 
-/// Access to files.
+/// Reads the files of a project. The command line implements it with deadlines and limits, tests and the fuzzer without a disk.
 pub trait ProjectFiles {
     /// The content of a file; that of standard input for the path `-`.
     ///
@@ -18,7 +18,7 @@ pub trait ProjectFiles {
     /// The file is missing, too large, or can't be read.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// What a path is. Follows symbolic links.
+    /// The kind, owner and permissions of a path. Follows symbolic links.
     ///
     /// # Errors
     /// The path is missing, or can't be read.
@@ -39,16 +39,16 @@ pub trait ProjectFiles {
     }
 }
 
-/// A path that exists.
+/// The metadata of a path. It decides whether a bind mount travels with the stack, and who can read it then.
 #[derive(Clone, Debug)]
 pub struct PathInfo {
-    /// What it is.
+    /// A file with its size, or a directory with its entries.
     pub kind: PathKind,
-    /// Its permission bits.
+    /// The permission bits, without the type of the file and without setuid, setgid and sticky.
     pub mode: u32,
-    /// Its owner.
+    /// The numeric id of the owner on the user's machine.
     pub uid: u32,
-    /// Its group.
+    /// The numeric id of the group on the user's machine.
     pub gid: u32,
 }
 
@@ -66,13 +66,13 @@ pub enum PathKind {
 /// An entry of a directory.
 #[derive(Clone, Debug)]
 pub struct DirectoryEntry {
-    /// Its whole path.
+    /// The path of the directory, joined with the name of the entry.
     pub path: PathBuf,
-    /// Whether it is a symbolic link.
+    /// Whether the entry is a symbolic link. A directory with one does not travel.
     pub is_link: bool,
 }
 
-/// Reads files at the expense of a project's budget.
+/// Reads files, and counts their bytes against the budget of the project.
 pub(crate) struct LimitedFiles<'a> {
     pub(crate) files: &'a dyn ProjectFiles,
     pub(crate) budget: Budget,
@@ -117,7 +117,7 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
 #[derive(Clone, Copy)]
 pub(crate) struct BaseDirectory<'a> {
     pub(crate) directory: &'a Path,
-    /// The meaning of `~`.
+    /// The directory that `~` stands for.
     pub(crate) home: &'a Path,
 }
 

@@ -75,7 +75,7 @@ impl fmt::Debug for Project {
 /// Something that a swarm does differently from Compose, for the plan.
 #[derive(Clone)]
 struct Note {
-    /// The path of the key.
+    /// The path of the key, such as `services.web.ports`.
     place: String,
     text: String,
     /// Whether the key, or a part of its value, is dropped.

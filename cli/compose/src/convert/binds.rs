@@ -52,13 +52,28 @@ enum LocalSource {
     Empty {
         exists: bool,
     },
-    /// Something that does not travel, for this reason.
-    Stays(&'static str),
+    Stays(StayReason),
 }
 
-const TOO_LARGE: &str = "it is too large to travel with the stack";
-const IS_DATA: &str = "a service can write to it";
-const IS_SPECIAL: &str = "links, sockets, devices and unreadable files do not travel with the stack";
+/// Why a relative source does not travel with the stack.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StayReason {
+    Empty,
+    TooLarge,
+    Writable,
+    Special,
+}
+
+impl StayReason {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Empty => "it is empty",
+            Self::TooLarge => "it is too large to travel with the stack",
+            Self::Writable => "a service can write to it",
+            Self::Special => "links, sockets, devices and unreadable files do not travel with the stack",
+        }
+    }
+}
 
 impl Converter<'_> {
     /// `common`: the mount with its target and whether it is read-only.
@@ -91,7 +106,7 @@ impl Converter<'_> {
                 }
                 LocalSource::Empty { .. } if creates => {}
                 LocalSource::Empty { exists: false } => return Err(Problem::MissingSource(shown).at("volumes")),
-                LocalSource::Empty { exists: true } => self.note_path_of_node(&shown, source, "it is empty"),
+                LocalSource::Empty { exists: true } => self.note_path_of_node(&shown, source, StayReason::Empty),
                 LocalSource::Stays(reason) => {
                     creates = false;
                     self.note_path_of_node(&shown, source, reason);
@@ -122,10 +137,11 @@ impl Converter<'_> {
         Ok(())
     }
 
-    fn note_path_of_node(&mut self, shown: &str, source: &Path, reason: &str) {
-        let advice = if reason == IS_DATA { "; small files with :ro travel with the stack" } else { "" };
+    fn note_path_of_node(&mut self, shown: &str, source: &Path, reason: StayReason) {
+        let advice = if reason == StayReason::Writable { "; small files with :ro travel with the stack" } else { "" };
         let text = format!(
-            "{shown} stays on this machine, because {reason}: only a node that has {} can run the task{advice}",
+            "{shown} stays on this machine, because {}: only a node that has {} can run the task{advice}",
+            reason.text(),
             source.display()
         );
         self.note("volumes", text);
@@ -153,13 +169,17 @@ impl Converter<'_> {
         let info = match self.files.files.inspect(path) {
             Ok(info) => info,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(LocalSource::Empty { exists: false }),
-            Err(_) => return Ok(LocalSource::Stays(if is_read_only { IS_SPECIAL } else { IS_DATA })),
+            Err(_) => {
+                return Ok(LocalSource::Stays(if is_read_only { StayReason::Special } else { StayReason::Writable }));
+            }
         };
         let is_file = matches!(info.kind, PathKind::File(_));
         let is_data = if is_file { self.is_in_written_directory(path) } else { self.is_written(path) };
         match &info.kind {
             PathKind::Directory(entries) if entries.is_empty() => return Ok(LocalSource::Empty { exists: true }),
-            PathKind::File(_) | PathKind::Directory(_) if is_data => return Ok(LocalSource::Stays(IS_DATA)),
+            PathKind::File(_) | PathKind::Directory(_) if is_data => {
+                return Ok(LocalSource::Stays(StayReason::Writable));
+            }
             _ => {}
         }
         let mut found = match self.small_files(path, info) {
@@ -168,42 +188,47 @@ impl Converter<'_> {
         };
         found.iter().try_for_each(|file| self.files.budget.spend_file(&file.content))?;
         Ok(match found.pop_if(|_| is_file) {
-            Some(file) if self.written.contains(path) && holds_data(&file) => LocalSource::Stays(IS_DATA),
+            Some(file) if self.written.contains(path) && holds_data(&file) => LocalSource::Stays(StayReason::Writable),
             Some(file) => LocalSource::File(file),
             None => LocalSource::Directory(found),
         })
     }
 
     /// The file at a path, or all files below it in the order of their paths. The error is the reason why they do not travel.
-    fn small_files(&self, path: &Path, info: PathInfo) -> Result<Vec<CarriedFile>, &'static str> {
+    fn small_files(&self, path: &Path, info: PathInfo) -> Result<Vec<CarriedFile>, StayReason> {
         let (mut pending, mut found, mut entries, mut bytes) = (vec![(path.to_owned(), info)], Vec::new(), 0, 0);
         while let Some((path, info)) = pending.pop() {
             match &info.kind {
                 PathKind::File(size) if *size > MAX_FILE_BYTES || bytes + size > MAX_DIRECTORY_BYTES => {
-                    return Err(TOO_LARGE);
+                    return Err(StayReason::TooLarge);
                 }
                 PathKind::File(size) => {
                     bytes += size;
                     found.push(CarriedFile {
-                        content: self.files.files.read(&path).map_err(|_| IS_SPECIAL)?,
+                        content: self.files.files.read(&path).map_err(|_| StayReason::Special)?,
                         path,
                         info,
                     });
                 }
-                PathKind::Directory(more) if entries + more.len() > MAX_ENTRIES => return Err(TOO_LARGE),
+                PathKind::Directory(more) if entries + more.len() > MAX_ENTRIES => return Err(StayReason::TooLarge),
                 PathKind::Directory(more) => {
                     entries += more.len();
                     for entry in more {
                         // A link could lead to any file of this machine.
-                        let mut below =
-                            self.files.files.inspect(&entry.path).ok().filter(|_| !entry.is_link).ok_or(IS_SPECIAL)?;
+                        let mut below = self
+                            .files
+                            .files
+                            .inspect(&entry.path)
+                            .ok()
+                            .filter(|_| !entry.is_link)
+                            .ok_or(StayReason::Special)?;
                         if info.mode & OTHERS_SEARCH == 0 {
                             below.mode &= 0o770;
                         }
                         pending.push((entry.path.clone(), below));
                     }
                 }
-                PathKind::Special => return Err(IS_SPECIAL),
+                PathKind::Special => return Err(StayReason::Special),
             }
         }
         found.sort_by(|one, other| one.path.cmp(&other.path));

@@ -189,6 +189,7 @@ fn short_tmpfs(entry: &str) -> Result<Mount> {
             ("mode", _, Ok(mode @ 1..)) => settings.mode = Some(mode.into()),
             ("ro" | "rw", ..) => is_read_only = name == "ro",
             ("exec" | "noexec", ..) => can_execute = name == "exec",
+            // These are the defaults. They only matter after an option that they may undo.
             ("nosuid" | "nodev", ..) if others.is_empty() => {}
             _ if tmpfs_option(option).is_some() => others.push(option),
             _ => return Err(Problem::invalid("option", option, "/run:size=1m,mode=700,uid=1000,exec").at("tmpfs")),

@@ -1,6 +1,6 @@
 //! The networks, secrets and configs that a stack creates. Volumes are created by the mounts that name them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use base64::Engine as _;
@@ -27,7 +27,7 @@ impl DataKind {
         }
     }
 
-    pub(super) fn defined(self, file: &ComposeFile) -> &std::collections::BTreeMap<String, ComposeData> {
+    pub(super) fn defined(self, file: &ComposeFile) -> &BTreeMap<String, ComposeData> {
         match self {
             Self::Secret => &file.secrets,
             Self::Config => &file.configs,

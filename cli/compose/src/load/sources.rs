@@ -29,7 +29,7 @@ pub struct Sources<'a> {
     pub stack: Option<&'a str>,
     /// The absolute path of the current directory.
     pub current_directory: PathBuf,
-    /// Reads files.
+    /// Reads the Compose files and all files that they refer to.
     pub access: &'a dyn ProjectFiles,
 }
 

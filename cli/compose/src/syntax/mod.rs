@@ -56,7 +56,7 @@ impl Yaml {
         members.get(key).filter(|value| **value != Self::Null)
     }
 
-    /// Like [`Self::get`].
+    /// A member of a mapping for changing it, unless it is null.
     pub(crate) fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
         self.members_mut()?.get_mut(key).filter(|value| **value != Self::Null)
     }

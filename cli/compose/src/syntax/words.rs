@@ -2,7 +2,7 @@
 
 use crate::error::Problem;
 
-/// A command line.
+/// The words of a command line, up to the first operator of a shell.
 pub(crate) struct CommandWords {
     pub(crate) words: Vec<String>,
     /// The operator of a shell, such as `;` or `>`, at which the line has ended. Compose drops the rest.
