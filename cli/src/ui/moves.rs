@@ -10,7 +10,7 @@ use skep_common::Hinted;
 use skep_model::moves::{MoveStage, MoveStatus, ServiceShortfall};
 
 use crate::ui::bars::{Bars, Layout};
-use crate::ui::output::{line, warning};
+use crate::ui::output::{line, note, warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the node may give no answer: it restarts, or the managers elect a leader.
@@ -60,6 +60,9 @@ pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()>
     let (volumes, source, target) = (named(&ended.volumes), &ended.source, &ended.target);
     if ended.stage == MoveStage::Done {
         line(format!("{volumes}: on node {target}"))?;
+        if !ended.adopt {
+            note(format!("Node {source} keeps the content from before the move for a day: skep volume ls --all"));
+        }
     }
     // Also after a failure, so that the next command of a script finds them running.
     let running = match ended.adopt && ended.stage != MoveStage::Done {

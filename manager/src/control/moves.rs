@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_plan::moves::{self, MoveError};
+use skep_plan::moves::{self, MoveError, MoveMode};
 use skep_proto::id::OwnedNodeId;
 use skep_proto::v1::{DrainForecast, DrainRequest, GetRequest, MoveVolumeRequest, Node, VolumeMoveView};
 use skep_state::State;
@@ -17,9 +17,14 @@ pub(super) async fn start(
     call: &Call,
     request: MoveVolumeRequest,
 ) -> Result<VolumeMoveView, Status> {
+    let mode = match (request.adopt, request.force) {
+        (false, _) => MoveMode::Copy,
+        (true, false) => MoveMode::Adopt,
+        (true, true) => MoveMode::ForcedAdopt,
+    };
     let plan = |state: &State| {
         let target = find_node(state, &request.node)?;
-        let started = moves::start(state, &request.volume, &target, request.adopt, &call.id, now());
+        let started = moves::start(state, &request.volume, &target, mode, &call.id, now());
         started.map(|(actions, record)| (actions, moves::view(state, record))).map_err(refusal)
     };
     control.change_current(call, plan).await

@@ -248,9 +248,9 @@ impl IncomingMove {
     async fn install(&mut self, order: &MoveOrder) -> Result<(), Error> {
         let (id, adopt, volumes) = (self.id.clone(), order.adopt, order.volumes.clone());
         let install = self.moves.on_disk(move |all| {
-            volumes.into_iter().try_for_each(|volume| match adopt {
-                true => all.adopt(&volume.name, volume.labels),
-                false => all.install_incoming(&volume.name, &id, volume.labels),
+            volumes.iter().try_for_each(|volume| match adopt {
+                true => all.adopt(volume),
+                false => all.install_incoming(volume, &id),
             })
         });
         install.await?;

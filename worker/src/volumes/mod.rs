@@ -21,6 +21,8 @@ use sizes::Sizes;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Size limit of a report in bytes. It is enough for some thousand volumes.
 const MAX_REPORT_BYTES: usize = 350 << 10;
+/// The most copies from before moves in a report. They take at most a fifth of it.
+const MAX_KEPT: usize = 256;
 /// How long the first report of a new daemon waits for the disk.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time of a backup is reported to the minute, because a schedule may be much shorter.
@@ -96,7 +98,8 @@ async fn apply_plans(volumes: &Volumes, inventory: &VolumeInventory, claims: &Vo
 }
 
 fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
-    let mut report = NodeVolumes { removed: inventory.removed.clone(), ..NodeVolumes::default() };
+    let kept = inventory.kept.iter().take(MAX_KEPT).map(|(name, at)| (name.clone(), at.as_ns())).collect();
+    let mut report = NodeVolumes { removed: inventory.removed.clone(), kept, ..NodeVolumes::default() };
     let mut bytes = report.encoded_len();
     for volume in &inventory.present {
         let (record, usage) = (&volume.record, sizes.get(&volume.record.name));
@@ -107,6 +110,7 @@ fn describe(inventory: &VolumeInventory, sizes: &Sizes) -> NodeVolumes {
             backup_labels: BackupPlan::labels(&record.labels),
             backup_ns: volume.backup.good.map_or(0, UnixTime::as_ns) / MINUTE_NS * MINUTE_NS,
             backup_failed: volume.backup.has_failed,
+            created_ns: record.created_ns,
         };
         // The entry of the map has a few bytes of its own.
         bytes += record.name.len() + facts.encoded_len() + 8;
@@ -134,7 +138,7 @@ mod tests {
                 is_open: false,
                 backup: LastBackup::default(),
             };
-            let inventory = VolumeInventory { present: (0..count).map(volume).collect(), removed: Vec::new() };
+            let inventory = VolumeInventory { present: (0..count).map(volume).collect(), ..VolumeInventory::default() };
             let report = describe(&inventory, &Sizes::new());
             assert_eq!((report.partial, report.present.len() < count), (partial, partial));
             assert!(report.encoded_len() <= MAX_REPORT_BYTES);

@@ -215,8 +215,9 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     let Snapshot { id, time, host: node } = &restored.snapshot;
     let (snapshot, created) = (short(id), human::ago(time));
     line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))?;
-    if let Some(SwarmVolume { name, node, .. }) = owner {
-        let adopt = format!("skep volume move --adopt {name} {}", repository.place().0.unwrap_or("NODE"));
+    if let Some(SwarmVolume { name, node, state, .. }) = owner {
+        let force = if state == VolumeState::Missing { "" } else { " --force" };
+        let adopt = format!("skep volume move --adopt{force} {name} {}", repository.place().0.unwrap_or("NODE"));
         note(format!(
             "No service uses this copy yet, because volume {name} belongs to node {node}. To use it: {adopt}"
         ));

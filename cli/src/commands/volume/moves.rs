@@ -13,6 +13,9 @@ pub(crate) struct Args {
     /// Copy nothing, and use the data that the node has under this name: after a restore, or the loss of a node
     #[arg(long)]
     adopt: bool,
+    /// With --adopt: also use a copy that may be older than the volume's data
+    #[arg(short, long, requires = "adopt")]
+    force: bool,
     /// End the move that is in progress; the volume stays on its node
     #[arg(long, conflicts_with_all = ["adopt", "detach", "node"])]
     cancel: bool,
@@ -35,7 +38,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<()> {
             status.source
         ));
     };
-    let status = client.volumes().start_move(&args.volume, &MoveRequest { node, adopt: args.adopt }).await?;
+    let request = MoveRequest { node, adopt: args.adopt, force: args.force };
+    let status = client.volumes().start_move(&args.volume, &request).await?;
     if args.detach {
         return status.volumes.iter().try_for_each(line);
     }

@@ -11,6 +11,8 @@ pub struct MoveRequest {
     pub node: String,
     /// Copies nothing: the volume with this name that the node has becomes the one of the swarm.
     pub adopt: bool,
+    /// Adopts also a copy that may be older than the volume's data.
+    pub force: bool,
 }
 
 /// A move, and how far it has come.

@@ -19,9 +19,9 @@ use crate::{ApiError, Swarm, nodes};
 pub(crate) async fn start(
     State(swarm): State<Swarm>,
     Path(volume): Path,
-    JsonBody(MoveRequest { node, adopt }): JsonBody<MoveRequest>,
+    JsonBody(MoveRequest { node, adopt, force }): JsonBody<MoveRequest>,
 ) -> Result<SortedJson<MoveStatus>, ApiError> {
-    let request = v1::MoveVolumeRequest { volume, node: nodes::own(&swarm, node).await, adopt };
+    let request = v1::MoveVolumeRequest { volume, node: nodes::own(&swarm, node).await, adopt, force };
     Ok(SortedJson(status(swarm.control().await?.move_volume(swarm.call(request)).await?.into_inner())))
 }
 

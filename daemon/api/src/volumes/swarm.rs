@@ -30,6 +30,7 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         v1::VolumeState::Missing => VolumeState::Missing,
         v1::VolumeState::Split => VolumeState::Split,
         v1::VolumeState::Copy => VolumeState::Copy,
+        v1::VolumeState::Kept => VolumeState::Kept,
     };
     let facts = view.facts.unwrap_or_default();
     let time = |ns: i64| (ns != 0).then(|| clock::rfc3339(ns));
@@ -56,7 +57,7 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
 pub(super) async fn forget(swarm: &Swarm, engine: &Engine, name: &str) -> Result<bool, ApiError> {
     let Some(control) = swarm.cluster.control() else { return Ok(false) };
     let (volumes, owned) = (engine.volumes().clone(), name.to_owned());
-    if tokio::task::spawn_blocking(move || volumes.is_present(&owned)).await? {
+    if tokio::task::spawn_blocking(move || volumes.is_present(&owned) || volumes.is_kept(&owned)).await? {
         return Ok(false);
     }
     // The directory may have vanished since the last report.

@@ -23,7 +23,7 @@ use skep_state::State;
 pub use drain::{forecast, start_drain};
 pub use orders::orders;
 pub(crate) use orders::{affected_nodes, needs_image};
-pub use request::{MoveError, cancel, start};
+pub use request::{MoveError, MoveMode, cancel, start};
 pub use views::{find, view};
 
 use crate::defaults;

@@ -7,6 +7,7 @@ use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolum
 use skep_state::{Difference, State};
 
 use super::{ActiveMove, active};
+use crate::volumes;
 
 /// The orders of a node. `None`: it has none.
 pub fn orders(state: &State, node_id: &NodeId) -> Option<MoveOrders> {
@@ -47,7 +48,11 @@ fn order(state: &State, running: &ActiveMove<'_>, peer_id: &str) -> MoveOrder {
     let records = running.volumes.iter().filter_map(|volume| volume.moving.as_ref());
     let record = records.min_by_key(|record| (record.phase, record.pass)).unwrap_or(running.record);
     let peer = state.node(NodeId::new(peer_id));
-    let moved = |volume: &Volume| MovedVolume { name: volume.id.clone(), labels: volume.labels.clone() };
+    let moved = |volume: &Volume| MovedVolume {
+        name: volume.id.clone(),
+        labels: volume.labels.clone(),
+        created_ns: volumes::copy_on(state, &record.source_node_id, &volume.id).map_or(0, |copy| copy.created_ns),
+    };
     MoveOrder {
         id: record.id.clone(),
         phase: record.phase,

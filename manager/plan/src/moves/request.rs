@@ -16,6 +16,17 @@ use crate::volumes::{self, Mounters};
 /// The first version of the wire format whose nodes move volumes.
 const MOVES_SINCE: u32 = 3;
 
+/// Where the target of a move gets the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveMode {
+    /// From the volume's node.
+    Copy,
+    /// It has the data already. Refused if services may have written something that this data lacks.
+    Adopt,
+    /// It has the data already, and the user accepts that newer data is left behind.
+    ForcedAdopt,
+}
+
 /// Why a move can't start, go on or be cancelled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message of each variant describes it")]
@@ -48,6 +59,12 @@ pub enum MoveError {
     SourceAway { volume: String, node: String, absence: &'static str },
     #[error("{}", Hinted::new(format!("node {node} has no volume {volume}"), restore_hint(volume)))]
     NoCopy { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("node {node} has other data under the name {volume}"), remove_hint(volume, node)))]
+    Occupied { volume: String, node: String },
+    #[error("{}", Hinted::new(format!("node {node} has only the content that volume {volume} had at {time}, before it moved"), FORCE))]
+    Outdated { volume: String, node: String, time: String },
+    #[error("{}", Hinted::new(format!("the data of volume {volume} is on node {owner}, and the copy on node {node} may be older"), FORCE))]
+    Owned { volume: String, owner: String, node: String },
     #[error("{}", Hinted::new(format!("service {service} can't run on node {node}: {reason}"), PLACE))]
     NoPlace { service: String, node: String, reason: String },
     #[error("{}", Hinted::new(format!("a service has begun to use volume {}, too", .0), "move the volumes again"))]
@@ -61,6 +78,11 @@ pub enum MoveError {
 const UPGRADE: &str = "complete the upgrade";
 const PLACE: &str =
     "choose another node, or let the service run on both: a constraint can be added again after the move";
+const FORCE: &str = "add --force to use that copy; the services then lack all that was written elsewhere";
+
+fn remove_hint(volume: &str, node: &str) -> String {
+    format!("\"skep volume ls --all\" shows both; if you do not need that data: skep volume rm {node}/{volume}")
+}
 
 fn adopt_hint(volume: &str) -> String {
     format!("choose the data to use: skep volume move --adopt {volume} NODE")
@@ -83,13 +105,14 @@ pub fn start(
     state: &State,
     name: &str,
     target: &Node,
-    adopt: bool,
+    mode: MoveMode,
     id: &str,
     now: UnixTime,
 ) -> Result<(Vec<Action>, VolumeMove), MoveError> {
     if !has_applications(state) {
         return Err(MoveError::OldManagers);
     }
+    let adopt = mode != MoveMode::Copy;
     let record = VolumeMove { adopt, ..new_record(id, target, now) };
     if let Some(running) = running_move(state, name) {
         let earlier = running.record;
@@ -109,6 +132,9 @@ pub fn start(
     }
     require_usable(state, target)?;
     let mounters = Mounters::new(state);
+    if mode == MoveMode::Adopt {
+        require_no_loss(state, name, target)?;
+    }
     if adopt {
         return adoption(state, &mounters, name, record);
     }
@@ -123,7 +149,34 @@ pub fn start(
     let group = VolumeGroup::of(state, &mounters, volume)?;
     let record = for_group(state, &group, record)?;
     require_place(state, &group, &target.id)?;
+    if let Some(volume) = group.volumes.values().find(|volume| has_other_data(state, target, volume)) {
+        return Err(MoveError::Occupied { volume: volume.id.clone(), node: target.name().to_owned() });
+    }
     Ok((put(group.volumes.values(), &record), record))
+}
+
+/// Whether a node reports files under the name of a volume. The source of its last move may do so until it has retired them.
+pub(super) fn has_other_data(state: &State, node: &Node, volume: &Volume) -> bool {
+    let has_left = |last: &VolumeMove| last.phase() == MovePhase::Done && !last.adopt && last.source_node_id == node.id;
+    volumes::copy_on(state, &node.id, &volume.id).is_some_and(|copy| copy.size_bytes > Some(0))
+        && !volume.last_move.as_ref().is_some_and(has_left)
+}
+
+/// Refuses an adoption after which services may lack something that they have written.
+fn require_no_loss(state: &State, name: &str, target: &Node) -> Result<(), MoveError> {
+    let (volume, node) = (name.to_owned(), target.name().to_owned());
+    if let Some(at_ns) = volumes::kept_on(state, &target.id, name) {
+        let time = jiff::Timestamp::from_nanosecond(at_ns.into()).unwrap_or_default();
+        return Err(MoveError::Outdated { volume, node, time: time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string() });
+    }
+    let stored = state.volume(VolumeId::new(name));
+    let stored =
+        stored.filter(|stored| stored.node_id != target.id && stored.has_data && !volumes::is_absent(state, stored));
+    match stored.and_then(|stored| state.node(stored.node_id())) {
+        None => Ok(()),
+        Some(_) if volumes::copy_on(state, &target.id, name).is_none() => Err(MoveError::NoCopy { volume, node }),
+        Some(owner) => Err(MoveError::Owned { volume, owner: owner.name().to_owned(), node }),
+    }
 }
 
 pub(super) fn new_record(id: &str, target: &Node, now: UnixTime) -> VolumeMove {
@@ -172,16 +225,13 @@ fn adoption(
         record.source_node_id.clone_from(&volume.node_id);
         volume
     } else {
-        let copies = volumes::copies(state, name);
-        match copies.iter().find(|(node, _)| node.id == record.target_node_id) {
-            Some((_, copy)) if copy.shared => return Err(MoveError::Shared(name.to_owned())),
-            Some(_) => record.set_phase(MovePhase::Switched),
-            None => {
-                return Err(MoveError::NoCopy {
-                    volume: name.to_owned(),
-                    node: node_name(state, &record.target_node_id),
-                });
+        let target_id = &record.target_node_id;
+        match (volumes::copy_on(state, target_id, name), volumes::kept_on(state, target_id, name)) {
+            (Some(copy), _) if copy.shared => return Err(MoveError::Shared(name.to_owned())),
+            (None, None) => {
+                return Err(MoveError::NoCopy { volume: name.to_owned(), node: node_name(state, target_id) });
             }
+            _ => record.set_phase(MovePhase::Switched),
         }
         Volume { id: name.to_owned(), ..Volume::default() }
     };

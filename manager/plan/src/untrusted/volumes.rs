@@ -15,7 +15,7 @@ const MAX_SIZE: u64 = 1 << 56;
 
 /// Leaves out what is invalid or too much. The report is partial then, so that no volume counts as missing because of that.
 pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
-    let NodeVolumes { present, mut removed, mut partial } = report;
+    let NodeVolumes { present, mut removed, mut partial, kept } = report;
     let mut bytes = 0;
     let mut fits = |more: usize| {
         bytes += more;
@@ -23,9 +23,12 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
     };
     removed.truncate(MAX_VOLUMES);
     removed.retain(|name| is_name(name) && fits(name.len()));
+    let kept = kept.into_iter().take(MAX_VOLUMES);
+    let kept = kept.filter(|(name, _)| is_name(name) && !present.contains_key(name) && fits(name.len()));
+    let kept = kept.map(|(name, at_ns)| (name, past(at_ns, now))).collect();
     let count = present.len();
     let checked = present.into_iter().take(MAX_VOLUMES).filter_map(|(name, facts)| {
-        let VolumeFacts { size_bytes, changed_ns, shared, backup_labels, backup_ns, backup_failed } = facts;
+        let VolumeFacts { size_bytes, changed_ns, shared, backup_labels, backup_ns, backup_failed, created_ns } = facts;
         // The next node of the volume gets these labels. Their commands run only in containers that have the volume.
         let backup_labels = BackupPlan::labels(&backup_labels);
         let size = name.len() + backup_labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
@@ -36,12 +39,13 @@ pub(super) fn volumes(report: NodeVolumes, now: UnixTime) -> NodeVolumes {
             backup_labels,
             backup_ns: past(backup_ns, now),
             backup_failed,
+            created_ns: past(created_ns, now),
         };
         (is_name(&name) && fits(size)).then_some((name, facts))
     });
     let present: std::collections::BTreeMap<_, _> = checked.collect();
     partial |= present.len() < count;
-    NodeVolumes { present, removed, partial }
+    NodeVolumes { present, removed, partial, kept }
 }
 
 /// A time in the far future becomes unknown. It is not replaced by `now`, which would differ with each report.
@@ -71,6 +75,7 @@ mod tests {
             size_bytes: Some(u64::MAX),
             changed_ns: i64::MAX,
             backup_ns: -1,
+            created_ns: i64::MIN,
             ..labels("skep.volume.shared", 4)
         };
         let present = [
@@ -80,12 +85,14 @@ mod tests {
             ("large", labels("skep.backup.before", 1 << 20)),
         ];
         let present = present.into_iter().map(|(name, facts)| (name.to_owned(), facts)).collect();
+        let kept = ["data", "moved", "a b"].map(|name| (name.to_owned(), i64::MAX)).into();
         let checked = volumes(
-            NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false },
+            NodeVolumes { present, removed: vec!["old".into(), "a/b".into()], partial: false, kept },
             UnixTime::EPOCH,
         );
         let present =
             [("data".to_owned(), VolumeFacts { size_bytes: Some(MAX_SIZE), ..VolumeFacts::default() })].into();
-        assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true });
+        let kept = [("moved".to_owned(), 0)].into();
+        assert_eq!(checked, NodeVolumes { present, removed: vec!["old".into()], partial: true, kept });
     }
 }

@@ -70,8 +70,13 @@ pub fn copies<'a>(state: &'a State, name: &str) -> Vec<(&'a Arc<Node>, VolumeFac
 }
 
 /// What a node reports about its volume with this name.
-fn copy_on(state: &State, node_id: &str, name: &str) -> Option<VolumeFacts> {
+pub(crate) fn copy_on(state: &State, node_id: &str, name: &str) -> Option<VolumeFacts> {
     read_report(state, node_id, |report| report.present.get(name).cloned())?
+}
+
+/// The time of the content that a node keeps from before a move of the volume, in Unix nanoseconds.
+pub(crate) fn kept_on(state: &State, node_id: &str, name: &str) -> Option<i64> {
+    read_report(state, node_id, |report| report.kept.get(name).copied())?
 }
 
 /// Reads the volumes that a node has reported. `None`: it has reported none yet, or is too old to do that.

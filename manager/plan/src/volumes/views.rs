@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_common::Hinted;
 use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
-use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeKind, VolumeState, VolumeView};
+use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
 use super::explain::{self, Holders};
@@ -65,6 +65,15 @@ pub fn list(state: &State) -> Vec<VolumeView> {
             view.facts = Some(facts);
             views.push(view);
         }
+        let kept = read_report(state, &node.id, |report| report.kept.clone()).unwrap_or_default();
+        views.extend(kept.into_iter().map(|(name, changed_ns)| VolumeView {
+            name,
+            node_id: node.id.clone(),
+            hostname: node.name().to_owned(),
+            state: VolumeState::Kept.into(),
+            facts: Some(VolumeFacts { changed_ns, ..VolumeFacts::default() }),
+            ..VolumeView::default()
+        }));
     }
     let is_unlisted = |volume: &Volume| match volume.kind() {
         VolumeKind::Slot => false,

@@ -1,6 +1,6 @@
 //! Moves of volumes and drains, with simulated nodes that follow their orders.
 
-use skep_plan::moves::{self, MoveError};
+use skep_plan::moves::{self, MoveError, MoveMode};
 use skep_proto::formats::WIRE;
 use skep_proto::id::{NodeFactsId, NodeId, VolumeId};
 use skep_proto::time::UnixTime;
@@ -34,9 +34,9 @@ fn world() -> World {
     w
 }
 
-fn start(w: &mut World, node: &str, adopt: bool) -> Result<(), MoveError> {
+fn start(w: &mut World, node: &str, mode: MoveMode) -> Result<(), MoveError> {
     let (target, id) = (w.state.node(NodeId::new(node)).unwrap(), format!("move{}", w.index));
-    let (actions, _) = moves::start(&w.state, "data", &target, adopt, &id, UnixTime::from_ns(w.now))?;
+    let (actions, _) = moves::start(&w.state, "data", &target, mode, &id, UnixTime::from_ns(w.now))?;
     w.must(actions);
     Ok(())
 }
@@ -47,6 +47,21 @@ fn phase(w: &World) -> MovePhase {
 
 fn orders(w: &World, node: &str) -> MoveOrders {
     moves::orders(&w.state, NodeId::new(node)).unwrap_or_default()
+}
+
+fn with_files() -> VolumeFacts {
+    VolumeFacts { size_bytes: Some(1), created_ns: 7, ..VolumeFacts::default() }
+}
+
+fn change_facts(w: &mut World, node: &str, change: impl FnOnce(&mut NodeFacts)) {
+    let mut facts = NodeFacts::clone(&w.state.node_facts(NodeFactsId::new(node)).unwrap());
+    change(&mut facts);
+    w.must(vec![Action::put(facts)]);
+}
+
+/// A node gets a volume of its own, as after a restore.
+fn add_copy(w: &mut World, node: &str, name: &str) {
+    change_facts(w, node, |facts| _ = facts.volumes.get_or_insert_default().present.insert(name.into(), with_files()));
 }
 
 /// A connected node carries out its orders at once, and reports its volumes.
@@ -73,9 +88,11 @@ fn obey(w: &mut World, node: &str) {
     let specs = w.state.tasks_of_node(NodeId::new(node)).filter(|task| task.occupies_node());
     let specs = specs.filter_map(|task| w.state.spec_of(task));
     installed.extend(specs.flat_map(|spec| spec.container().mounts.clone()).map(|mount| mount.source));
-    let present = &mut facts.volumes.get_or_insert_default().present;
-    present.extend(installed.into_iter().map(|name| (name, VolumeFacts::default())));
+    let NodeVolumes { present, kept, .. } = facts.volumes.get_or_insert_default();
+    present.extend(installed.into_iter().map(|name| (name, with_files())));
     present.retain(|name, _| !orders.retire.contains(name));
+    kept.extend(orders.retire.into_iter().map(|name| (name, 0)));
+    kept.retain(|name, _| !present.contains_key(name));
     if w.workers[node].connected {
         w.must(vec![Action::put(facts)]);
     }
@@ -125,10 +142,11 @@ fn assert_on(w: &mut World, node: &str, what: &str) {
 #[test]
 fn volumes_that_services_tie_together_move_as_one_and_only_two_nodes_know() {
     let mut w = world();
-    start(&mut w, "node1", false).unwrap();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
     assert_eq!((orders(&w, "node0").outgoing.len(), orders(&w, "node1").incoming[0].volumes.len()), (1, 2));
     assert_eq!(moves::orders(&w.state, NodeId::new("node2")), None);
     run_until(&mut w, MovePhase::Switched);
+    assert_eq!(orders(&w, "node1").incoming[0].volumes[0].created_ns, with_files().created_ns);
     assert_eq!(orders(&w, "node0").retire, [""; 0], "the target has not confirmed");
     run_until(&mut w, MovePhase::Done);
     assert_eq!(orders(&w, "node0").retire, ["data", "log"]);
@@ -141,7 +159,7 @@ fn a_lost_node_or_a_cancellation_at_each_step_leaves_the_services_with_their_dat
     for at in [MovePhase::Copying, MovePhase::Stopping, MovePhase::LastCopy, MovePhase::Switched] {
         for lost in [Some("node0"), Some("node1"), None] {
             let (mut w, what) = (world(), format!("{lost:?} in {at:?}"));
-            start(&mut w, "node1", false).unwrap();
+            start(&mut w, "node1", MoveMode::Copy).unwrap();
             run_until(&mut w, at);
             match lost {
                 Some(node) => {
@@ -162,7 +180,7 @@ fn a_lost_node_or_a_cancellation_at_each_step_leaves_the_services_with_their_dat
 #[test]
 fn a_switch_that_the_log_has_accepted_for_one_volume_holds_for_all() {
     let mut w = world();
-    start(&mut w, "node1", false).unwrap();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
     run_until(&mut w, MovePhase::LastCopy);
     obey(&mut w, "node1");
     let is_about_log = |action: &Action| matches!(&action.kind, Some(action::Kind::Put(Object { kind: Some(object::Kind::Volume(volume)) })) if volume.id == "log");
@@ -176,20 +194,43 @@ fn a_switch_that_the_log_has_accepted_for_one_volume_holds_for_all() {
 #[test]
 fn adoption_returns_to_the_source_while_the_target_is_lost_after_the_switch() {
     let mut w = world();
-    start(&mut w, "node1", false).unwrap();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
     run_until(&mut w, MovePhase::Switched);
     w.worker("node1").connected = false;
     w.rest(10);
     assert_eq!(moves::view(&w.state, moves::find(&w.state, "log").unwrap()).waits_for, "node host-node1 is down");
-    assert!(matches!(start(&mut w, "node2", true), Err(MoveError::Moving { .. })));
-    start(&mut w, "node0", true).unwrap();
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Moving { .. })));
+    start(&mut w, "node0", MoveMode::Adopt).unwrap();
     assert_on(&mut w, "node0", "returned");
+}
+
+#[test]
+fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
+    let mut w = world();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
+    assert_on(&mut w, "node1", "moved");
+    let is_kept = |view: &VolumeView| view.state() == VolumeState::Kept && view.node_id == "node0";
+    assert_eq!(skep_plan::volumes::list(&w.state).into_iter().filter(is_kept).count(), 2);
+    assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::NoCopy { .. })));
+    add_copy(&mut w, "node2", "data");
+    for is_connected in [true, false] {
+        w.worker("node1").connected = is_connected;
+        w.rest(10);
+        assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::Owned { .. })));
+    }
+    change_facts(&mut w, "node1", |facts| facts.volumes = Some(NodeVolumes::default()));
+    assert!(matches!(start(&mut w, "node0", MoveMode::Adopt), Err(MoveError::Outdated { .. })));
+    for (node, mode) in [("node0", MoveMode::ForcedAdopt), ("node2", MoveMode::Adopt)] {
+        let target = w.state.node(NodeId::new(node)).unwrap();
+        moves::start(&w.state, "data", &target, mode, "id", UnixTime::from_ns(w.now)).unwrap();
+    }
 }
 
 #[test]
 fn what_would_fail_is_refused_before_anything_changes() {
     type Change = fn(&mut World);
-    let table: [(Change, &str, &str); 7] = [
+    let table: [(Change, &str, &str); 8] = [
+        (|w| add_copy(w, "node1", "log"), "node1", "skep volume rm host-node1/log"),
         (|_| {}, "node0", "is on node host-node0 already"),
         (|w| w.update("backup", |s| constrain(s, "node.id!=node1")), "node1", "service backup can't run on node"),
         (|w| w.node("node1", |n| n.set_availability(Availability::Drain)), "node1", "not available for new tasks"),
@@ -209,7 +250,7 @@ fn what_would_fail_is_refused_before_anything_changes() {
         let mut w = world();
         change(&mut w);
         w.rest(10);
-        let error = start(&mut w, node, false).unwrap_err().to_string();
+        let error = start(&mut w, node, MoveMode::Copy).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -217,7 +258,7 @@ fn what_would_fail_is_refused_before_anything_changes() {
 #[test]
 fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
     let mut w = world();
-    start(&mut w, "node1", false).unwrap();
+    start(&mut w, "node1", MoveMode::Copy).unwrap();
     w.update("backup", |s| *s = mounting("backup", &["data", "dumps"]));
     w.rest(6);
     assert_on(&mut w, "node0", "grown");

@@ -123,9 +123,19 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
         cluster.skep(node, &["volume", "create", "spare"])?;
     }
     refused(&cluster, "volume move spare n1", "exists on several nodes")?;
-    for line in ["--adopt spare n5", "spare n3", "--adopt spare n5"] {
+    let created = |node| cluster.skep(node, &["volume", "inspect", "--format", "{{.CreatedAt}}", "spare"]);
+    let created_first = created("n5")?;
+    for line in ["--adopt spare n5", "spare n3"] {
         skep(&cluster, &format!("volume move {line}"))?;
     }
-    refused(&cluster, "volume move --adopt spare n1", "it has no volume spare")?;
+    assert_eq!(created("n3")?, created_first, "its backups would belong to another volume");
+    eventually("the kept copy in the list", || {
+        let listed = skep(&cluster, "volume ls --all")?;
+        ensure!(listed.lines().any(|line| line.contains("n5/spare") && line.contains("kept")), "{listed}");
+        Ok(())
+    })?;
+    refused(&cluster, "volume move --adopt spare n5", "before it moved")?;
+    skep(&cluster, "volume move --adopt --force spare n5")?;
+    refused(&cluster, "volume move --adopt --force spare n1", "it has no volume spare")?;
     cluster.down()
 }

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use skep_common::file;
-use skep_proto::time::unix_ns;
-use skep_proto::v1::{self, LocalVolume};
+use skep_proto::time::{UnixTime, unix_ns};
+use skep_proto::v1::{self, LocalVolume, MovedVolume};
 
 use super::{VolumeTable, Volumes, missing, names_of};
 use crate::container::Containers;
@@ -175,11 +175,12 @@ impl Volumes {
     ///
     /// # Errors
     /// This node has no such copy, or its disk fails.
-    pub fn install_incoming(&self, name: &str, move_id: &str, labels: BTreeMap<String, String>) -> Result<()> {
+    pub fn install_incoming(&self, volume: &MovedVolume, move_id: &str) -> Result<()> {
+        let name = &volume.name;
         if !self.is_incoming_complete(name, move_id) {
             return Err(Error::Failed(format!("its copy of volume {name} is lost")));
         }
-        self.install(name, &self.incoming(name).join(CONTENT), labels)
+        self.install(volume, &self.incoming(name).join(CONTENT))
     }
 
     /// Discards the copies of all other volumes, which belong to moves that have ended. [`Volumes::sweep`] removes them.
@@ -200,7 +201,7 @@ impl Volumes {
     /// # Errors
     /// It has neither.
     pub fn require_copy(&self, name: &str) -> Result<()> {
-        if self.find(name).is_ok() || self.is_kept(name) {
+        if self.is_present(name) || self.is_kept(name) {
             return Ok(());
         }
         let hint = "restore a backup there first with \"skep volume restore\", or create an empty volume there";
@@ -211,17 +212,23 @@ impl Volumes {
     ///
     /// # Errors
     /// Those of [`Volumes::require_copy`], or the disk fails.
-    pub fn adopt(&self, name: &str, labels: BTreeMap<String, String>) -> Result<()> {
-        if self.find(name).is_ok() {
+    pub fn adopt(&self, volume: &MovedVolume) -> Result<()> {
+        let name = &volume.name;
+        if self.is_present(name) {
             return Ok(());
         }
         // After a crash in `install`, the content is in its place already.
         if !self.mountpoint(name).exists() {
             self.require_copy(name)?;
         }
-        let kept = self.0.dir.join(KEPT).join(name);
-        self.install(name, &kept.join(CONTENT), labels)?;
-        discard(&kept).map_err(failed(name, "adopted"))
+        self.install(volume, &self.0.dir.join(KEPT).join(name).join(CONTENT))
+    }
+
+    /// The copies from before a move, each with the moment since which it has not changed.
+    pub(super) fn kept(&self) -> BTreeMap<String, UnixTime> {
+        let copies = entries(&self.0.dir.join(KEPT)).into_iter().filter(|(name, _)| self.is_kept(name));
+        let frozen_at = |copy: PathBuf| fs::metadata(copy.join(FROZEN)).and_then(|marker| marker.modified());
+        copies.map(|(name, copy)| (name, frozen_at(copy).map_or(UnixTime::EPOCH, UnixTime::from))).collect()
     }
 
     /// Removes discarded copies, and kept ones whose day is over. Returns the time until the next one expires.
@@ -233,7 +240,10 @@ impl Volumes {
             match (retired + KEEP).duration_since(now) {
                 Ok(left) => next = Some(next.map_or(left, |next| next.min(left))),
                 Err(_) => match discard(&path) {
-                    Ok(()) => tracing::info!(volume = name, "removing the copy from before its move"),
+                    Ok(()) => {
+                        tracing::info!(volume = name, "removing the copy from before its move");
+                        self.notify();
+                    }
                     Err(error) => tracing::warn!(volume = name, %error, "the copy from before its move stays"),
                 },
             }
@@ -265,6 +275,7 @@ impl Volumes {
         }
         let discarded = discarded_name(&self.0.dir.join(KEPT).join(name));
         let renamed = fs::rename(self.0.dir.join(KEPT).join(name), &discarded);
+        self.notify();
         renamed.and_then(|()| skep_tree::remove(&discarded)).map_err(failed(name, "removed"))?;
         Ok(true)
     }
@@ -303,7 +314,8 @@ impl Volumes {
     }
 
     /// Renames a directory to the content of a new volume. If the directory is gone, an earlier attempt has done that.
-    fn install(&self, name: &str, content: &Path, labels: BTreeMap<String, String>) -> Result<()> {
+    fn install(&self, volume: &MovedVolume, content: &Path) -> Result<()> {
+        let name = volume.name.as_str();
         let own = self.mountpoint(name);
         let rename = || {
             if content.exists() {
@@ -311,11 +323,15 @@ impl Volumes {
                 fs::rename(content, &own)?;
             }
             File::open(&own)?;
+            // The volume is back, so the content from before it left is of no use.
+            discard(&self.0.dir.join(KEPT).join(name))?;
             file::sync_parent(&own).and_then(|()| file::sync_parent(&self.0.dir.join(name)))
         };
         rename().map_err(failed(name, "installed"))?;
         if self.find(name).is_err() {
-            let created_ns = unix_ns(SystemTime::now());
+            // With another time, its backups would count as those of another volume.
+            let created_ns = if volume.created_ns == 0 { unix_ns(SystemTime::now()) } else { volume.created_ns };
+            let labels = volume.labels.clone();
             let volume = LocalVolume { name: name.to_owned(), created_ns, labels, ..LocalVolume::default() };
             self.0.records.save(name, &volume)?;
             self.0.table.lock().volumes.insert(name.to_owned(), volume.into());
@@ -345,7 +361,8 @@ impl Volumes {
         self.0.table.lock().frozen.contains(name)
     }
 
-    fn is_kept(&self, name: &str) -> bool {
+    /// Whether this node keeps the content that a volume had before a move.
+    pub fn is_kept(&self, name: &str) -> bool {
         names::check("volume", name).is_ok() && self.0.dir.join(KEPT).join(name).join(CONTENT).exists()
     }
 
@@ -393,6 +410,10 @@ mod tests {
     use super::super::tests::{open, volume};
     use super::*;
 
+    fn moved() -> MovedVolume {
+        MovedVolume { name: "data".into(), created_ns: 7, ..MovedVolume::default() }
+    }
+
     fn content(volumes: &Volumes) -> String {
         fs::read_to_string(volumes.open_for("c", "data").unwrap().join("file")).unwrap()
     }
@@ -414,13 +435,15 @@ mod tests {
             restart().retire("data").unwrap();
             assert!(restart().open_for("c", "data").unwrap_err().to_string().contains("was moved"));
             assert!(restart().sweep(SystemTime::now() + KEEP / 2).is_some());
+            assert!(restart().kept()["data"] > UnixTime::EPOCH);
             if is_adopted {
-                restart().adopt("data", BTreeMap::new()).unwrap();
+                restart().adopt(&moved()).unwrap();
+                assert!(restart().kept().is_empty());
                 assert_eq!(content(&restart()), "rows");
             }
         }
         assert_eq!(restart().sweep(SystemTime::now() + KEEP * 2), None);
-        assert!(restart().adopt("data", BTreeMap::new()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
+        assert!(restart().adopt(&moved()).is_err() && entries(&restart().0.dir.join(KEPT)).is_empty());
     }
 
     #[test]
@@ -433,10 +456,11 @@ mod tests {
         fs::create_dir(&incoming.content).unwrap();
         fs::write(incoming.content.join("file"), "rows").unwrap();
         restart().complete_incoming("data", "earlier").unwrap();
-        assert!(restart().install_incoming("data", "move", BTreeMap::new()).is_err());
+        assert!(restart().install_incoming(&moved(), "move").is_err());
         restart().complete_incoming("data", "move").unwrap();
         for _ in 0..2 {
-            restart().install_incoming("data", "move", BTreeMap::new()).unwrap();
+            restart().install_incoming(&moved(), "move").unwrap();
+            assert_eq!(restart().find("data").unwrap().created_ns, 7);
             assert_eq!(content(&restart()), "rows");
         }
         assert!(restart().begin_incoming("data").is_err());

@@ -46,6 +46,8 @@ pub struct VolumeInventory {
     pub present: Vec<PresentVolume>,
     /// The claimed volumes that a user has removed.
     pub removed: Vec<String>,
+    /// The copies from before a move, with the time of their content. A volume with the same name hides its copy.
+    pub kept: BTreeMap<String, UnixTime>,
 }
 
 /// The part of [`Volumes`] that is about the swarm. Its lock is never held during a call of the file system.
@@ -142,6 +144,8 @@ impl Volumes {
         records.retain(|record| claims.contains_key(&record.name) || !record.labels.contains_key(ANONYMOUS_LABEL));
         records.retain(|record| self.has_directory(record));
         records.sort_by_key(|record| !claims.contains_key(&record.name));
+        let mut kept = self.kept();
+        kept.retain(|name, _| self.find(name).is_err());
         // Read after the directories: a volume that is being removed is already listed here.
         let known = self.0.swarm.known.lock();
         let removed = known.removed.iter().filter(|name| !records.iter().any(|record| record.name == **name));
@@ -151,7 +155,7 @@ impl Volumes {
             backup: known.backups.get(&record.name).copied().unwrap_or_default(),
             record,
         });
-        VolumeInventory { present: present.collect(), removed }
+        VolumeInventory { present: present.collect(), removed, kept }
     }
 
     /// Whether a volume exists, and nobody has removed its directory. Blocks.

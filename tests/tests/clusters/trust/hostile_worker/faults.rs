@@ -20,6 +20,7 @@ pub(super) fn faults_describe_only_the_own_node(scene: &Scene) -> Result<()> {
             present: [error(), "a".into()].into_iter().map(|name| (name, extreme.clone())).collect(),
             removed: vec![error()],
             partial: false,
+            kept: [(error(), i64::MAX)].into(),
         }),
         ..NodeFacts::default()
     };
