@@ -223,7 +223,7 @@ pub enum VolumeState {
     /// Its node was removed, or does not have it any more. Tasks wait.
     Missing,
     /// Other nodes have this name, too, and the user has not chosen one of them.
-    Split,
+    Ambiguous,
     /// Tasks use the volume of another node.
     Copy,
     /// The content from before a move. No container can mount it, and its node removes it after a day.

@@ -28,7 +28,7 @@ fn volume_out(view: v1::VolumeView, own_node_id: &str) -> SwarmVolume {
         v1::VolumeState::Ready => VolumeState::Ready,
         v1::VolumeState::Moving => VolumeState::Moving,
         v1::VolumeState::Missing => VolumeState::Missing,
-        v1::VolumeState::Split => VolumeState::Split,
+        v1::VolumeState::Ambiguous => VolumeState::Ambiguous,
         v1::VolumeState::Copy => VolumeState::Copy,
         v1::VolumeState::Kept => VolumeState::Kept,
     };

@@ -50,7 +50,7 @@ pub(super) fn subject(state: &State, name: &str) -> ConditionSubject {
 pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings: &mut Findings) -> VolumeCauses {
     let mut causes = VolumeCauses::default();
     for VolumeProblem { volume, state: problem, services, text, .. } in problems(state) {
-        let kind = if problem == VolumeState::Split { ConditionKind::Ambiguous } else { ConditionKind::Missing };
+        let kind = if problem == VolumeState::Ambiguous { ConditionKind::Ambiguous } else { ConditionKind::Missing };
         let subject = subject(state, &volume);
         let id =
             findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));

@@ -49,6 +49,11 @@ impl<'a> Consumer<'a> {
         Self { id: &service.id, spec: service.spec() }
     }
 
+    /// `false`: a plan or a deployment has yet to create the service.
+    pub(crate) fn exists(self) -> bool {
+        !self.id.is_empty()
+    }
+
     pub(crate) fn name(self) -> &'a str {
         &self.spec.annotations().name
     }

@@ -68,7 +68,7 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
         match binding.reach {
             Reach::Cluster if binding.by_slot => notes.push(format!("{} is one volume for each slot", mount.source)),
             Reach::Cluster if kind == Some(VolumeKind::Copy) => {
-                let Hinted { message, hint } = explain::split(state, name, &site::holders(state, mounters, name));
+                let Hinted { message, hint } = explain::ambiguous(state, name, &site::holders(state, mounters, name));
                 notes.push(format!("keeps its own copy: {message}; {hint}"));
             }
             Reach::Cluster => {

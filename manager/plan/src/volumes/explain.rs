@@ -38,7 +38,7 @@ pub(super) fn missing(state: &State, volume: &Volume, others: &Holders) -> Hinte
 }
 
 /// Several nodes have a volume with this name.
-pub(super) fn split(state: &State, name: &str, nodes: &Holders) -> Hinted {
+pub(super) fn ambiguous(state: &State, name: &str, nodes: &Holders) -> Hinted {
     Hinted::new(
         format!("volume {name} exists on several nodes: {}", holders(state, nodes)),
         format!("choose the data to use: skep volume move --adopt {name} NODE"),

@@ -155,7 +155,7 @@ impl SiteSearch<'_, '_> {
             self.shared = Some(nodes.collect());
             self.first.get_or_insert(name);
         } else if holders.len() > 1 {
-            return Err(explain::split(self.state, &name, &holders));
+            return Err(explain::ambiguous(self.state, &name, &holders));
         } else {
             self.anchors.extend(holders.into_keys().map(|node| (node, name.clone())));
         }

@@ -8,7 +8,7 @@ use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeFacts, VolumeKind, Volum
 use skep_state::State;
 
 use super::explain::{self, Holders};
-use super::mounters::Mounters;
+use super::mounters::{Mounter, Mounters};
 use super::{copy_on, is_absent, read_report, site, state_of, users};
 
 /// A volume about which the user has to decide.
@@ -16,7 +16,7 @@ use super::{copy_on, is_absent, read_report, site, state_of, users};
 pub struct VolumeProblem {
     /// The name that commands take.
     pub volume: String,
-    /// [`VolumeState::Missing`] or [`VolumeState::Split`].
+    /// [`VolumeState::Missing`] or [`VolumeState::Ambiguous`].
     pub state: VolumeState,
     /// The node of a missing volume. It may have been removed.
     pub node_id: Option<OwnedNodeId>,
@@ -40,7 +40,7 @@ pub enum RemovalError {
 /// The volumes of all nodes, those that are missing, and the directories to which services are tied. Sorted by name.
 pub fn list(state: &State) -> Vec<VolumeView> {
     let mounters = Mounters::new(state);
-    let split: Vec<String> = split_names(state, &mounters).into_iter().map(|(name, _)| name).collect();
+    let ambiguous: Vec<String> = ambiguous_names(state, &mounters).into_iter().map(|(name, _)| name).collect();
     let mut views = Vec::new();
     for node in state.nodes() {
         let present = read_report(state, &node.id, |report| report.present.clone()).unwrap_or_default();
@@ -50,12 +50,11 @@ pub fn list(state: &State) -> Vec<VolumeView> {
                 other => {
                     let mut users = mounters.of(&name);
                     // The other services use the volume of its own node.
-                    users
-                        .retain(|user| !user.consumer.id.is_empty() && (other.is_none() || !user.consumer.is_single()));
+                    users.retain(|user| user.consumer.exists() && (other.is_none() || !user.consumer.is_single()));
                     let state = match other {
-                        Some(_) => VolumeState::Copy,
-                        None if split.contains(&name) => VolumeState::Split,
-                        None => VolumeState::Local,
+                        Some(_) if users.is_empty() => VolumeState::Copy,
+                        None if ambiguous.contains(&name) => VolumeState::Ambiguous,
+                        Some(_) | None => VolumeState::Local,
                     };
                     let services = users.iter().map(|user| user.consumer.name().to_owned()).collect();
                     let (node_id, hostname) = (node.id.clone(), node.name().to_owned());
@@ -108,21 +107,23 @@ pub fn problems(state: &State) -> Vec<VolumeProblem> {
         services: volume.services.clone(),
         text: explain::missing(state, volume, &site::holders(state, &mounters, volume.name())),
     });
-    let split = split_names(state, &mounters).into_iter().map(|(name, holders)| VolumeProblem {
-        state: VolumeState::Split,
+    let ambiguous = ambiguous_names(state, &mounters).into_iter().map(|(name, holders)| VolumeProblem {
+        state: VolumeState::Ambiguous,
         node_id: None,
         services: mounters.followers(&name).iter().map(|user| user.consumer.name().to_owned()).collect(),
-        text: explain::split(state, &name, &holders),
+        text: explain::ambiguous(state, &name, &holders),
         volume: name,
     });
-    missing.chain(split).collect()
+    missing.chain(ambiguous).collect()
 }
 
-fn split_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {
-    let is_open = |name: &&str| {
-        let followers = mounters.followers(name);
-        state.volume(VolumeId::new(name)).is_none() && followers.iter().any(|user| !user.consumer.id.is_empty())
+fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {
+    // A service that was scaled down from several replicas returns to the volume of its first slot.
+    let needs_choice = |user: &Mounter<'_>| {
+        let volume = user.consumer.volume(state, &user.binding, user.slot);
+        user.consumer.exists() && volume.is_none_or(|volume| volume.kind() == VolumeKind::Copy)
     };
+    let is_open = |name: &&str| mounters.followers(name).iter().any(needs_choice);
     let open = mounters.sources().filter(is_open).map(|name| (name.to_owned(), site::holders(state, mounters, name)));
     open.filter(|(_, holders)| holders.len() > 1 && !site::is_shared(holders)).collect()
 }

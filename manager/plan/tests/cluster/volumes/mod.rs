@@ -169,10 +169,24 @@ fn a_name_without_an_owner_is_looked_for_on_the_nodes() {
         why.contains("host-node0 (2.5MB, changed 1970-01-01 00:00 UTC), host-node1") && why.contains("--adopt two"),
         "{why}"
     );
-    assert_eq!(volumes::problems(&w.state).iter().map(|found| found.state).collect::<Vec<_>>(), [VolumeState::Split]);
+    assert_eq!(
+        volumes::problems(&w.state).iter().map(|found| found.state).collect::<Vec<_>>(),
+        [VolumeState::Ambiguous]
+    );
     adopt(&mut w, "two", "node1");
     w.rest(3);
     assert_eq!((node_of(&w, "two").as_str(), volumes::problems(&w.state)), ("node1", Vec::new()));
+}
+
+#[test]
+fn the_volumes_of_a_service_that_is_scaled_to_zero_need_no_choice() {
+    let mut w = upgraded(2);
+    w.start("web", mounting("web", 2, &["cache"]));
+    ["node0", "node1"].into_iter().for_each(|node| has(&mut w, node, "cache"));
+    w.update("web", |s| scale(s, 0));
+    w.rest(5);
+    assert_eq!(volumes::problems(&w.state), []);
+    assert!(volumes::list(&w.state).iter().all(|view| view.state() == VolumeState::Local));
 }
 
 #[test]
@@ -279,7 +293,7 @@ fn the_volumes_of_an_earlier_version_are_adopted() {
     w.update("db", |s| scale(s, 1));
     ["web", "app"].into_iter().for_each(|service| restart(&mut w, service));
     assert_eq!(places(&w), before, "each service keeps its own copy");
-    assert_eq!(volumes::problems(&w.state)[0].state, VolumeState::Split);
+    assert_eq!(volumes::problems(&w.state)[0].state, VolumeState::Ambiguous);
 
     has(&mut w, &before[0], "html");
     adopt(&mut w, "html", &before[0]);
