@@ -43,7 +43,7 @@ pub enum Obstacle {
     #[error("its tasks have volumes on their nodes")]
     Volumes,
     /// A successor on another node would have other data.
-    #[error("its tasks write to directories of their nodes")]
+    #[error("its tasks use directories of their nodes")]
     Directories,
     /// An update or a rollback replaces the tasks.
     #[error("an update is in progress")]
@@ -114,7 +114,7 @@ fn movable_tasks<'a>(state: &'a State, service: &Service) -> Result<Vec<&'a Arc<
     if task.container().stays_on_node() {
         return Err(Obstacle::Volumes);
     }
-    if task.container().exclusive_mounts().next().is_some() {
+    if task.container().exclusive_mounts().next().is_some() || crate::volumes::reads_node_files(service.spec()) {
         return Err(Obstacle::Directories);
     }
     match service.update_status().state() {

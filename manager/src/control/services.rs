@@ -72,11 +72,13 @@ pub(super) async fn update(
     control.change_current(call, plan).await
 }
 
-/// The settings without an effect, and why tasks would wait for their data.
+/// The settings without an effect, and why tasks would wait for their data or not see it.
 fn warnings(state: &State, spec: &validate::Valid<ServiceSpec>) -> Vec<String> {
-    let waits = skep_plan::volumes::check(state, &[&**spec]).refusals.into_iter();
-    let waits = waits.map(|refusal| format!("TaskTemplate.ContainerSpec.Mounts: the tasks wait: {}", refusal.text));
-    validate::warnings(spec).into_iter().chain(waits).collect()
+    let found = skep_plan::volumes::check(state, &[&**spec]);
+    let waits = found.refusals.into_iter().map(|refusal| format!("the tasks wait: {}", refusal.text));
+    let of_data = waits.chain(found.warnings.into_iter().map(|warning| warning.text));
+    let of_data = of_data.map(|text| format!("TaskTemplate.ContainerSpec.Mounts: {text}"));
+    validate::warnings(spec).into_iter().chain(of_data).collect()
 }
 
 /// Lets an earlier specification use the current version of secrets and configs whose former version was removed. Returns a warning for

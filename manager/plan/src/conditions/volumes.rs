@@ -14,7 +14,7 @@ use skep_state::State;
 use super::finding::{Finding, FindingId, Findings};
 use super::nodes::{Danger, NodeCauses};
 use super::{explained, listed_services};
-use crate::volumes::{VolumeProblem, problems};
+use crate::volumes::{VolumeProblem, divided, problems};
 
 /// A move that has switched can only go forward, and the users of the volume wait. Its target confirms within a second.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,6 +55,10 @@ pub(super) fn derive(state: &State, now: UnixTime, nodes: &NodeCauses, findings:
         let id =
             findings.add(Finding::new(&subject, kind, text.message).critical_if(!services.is_empty()).hint(text.hint));
         causes.by_service.extend(services.into_iter().map(|service| (service, id)));
+    }
+    for (volume, text) in divided(state) {
+        let subject = subject(&volume.id, Some(volume));
+        findings.add(Finding::new(&subject, ConditionKind::Ambiguous, text.message).hint(text.hint));
     }
     for volume in state.volumes() {
         let Some(node) = state.node(NodeId::new(&volume.node_id)) else { continue };

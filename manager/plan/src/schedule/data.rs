@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_common::Hinted;
 use skep_proto::id::{NetworkId, NodeId, OwnedNodeId};
 use skep_proto::time::UnixTime;
-use skep_proto::v1::{Service, Task};
+use skep_proto::v1::{Service, Task, TaskState};
 use skep_state::State;
 
 use super::group::Group;
@@ -81,9 +81,12 @@ impl<'v> Round<'v> {
                 }
                 (None, None, Site::First(first)) => {
                     match self.choose(view, &group, full, &first, prepared.get(&task.slot).copied(), draft.now) {
-                        // The next slot has to see the load of this one.
+                        // The next slot has to see the load and the data of this one.
                         Some(node) => {
-                            self.place_group(draft, view, &Group { bound: vec![(task, node)], ..group.clone() }, full)
+                            self.place_group(draft, view, &Group { bound: vec![(task, node)], ..group.clone() }, full);
+                            if let Some(task) = draft.state.task(task.id()).filter(|task| task.occupies_node()) {
+                                volumes::record_task(draft, mounters, &task);
+                            }
                         }
                         None => set_reason(draft, task, &explain::among(&self.table, &first.nodes, &group, full)),
                     }
@@ -102,7 +105,7 @@ impl<'v> Round<'v> {
         }
     }
 
-    /// The best node for data that several services share. One with room for all of them comes first. `prepared`: the node
+    /// The best node for data that has none yet. One with room for all its services comes before others. `prepared`: the node
     /// that has got the images for an update.
     fn choose(
         &self,
@@ -115,12 +118,22 @@ impl<'v> Round<'v> {
     ) -> Option<OwnedNodeId> {
         let (table, all) = (&self.table, Group { reserved: first.reserved, ..group.clone() });
         let failing = table.failing(view, group.service_id, now);
+        // A node that lacks the source of a bind mount would reject the next task, too.
+        let rejected = view.failed_tasks(group.service_id).filter(|task| task.observed() == TaskState::Rejected);
+        let rejecting: Vec<usize> = rejected.filter_map(|task| table.index_of_task(task)).collect();
         let suitable = first.nodes.iter().filter_map(|id| table.index_of(id));
         let best = suitable.filter(|at| table.refusal(*at, group, full).is_none()).min_by_key(|at| {
             let is_preferred = first.preferred.as_deref() == Some(table.node(*at).id());
             let (is_prepared, has_room) =
                 (prepared == Some(table.node(*at).id()), table.refusal(*at, &all, full).is_none());
-            (failing.contains(at), !is_preferred, !has_room, !is_prepared, table.rank(*at, false))
+            (
+                failing.contains(at),
+                rejecting.contains(at),
+                !is_preferred,
+                !has_room,
+                !is_prepared,
+                table.rank(*at, false),
+            )
         });
         best.map(|at| table.node(at).id().to_owned())
     }

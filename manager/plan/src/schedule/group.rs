@@ -29,7 +29,7 @@ pub(super) struct Group<'a> {
     pub(super) bound: Vec<(&'a Arc<Task>, OwnedNodeId)>,
     /// Names of the volumes that are on one node only. The next task in the same slot has to run there.
     pub(super) volumes: Vec<String>,
-    /// The tasks have such volumes, or write to directories of their nodes.
+    /// The tasks have such volumes, or use files of their nodes.
     pub(super) has_data: bool,
     /// For messages: the data that keeps each slot on its node.
     pub(super) ties: BTreeMap<u64, String>,
@@ -54,7 +54,8 @@ pub(super) fn group_of<'a>(view: &State, task: &'a Task) -> Option<Group<'a>> {
         unbound: Vec::new(),
         bound: Vec::new(),
         ties: BTreeMap::new(),
-        has_data: spec.container().exclusive_mounts().next().is_some(),
+        has_data: spec.container().exclusive_mounts().next().is_some()
+            || service.as_ref().is_some_and(|service| crate::volumes::reads_node_files(service.spec())),
         volumes: spec.container.iter().flat_map(|c| c.volumes_of_node()).map(|m| m.source.clone()).collect(),
     })
 }

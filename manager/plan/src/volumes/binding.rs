@@ -1,8 +1,10 @@
 //! What the mounts of a service mean for the place of its tasks.
 
 use std::cell::Cell;
+use std::path::Path;
 use std::sync::Arc;
 
+use skep_common::labels::VOLUME_SHARED;
 use skep_common::template::{self, Field};
 use skep_proto::id::VolumeId;
 use skep_proto::v1::{ContainerSpec, Mount, MountType, Service, ServiceSpec, Volume, service_spec::Mode};
@@ -10,8 +12,8 @@ use skep_state::State;
 
 use crate::constraint::Class;
 
-/// The label with the name of a service's stack.
-const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// Each node has these directories, so a task that only reads in them can run anywhere.
+const ON_EACH_NODE: [&str; 6] = ["/dev", "/etc", "/proc", "/run", "/sys", "/var/run"];
 
 /// A service, or the specification of one that is about to be created.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +61,7 @@ impl<'a> Consumer<'a> {
     }
 
     pub(crate) fn stack(self) -> Option<&'a str> {
-        self.spec.annotations().labels.get(STACK_LABEL).map(String::as_str)
+        self.spec.annotations().stack()
     }
 
     pub(crate) fn container(self) -> &'a ContainerSpec {
@@ -77,6 +79,24 @@ impl<'a> Consumer<'a> {
             Some(Mode::ReplicatedJob(job)) => job.max_concurrent.min(job.total_completions) <= 1,
             Some(Mode::Global(_) | Mode::GlobalJob(_)) | None => false,
         }
+    }
+
+    /// Whether the service is scaled to 0.
+    pub(super) fn is_idle(self) -> bool {
+        matches!(self.spec.mode, Some(Mode::Replicated(replicated)) if replicated.replicas == 0)
+    }
+
+    /// The read-only bind mounts that influence the node of a stack's service: directories that another service has to fill, and,
+    /// with one replica, files that may exist only beside the Compose file.
+    pub(super) fn read_paths(self) -> impl Iterator<Item = &'a Mount> {
+        let is_shared = VOLUME_SHARED.parse(&self.container().labels).unwrap_or(true);
+        let applies = self.stack().is_some() && !self.spec.is_global() && !is_shared;
+        self.container().mounts.iter().filter(move |mount| {
+            let is_read = applies && mount.r#type() == MountType::Bind && mount.read_only;
+            is_read
+                && (mount.create_source || self.is_single())
+                && !ON_EACH_NODE.iter().any(|directory| Path::new(&mount.source).starts_with(directory))
+        })
     }
 
     /// The bindings of a task in a slot. `container`: that of the task, which may be older than the service's.
@@ -145,6 +165,11 @@ pub(crate) fn follows_data(spec: &ServiceSpec) -> bool {
     let consumer = Consumer { id: "", spec };
     let container = consumer.container();
     container.stays_on_node() || consumer.is_single() && container.exclusive_mounts().next().is_some()
+}
+
+/// Whether a service reads files that only some nodes may have.
+pub(crate) fn reads_node_files(spec: &ServiceSpec) -> bool {
+    Consumer { id: "", spec }.read_paths().next().is_some()
 }
 
 /// The id of a service's directory, or of its own copy of a volume. No name of a volume has a colon.

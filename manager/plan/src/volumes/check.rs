@@ -1,10 +1,13 @@
 //! Says what new specifications mean for the place of their data, before they are stored.
 
+use std::collections::BTreeSet;
+
 use skep_common::Hinted;
+use skep_proto::id::{ServiceId, VolumeId};
 use skep_proto::v1::{ServiceSpec, VolumeKind, service_spec::Mode};
 use skep_state::State;
 
-use super::binding::{Consumer, Reach};
+use super::binding::{Consumer, Reach, reads_node_files};
 use super::explain::{self, described};
 use super::mounters::Mounters;
 use super::site::{self, Site};
@@ -27,6 +30,8 @@ pub struct Finding {
 pub struct Findings {
     /// Where tasks will run, and which volumes they get.
     pub notes: Vec<Finding>,
+    /// Tasks would get empty volumes beside one with data. Each is among the notes, too.
+    pub warnings: Vec<Finding>,
     /// Why tasks would wait until the user changes something. Each says what.
     pub refusals: Vec<Finding>,
 }
@@ -38,7 +43,8 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         return findings;
     }
     let mounters = Mounters::with(state, specs);
-    for spec in specs.iter().filter(|spec| spec.task().container().exclusive_mounts().next().is_some()) {
+    let has_data = |spec: &ServiceSpec| spec.task().container().exclusive_mounts().next().is_some();
+    for spec in specs.iter().filter(|spec| has_data(spec) || reads_node_files(spec)) {
         let consumer = mounters.consumer(spec);
         let slots = match spec.mode {
             Some(Mode::Replicated(replicated)) => replicated.replicas.min(MAX_SLOTS),
@@ -47,6 +53,9 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         let finding = |text| Finding { service: consumer.name().to_owned(), text };
         if slots > 0 {
             findings.notes.extend(notes(state, &mounters, consumer).into_iter().map(finding));
+            let warnings: Vec<Finding> = warnings(state, &mounters, consumer).into_iter().map(finding).collect();
+            findings.notes.extend(warnings.iter().cloned());
+            findings.warnings.extend(warnings);
         }
         let refusal = (1..=slots).find_map(|slot| refusal(state, &mounters, consumer, slot));
         findings.refusals.extend(refusal.map(|Hinted { message, hint }| finding(format!("{message}; {hint}"))));
@@ -61,6 +70,10 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
     {
         notes.push(format!("runs on {} with its {}", explain::node_name(state, &node), described(&source)));
     }
+    let companions = mounters.companions(state, consumer, 1);
+    notes.extend(companions.iter().map(|other| {
+        format!("shares {} with {}, on one node", described(&other.binding.source), other.consumer.name())
+    }));
     for mount in consumer.container().exclusive_mounts() {
         let Some(binding) = consumer.binding(mount, 1) else { continue };
         let name = &binding.source;
@@ -79,15 +92,42 @@ fn notes(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<
                 }
             }
             Reach::Directory if kind.is_none() => {
-                notes.push(format!("stays on the node on which it first runs, because it writes to {name}"));
+                notes.push(format!("stays on its first node, preferably this one, because it writes to {name}"));
+                let others = mounters.writers(consumer, name).into_iter().map(|other| other.consumer.name().to_owned());
+                let others = explain::names(others.collect::<BTreeSet<_>>().into_iter());
+                if !others.is_empty() {
+                    notes.push(format!("shares directory {name} with {others} only if one node suits them all"));
+                }
             }
             Reach::Directory => {}
+            Reach::Slot if companions.iter().any(|other| other.binding.source == *name) => {}
             Reach::Slot | Reach::Node => {
                 notes.push(format!("{name} is one volume on each node, each with its own data"))
             }
         }
     }
     notes
+}
+
+/// For a service that begins to run several tasks: the volumes whose data only the tasks on one node will see.
+fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> Vec<String> {
+    let was_single = state.service(ServiceId::new(consumer.id)).is_none_or(|old| Consumer::of(&old).is_single());
+    let companions = mounters.companions(state, consumer, 1);
+    let mut bindings = consumer.bindings(consumer.container(), 1);
+    bindings.retain(|binding| {
+        was_single
+            && matches!(binding.reach, Reach::Slot | Reach::Node)
+            && !companions.iter().any(|other| other.binding.source == binding.source)
+    });
+    let volumes = bindings.iter().filter_map(|binding| state.volume(VolumeId::new(&binding.source)));
+    let warnings = volumes.filter(|volume| volume.has_data).map(|volume| {
+        let (name, node) = (&volume.id, &volume.hostname);
+        format!(
+            "tasks on other nodes than {node} do not see the data of volume {name}, and start with empty ones; if all may write to \
+             the same files, add the constraint node.hostname=={node}"
+        )
+    });
+    warnings.collect()
 }
 
 fn refusal(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, slot: u64) -> Option<Hinted> {

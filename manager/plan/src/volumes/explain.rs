@@ -54,12 +54,12 @@ pub(super) fn apart(state: &State, sources: &BTreeMap<OwnedNodeId, String>) -> H
     )
 }
 
-/// The services that share a volume can't run on one node.
-pub(super) fn no_common_node<'a>(volume: &str, services: impl Iterator<Item = &'a str>) -> Hinted {
+/// The services that share a volume or directory can't run on one node.
+pub(super) fn no_common_node<'a>(source: &str, services: impl Iterator<Item = &'a str>) -> Hinted {
     let services = names(services.map(str::to_owned));
     Hinted::new(
-        format!("no node with volume {volume} would satisfy the constraints of {services}"),
-        "services that share a volume run on one node: change their constraints, or give each its own volume",
+        format!("no node with {} would satisfy the constraints of {services}", described(source)),
+        "services that share data run on one node: change their constraints, or give each its own volume",
     )
 }
 

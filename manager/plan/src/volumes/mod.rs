@@ -23,14 +23,14 @@ use skep_common::template;
 use skep_proto::v1::{MountType, Node, NodeVolumes, Task, Volume, VolumeFacts, VolumeKind, VolumeState};
 use skep_state::State;
 
-pub(crate) use binding::{Reach, follows_data};
+pub(crate) use binding::{Reach, follows_data, reads_node_files};
 pub use check::{Finding, Findings, check};
 pub(crate) use explain::way_out;
 pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
-pub(crate) use views::claims;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
+pub(crate) use views::{claims, divided};
 
 /// The tasks that mount a volume on its node and have not ended.
 pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {

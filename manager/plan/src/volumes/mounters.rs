@@ -2,8 +2,9 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use skep_proto::v1::{DeploymentResult, Mount, ServiceSpec, Volume};
+use skep_proto::v1::{Mount, ServiceSpec, Volume};
 use skep_state::State;
 
 use super::binding::{Binding, Consumer, Reach};
@@ -32,6 +33,8 @@ struct MountIndex<'a> {
     by_source: BTreeMap<String, Vec<Mounter<'a>>>,
     /// Mounts with another name for each slot.
     by_slot: Vec<Mounter<'a>>,
+    /// Read-only mounts of directories that another service has to fill.
+    readers: Vec<(Consumer<'a>, &'a Mount)>,
 }
 
 impl<'a> Mounters<'a> {
@@ -70,6 +73,34 @@ impl<'a> Mounters<'a> {
         found
     }
 
+    /// The other services of a stack that write to a path, to a directory above it, or to one below it.
+    pub(super) fn writers(&self, consumer: Consumer<'_>, path: &str) -> Vec<Mounter<'a>> {
+        let related = self.index().by_source.iter().filter(|(source, _)| overlap(source, path));
+        let all = related.flat_map(|(_, mounters)| mounters);
+        all.filter(|other| are_neighbours(consumer, other.consumer)).cloned().collect()
+    }
+
+    /// The other services of a stack that read what a service writes to a path.
+    pub(super) fn readers(&self, consumer: Consumer<'_>, path: &str) -> Vec<Consumer<'a>> {
+        let related = self.index().readers.iter().filter(|(_, mount)| overlap(&mount.source, path));
+        related.map(|(other, _)| *other).filter(|other| are_neighbours(consumer, *other)).collect()
+    }
+
+    /// The services with one replica whose data a slot is meant to see, although its own mounts would not take it there: it is one of
+    /// several replicas with their volume, or it reads their directory. A slot that already has a volume of its own keeps that.
+    pub(super) fn companions(&self, state: &State, consumer: Consumer<'_>, slot: u64) -> Vec<Mounter<'a>> {
+        let mut bindings = consumer.bindings(consumer.container(), slot);
+        bindings.retain(|binding| binding.reach == Reach::Slot);
+        if bindings.iter().any(|binding| consumer.volume(state, binding, slot).is_some()) {
+            return Vec::new();
+        }
+        let of_volumes = bindings.iter().map(|binding| self.followers(&binding.source));
+        let filled = consumer.read_paths().filter(|mount| mount.create_source);
+        let of_paths = filled.map(|mount| self.writers(consumer, &mount.source));
+        let is_active = |other: &Mounter<'_>| other.consumer.name() != consumer.name() && !other.consumer.is_idle();
+        of_volumes.chain(of_paths).filter_map(|others| others.into_iter().find(is_active)).collect()
+    }
+
     /// The existing services that mount a volume.
     pub(crate) fn of_volume(&self, volume: &Volume) -> Vec<Mounter<'a>> {
         let mut found = self.of(volume.name());
@@ -99,6 +130,8 @@ impl<'a> Mounters<'a> {
             let others = existing.chain(of_stacks).filter(|consumer| !replaced.contains(consumer.name()));
             let mut index = MountIndex::default();
             for consumer in self.planned.iter().map(|spec| self.consumer(spec)).chain(others) {
+                let filled = consumer.read_paths().filter(|mount| mount.create_source);
+                index.readers.extend(filled.map(|mount| (consumer, mount)));
                 for mount in consumer.container().exclusive_mounts() {
                     let Some(binding) = consumer.binding(mount, 1) else { continue };
                     let list = match binding.by_slot {
@@ -116,11 +149,19 @@ impl<'a> Mounters<'a> {
 /// The services of the deployments in progress. A deployment creates them one after the other, and the volume of the first one
 /// must be on a node that suits the later ones.
 fn deployed_specs(state: &State) -> impl Iterator<Item = &ServiceSpec> {
-    let newest = state.stacks().filter_map(|stack| stack.deployments.first());
-    let in_progress = newest.filter(|deployment| deployment.result() == DeploymentResult::Deploying);
+    let in_progress = state.stacks().filter_map(|stack| stack.deploying());
     let parts: BTreeSet<&String> = in_progress.flat_map(|deployment| &deployment.parts).collect();
     let revisions = state.stack_revisions().filter(move |revision| parts.contains(&revision.id));
     revisions.flat_map(|revision| &revision.services).filter_map(|service| service.spec.as_ref())
+}
+
+fn are_neighbours(one: Consumer<'_>, other: Consumer<'_>) -> bool {
+    one.stack().is_some() && one.stack() == other.stack() && one.name() != other.name()
+}
+
+/// Whether one path contains the other.
+fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 /// The text before the first placeholder.

@@ -173,7 +173,12 @@ fn uses_of_task(state: &State, consumer: Consumer<'_>, task: &Task) -> Vec<DataU
 /// Stores the node of the data of a task that was just assigned.
 pub(crate) fn record_task(draft: &mut Draft<'_>, mounters: &Mounters<'_>, task: &Task) {
     let Some(service) = draft.state.service(task.service_id()) else { return };
-    let consumer = Consumer::of(&service);
+    let (consumer, Some(node_id)) = (Consumer::of(&service), task.node_id()) else { return };
+    // These services may not have a task yet.
+    for other in mounters.companions(&draft.state, consumer, task.slot) {
+        let used = DataUse { slot: other.slot, binding: other.binding, node_id: node_id.to_owned() };
+        record(draft, mounters, other.consumer, &used);
+    }
     for used in uses_of_task(&draft.state, consumer, task) {
         record(draft, mounters, consumer, &used);
     }

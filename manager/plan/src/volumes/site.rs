@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::Hinted;
-use skep_proto::id::{OwnedNodeId, VolumeId};
+use skep_proto::id::{OwnedNodeId, StackId, VolumeId};
 use skep_proto::v1::{ContainerSpec, Node, NodeState, Resources, Task, Volume, VolumeKind};
 use skep_state::State;
 
 use super::binding::{Binding, Consumer, Reach, own_id};
 use super::explain::{self, Holders};
-use super::mounters::Mounters;
+use super::mounters::{Mounter, Mounters};
 use super::{copies, is_absent, is_lost, read_report};
 use crate::cluster::wire_version::{APPLICATIONS, has_applications};
+use crate::constraint::Class;
 use crate::nodes::node_state;
 
 /// Where a task may run.
@@ -21,7 +22,7 @@ pub(crate) enum Site {
     Anywhere,
     /// On the node that has this volume or directory. The name is the one that commands take.
     Node(OwnedNodeId, String),
-    /// Its data has no node yet, and other services have a say in the choice.
+    /// Its data has no node yet, and some nodes suit it better than others.
     First(FirstPlacement),
     /// Nowhere, until the move of this volume has ended.
     Moving(String),
@@ -29,12 +30,12 @@ pub(crate) enum Site {
     Blocked(Hinted),
 }
 
-/// The choice of a node for data that several services share.
+/// The choice of a node for data that has none yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FirstPlacement {
     /// The nodes that satisfy the constraints of all these services. Not empty.
     pub(crate) nodes: Vec<OwnedNodeId>,
-    /// The node on which another service of the stack writes to the same directory.
+    /// The node that is most likely to have the files.
     pub(crate) preferred: Option<OwnedNodeId>,
     /// What one task of each service reserves.
     pub(crate) reserved: Resources,
@@ -73,9 +74,13 @@ impl Site {
             anchors: BTreeMap::new(),
             former: None,
             preferred: None,
+            wishes: Vec::new(),
             shared: None,
             first: None,
         };
+        for other in mounters.companions(state, consumer, slot) {
+            search.join(&other);
+        }
         match search.run() {
             Ok(()) => search.finish(),
             Err(obstacle) => Self::Blocked(obstacle),
@@ -93,14 +98,29 @@ struct SiteSearch<'a, 'm> {
     anchors: BTreeMap<OwnedNodeId, String>,
     /// The node on which the task's slot has used a volume of which each node has its own.
     former: Option<(OwnedNodeId, String)>,
+    /// See [`FirstPlacement::preferred`].
     preferred: Option<OwnedNodeId>,
+    /// The constraints of other services that want to run with the data. They count if some node satisfies them all.
+    wishes: Vec<Class>,
     /// The nodes on which the shared volumes of the members were created.
     shared: Option<BTreeSet<OwnedNodeId>>,
     /// A volume that restricts the choice of the node.
     first: Option<String>,
 }
 
-impl SiteSearch<'_, '_> {
+impl<'a> SiteSearch<'a, '_> {
+    /// Adds a service that has to run on the same node, unless it is a member already.
+    fn join(&mut self, other: &Mounter<'a>) {
+        let is_known = |(member, slot, _): &(Consumer<'_>, u64, Vec<Binding>)| {
+            member.name() == other.consumer.name() && (*slot == other.slot || !other.binding.by_slot)
+        };
+        if !self.members.iter().any(is_known) {
+            let bindings = other.consumer.bindings(other.consumer.container(), other.slot);
+            self.members.push((other.consumer, other.slot, bindings));
+            self.first.get_or_insert_with(|| other.binding.source.clone());
+        }
+    }
+
     fn run(&mut self) -> Result<(), Hinted> {
         let mut next = 0;
         while let Some((consumer, slot, bindings)) = self.members.get(next).cloned() {
@@ -109,11 +129,19 @@ impl SiteSearch<'_, '_> {
                     (Some(volume), Reach::Slot) if next == 0 => {
                         self.former = Some((volume.node_id().to_owned(), volume.id.clone()));
                     }
+                    // The service had one replica before.
+                    (None, Reach::Slot) if next == 0 && slot == 1 => {
+                        let named = self.state.volume(VolumeId::new(&binding.source));
+                        self.preferred = named.map(|volume| volume.node_id().to_owned()).or(self.preferred.take());
+                    }
                     (_, Reach::Slot | Reach::Node) => {}
                     (Some(volume), _) => self.follow(&volume)?,
                     (None, Reach::Cluster) => self.find_copies(binding.source)?,
-                    (None, Reach::Directory) => self.prefer_neighbour(consumer, &binding.source),
+                    (None, Reach::Directory) => self.find_directory(consumer, &binding.source),
                 }
+            }
+            if self.preferred.is_none() && consumer.read_paths().any(|mount| !mount.create_source) {
+                self.preferred = home(self.state, consumer);
             }
             next += 1;
         }
@@ -139,14 +167,11 @@ impl SiteSearch<'_, '_> {
     fn find_copies(&mut self, name: String) -> Result<(), Hinted> {
         let holders = holders(self.state, self.mounters, &name);
         if holders.is_empty() {
-            for other in self.mounters.followers(&name) {
-                let is_known = |(member, slot, _): &(Consumer<'_>, u64, Vec<Binding>)| {
-                    member.name() == other.consumer.name() && (*slot == other.slot || !other.binding.by_slot)
-                };
-                if !self.members.iter().any(is_known) {
-                    let bindings = other.consumer.bindings(other.consumer.container(), other.slot);
-                    self.members.push((other.consumer, other.slot, bindings));
-                    self.first.get_or_insert_with(|| name.clone());
+            for other in self.mounters.of(&name) {
+                match other.binding.reach {
+                    Reach::Cluster => self.join(&other),
+                    Reach::Slot => self.wishes.push(other.consumer.class()),
+                    Reach::Directory | Reach::Node => {}
                 }
             }
         } else if is_shared(&holders) {
@@ -162,16 +187,15 @@ impl SiteSearch<'_, '_> {
         Ok(())
     }
 
-    /// Services of a stack that write to the same path usually mean the same files. That is no rule, because two databases on two
-    /// nodes may use the same path, too.
-    fn prefer_neighbour(&mut self, consumer: Consumer<'_>, path: &str) {
-        if self.preferred.is_some() || consumer.stack().is_none() {
-            return;
-        }
-        let mut neighbours =
-            self.mounters.of(path).into_iter().filter(|other| other.consumer.stack() == consumer.stack());
-        let directory = neighbours.find_map(|other| other.consumer.volume(self.state, &other.binding, other.slot));
-        self.preferred = directory.map(|directory| directory.node_id().to_owned());
+    /// Looks for a directory that has no object. Services of a stack that write to the same path usually mean the same files. That is
+    /// no rule, because two databases on two nodes may use the same path, too.
+    fn find_directory(&mut self, consumer: Consumer<'_>, path: &str) {
+        let writers = self.mounters.writers(consumer, path);
+        let others = writers.iter().map(|other| other.consumer).chain(self.mounters.readers(consumer, path));
+        self.wishes.extend(others.map(Consumer::class));
+        let known = writers.iter().find_map(|other| other.consumer.volume(self.state, &other.binding, other.slot));
+        let known = known.map(|directory| directory.node_id().to_owned());
+        self.preferred = known.or(self.preferred.take()).or_else(|| home(self.state, consumer));
     }
 
     fn finish(mut self) -> Site {
@@ -181,7 +205,7 @@ impl SiteSearch<'_, '_> {
         if let Some((node, source)) = self.anchors.pop_first().or(self.former) {
             return Site::Node(node, source);
         }
-        if self.first.is_none() && self.preferred.is_none() {
+        if self.first.is_none() && self.preferred.is_none() && self.wishes.is_empty() {
             return Site::Anywhere;
         }
         let classes: Vec<_> = self.members.iter().map(|(member, ..)| member.class()).collect();
@@ -189,7 +213,12 @@ impl SiteSearch<'_, '_> {
             self.shared.as_ref().is_none_or(|nodes| nodes.contains(node.id()))
                 && classes.iter().all(|class| class.check(node).is_ok())
         };
-        let nodes: Vec<_> = self.state.nodes().filter(|node| suits(node)).map(|node| node.id().to_owned()).collect();
+        let mut nodes: Vec<&Node> = self.state.nodes().map(|node| &**node).filter(|node| suits(node)).collect();
+        let is_wished = |node: &&Node| self.wishes.iter().all(|class| class.check(node).is_ok());
+        if nodes.iter().any(is_wished) {
+            nodes.retain(is_wished);
+        }
+        let nodes: Vec<OwnedNodeId> = nodes.into_iter().map(|node| node.id().to_owned()).collect();
         match (nodes.is_empty(), &self.first) {
             (true, None) => Site::Anywhere,
             (true, Some(volume)) => {
@@ -207,6 +236,15 @@ impl SiteSearch<'_, '_> {
             }
         }
     }
+}
+
+/// The node on which a user has last deployed the stack of a service. For Compose, the sources of bind mounts are on that machine.
+fn home(state: &State, consumer: Consumer<'_>) -> Option<OwnedNodeId> {
+    let stack = state.stack(StackId::new(consumer.stack()?))?;
+    let of_files = stack.deployments.iter().find(|deployment| deployment.restores == 0)?;
+    let (_, hostname) = of_files.author.rsplit_once('@')?;
+    let node = state.find_node(hostname).ok().filter(|node| node.description().hostname == hostname)?;
+    Some(node.id().to_owned())
 }
 
 fn reported(state: &State, name: &str) -> impl Iterator<Item = (OwnedNodeId, Option<skep_proto::v1::VolumeFacts>)> {

@@ -1,12 +1,14 @@
 //! What clients and nodes learn about volumes, and what a client may remove.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_proto::id::{NodeId, OwnedNodeId, StackId, VolumeId};
+use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, StackId, VolumeId};
 use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
+use super::binding::Reach;
 use super::explain::{self, Holders};
 use super::mounters::{Mounter, Mounters};
 use super::{copy_on, is_absent, read_report, site, state_of, users};
@@ -115,6 +117,27 @@ pub fn problems(state: &State) -> Vec<VolumeProblem> {
         volume: name,
     });
     missing.chain(ambiguous).collect()
+}
+
+/// The volumes that a service with one replica shares with a service whose replicas have other volumes with that name.
+pub(crate) fn divided(state: &State) -> Vec<(&Arc<Volume>, Hinted)> {
+    let mounters = Mounters::new(state);
+    let problem = |volume: &Volume| {
+        let users = mounters.of_volume(volume);
+        let follower = users.iter().find(|user| user.binding.reach == Reach::Cluster && !user.consumer.is_idle())?;
+        let replicated = users.iter().filter(|user| user.binding.reach == Reach::Slot);
+        let mut tasks = replicated.flat_map(|user| state.tasks_of_service(ServiceId::new(user.consumer.id)));
+        let task = tasks.find(|task| task.is_ready() && task.node_id != volume.node_id)?;
+        let (name, node) = (&volume.id, explain::node_name(state, task.node_id()?));
+        let (service, follower) = (state.service(task.service_id())?, follower.consumer.name());
+        let service = service.name();
+        Some(Hinted::new(
+            format!("volume {name} has other data for {service} on {node} than for {follower} on {}", volume.hostname),
+            format!("save what you need from {node}, scale {service} to 0, and run: skep volume rm {node}/{name}"),
+        ))
+    };
+    let shared = state.volumes().filter(|volume| volume.kind() == VolumeKind::Named && volume.services.len() > 1);
+    shared.filter_map(|volume| Some((volume, problem(volume)?))).collect()
 }
 
 fn ambiguous_names(state: &State, mounters: &Mounters<'_>) -> Vec<(String, Holders)> {

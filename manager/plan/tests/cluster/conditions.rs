@@ -220,6 +220,20 @@ fn causes_come_first_and_what_suffers_is_below_them() {
             "--adopt old",
         ),
         (
+            "replicas have other data than the service with which they share a volume",
+            |w| {
+                let mounting = |name: &str, replicas| {
+                    let mut spec = spec(name, replicas);
+                    container(&mut spec).mounts.push(volume("html"));
+                    spec
+                };
+                w.start("app", mounting("app", 3));
+                w.start("cron", mounting("cron", 1));
+            },
+            &["html ambiguous"],
+            "skep volume rm",
+        ),
+        (
             "a node has not reported",
             |w| w.must(vec![Action::remove(NodeFactsId::new("node2"), 0)]),
             &["node2 not-reported"],

@@ -27,6 +27,24 @@ fn mounting(name: &str, replicas: u64, sources: &[&str]) -> ServiceSpec {
     spec
 }
 
+/// A service of the stack `shop`, which a user has deployed on `node2`.
+fn of_shop(w: &mut World, mut spec: ServiceSpec) -> ServiceSpec {
+    if w.state.stacks().next().is_none() {
+        let mut deployment = StackDeployment { author: "ann@host-node2".into(), ..StackDeployment::default() };
+        deployment.set_result(DeploymentResult::Deployed);
+        w.must(vec![Action::put(Stack { id: "shop".into(), deployments: vec![deployment], ..Stack::default() })]);
+    }
+    spec.annotations.get_or_insert_default().set_stack("shop");
+    spec
+}
+
+/// Makes the first mount read-only. `create_source`: as for a directory that another service of a Compose file fills.
+fn reading(mut spec: ServiceSpec, create_source: bool) -> ServiceSpec {
+    let mount = &mut container(&mut spec).mounts[0];
+    (mount.read_only, mount.create_source) = (true, create_source);
+    spec
+}
+
 fn constrained(mut spec: ServiceSpec, constraint: &str) -> ServiceSpec {
     constrain(&mut spec, constraint);
     spec
@@ -90,6 +108,68 @@ fn services_with_one_volume_share_a_node_that_suits_all() {
     let html = w.state.volume(VolumeId::new("html")).unwrap();
     assert_eq!((html.services.join(" ").as_str(), volumes::users(&w.state, &html).len()), ("app cron", 2));
     assert!(w.service("app").volume_nodes.is_empty());
+}
+
+#[test]
+fn replicas_and_readers_run_with_the_service_whose_data_they_share() {
+    let reader = reading(mounting("web", 3, &["/srv/html/static"]), true);
+    for (source, web) in [("html", mounting("web", 3, &["html"])), ("/srv/html", reader)] {
+        for ids in [["1", "2"], ["2", "1"]] {
+            let mut w = upgraded(4);
+            let cron = of_shop(&mut w, constrained(mounting("cron", 1, &[source]), "node.id!=node0"));
+            let web = of_shop(&mut w, constrained(web.clone(), "node.id!=node2"));
+            let notes = volumes::check(&w.state, &[&cron, &web]).notes;
+            assert!(notes.iter().any(|note| note.text.ends_with("html with cron, on one node")), "{notes:?}");
+            // Services are placed in the order of their ids.
+            w.create(ids[0], cron).unwrap();
+            w.create(ids[1], web).unwrap();
+            w.rest(3);
+            let nodes: Vec<String> = w.ready(ids[1]).into_iter().map(|task| task.node_id).collect();
+            assert_eq!(nodes, vec![node_of(&w, ids[0]); 3], "{source}, {ids:?}");
+        }
+    }
+}
+
+#[test]
+fn more_replicas_of_a_service_with_its_own_volume_get_a_warning() {
+    let mut w = upgraded(3);
+    w.start("db", constrained(mounting("db", 1, &["data"]), "node.id==node2"));
+    has(&mut w, "node2", "data");
+    w.settle();
+    let warnings = volumes::check(&w.state, &[&mounting("db", 2, &["data"])]).warnings;
+    assert!(warnings[0].text.starts_with("tasks on other nodes than host-node2 do not see"), "{warnings:?}");
+    w.remove("db");
+    w.rest(5);
+    w.start("new", mounting("db", 2, &["data"]));
+    assert!(w.ready("new").iter().any(|task| task.node_id == "node2"), "no task has the data");
+    assert_eq!(volumes::check(&w.state, &[&mounting("db", 3, &["data"])]).warnings, []);
+}
+
+#[test]
+fn files_of_a_stack_are_first_looked_for_on_the_node_of_its_deployment() {
+    let mut w = upgraded(3);
+    for (spec, is_at_home) in [
+        (mounting("db", 1, &["/home/ann/data"]), true),
+        (reading(mounting("site", 1, &["/home/ann/site"]), false), true),
+        (reading(mounting("clock", 1, &["/etc/localtime"]), false), false),
+    ] {
+        let (name, spec) = (spec.annotations().name.clone(), of_shop(&mut w, spec));
+        w.start(&name, spec);
+        assert_eq!(node_of(&w, &name) == "node2", is_at_home, "{name}");
+    }
+    // Each node is tried once.
+    let spec = of_shop(&mut w, mounting("logs", 1, &["/srv/logs"]));
+    w.create("logs", spec).unwrap();
+    let mut tried = BTreeSet::new();
+    for _ in 0..40 {
+        w.settle();
+        if let Some(task) = w.tasks("logs").into_iter().find(|task| task.occupies_node() && tried.len() < 3) {
+            assert!(tried.insert(task.node_id.clone()), "{} has rejected a task before", task.node_id);
+            w.end(&task.id, TaskState::Rejected);
+        }
+        w.turn(500, 0);
+    }
+    assert_eq!(tried.len(), 3);
 }
 
 #[test]
