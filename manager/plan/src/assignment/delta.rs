@@ -93,14 +93,7 @@ impl Changes<'_> {
             self.node(old.as_deref(), new.as_deref());
             nodes.extend(new.iter().map(|n| n.id().to_owned()));
         }
-        let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
-        nodes.extend(volumes.map(|volume| volume.node_id().to_owned()));
-        // A stack keeps its volumes from prunes.
-        for (old, new) in difference.stacks.iter().filter(|(old, new)| old.is_none() || new.is_none()) {
-            let volumes =
-                self.new.volumes().filter(|volume| old.iter().chain(new).any(|stack| stack.id == volume.stack));
-            nodes.extend(volumes.map(|volume| volume.node_id().to_owned()));
-        }
+        nodes.extend(crate::volumes::affected_nodes(self.new, difference));
         for (old, new) in &difference.networks {
             if let (Some(old), Some(new)) = (old, new) {
                 let (before, after) = (network::network(old), network::network(new));

@@ -9,6 +9,7 @@
 
 mod binding;
 mod check;
+mod claims;
 mod explain;
 mod mounters;
 mod records;
@@ -25,12 +26,13 @@ use skep_state::State;
 
 pub(crate) use binding::{Reach, follows_data, reads_node_files};
 pub use check::{Finding, Findings, check};
+pub(crate) use claims::{affected_nodes, claims};
 pub(crate) use explain::way_out;
 pub(crate) use mounters::Mounters;
 pub(crate) use records::{DirtyVolumes, record_task, run};
 pub(crate) use site::{FirstPlacement, Site, awaits_reports, is_tied};
+pub(crate) use views::divided;
 pub use views::{RemovalError, VolumeProblem, list, problems, removal};
-pub(crate) use views::{claims, divided};
 
 /// The tasks that mount a volume on its node and have not ended.
 pub fn users<'a>(state: &'a State, volume: &Volume) -> Vec<&'a Arc<Task>> {

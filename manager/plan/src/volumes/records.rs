@@ -68,7 +68,7 @@ fn has_data(service: &Service) -> bool {
 }
 
 /// Both versions of the services with data whose specifications have changed.
-fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Arc<Service>> {
+pub(super) fn changed_specs(difference: &Difference) -> impl Iterator<Item = &Arc<Service>> {
     fn relevant(service: &Arc<Service>) -> impl PartialEq {
         (&service.spec, service.spec_ns, service.removing, &service.volume_nodes)
     }

@@ -26,7 +26,8 @@ pub(super) fn refreshed(state: &State, mounters: &Mounters<'_>, volume: &Volume)
     next.has_data =
         volume.has_data || copy.is_some() || volume.kind() == VolumeKind::Directory && has_run(state, volume);
     if volume.kind() == VolumeKind::Named {
-        take_labels(state, &mut next, &users);
+        let has_same_users = next.services == volume.services;
+        take_labels(state, &mut next, &users, has_same_users);
         follow_backup(state, &mut next, copy.as_ref());
     }
     Some(next)
@@ -55,23 +56,28 @@ fn has_ended(state: &State, volume: &Volume, copy: Option<&VolumeFacts>) -> bool
     }
 }
 
-/// Whether a task may have written to a directory.
+/// Whether a task has got a container with a directory, which therefore exists. Tasks that ended before the object was stored say
+/// nothing about the present directory.
 fn has_run(state: &State, volume: &Volume) -> bool {
-    let mut states = tasks_with(state, volume).into_iter().map(|task| task.observed());
-    states.any(|state| state >= TaskState::Running && state != TaskState::Rejected)
+    tasks_with(state, volume).into_iter().any(|task| {
+        let is_recent = volume.meta.is_some_and(|meta| task.meta().updated_ns >= meta.created_ns);
+        let had_container = task.observed() == TaskState::Complete || task.status().container.is_some();
+        task.observed() == TaskState::Running || is_recent && had_container
+    })
 }
 
 /// Takes the labels from the mounts of services. A change of those about backups replaces the volume's plan.
-fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>]) {
+fn take_labels(state: &State, volume: &mut Volume, users: &[Mounter<'_>], has_same_users: bool) {
     let labelled = users.iter().map(|user| {
         let labels = user.mount.volume.as_ref().map(|options| options.labels.clone()).unwrap_or_default();
         let changed_ns = state.service(ServiceId::new(user.consumer.id)).map(|service| service.spec_ns);
         ((!BackupPlan::labels(&labels).is_empty(), !labels.is_empty(), changed_ns), labels)
     });
-    // During a deployment, services disagree. One that only names the volume says nothing about its labels.
+    // During a deployment, services disagree.
     let Some((_, labels)) = labelled.max_by_key(|(rank, _)| *rank) else { return };
     let plan = BackupPlan::labels(&labels);
-    if plan != BackupPlan::labels(&volume.labels) {
+    // A service that only names the volume ends no plan by coming, or by staying when the others go.
+    if plan != BackupPlan::labels(&volume.labels) && (has_same_users || !labels.is_empty()) {
         volume.backup_labels = plan;
         volume.backup_pending = true;
     }

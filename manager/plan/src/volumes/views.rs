@@ -1,11 +1,10 @@
-//! What clients and nodes learn about volumes, and what a client may remove.
+//! What clients learn about volumes, and what they may remove.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_common::Hinted;
-use skep_proto::id::{NodeId, OwnedNodeId, ServiceId, StackId, VolumeId};
-use skep_proto::v1::{Action, Volume, VolumeClaim, VolumeFacts, VolumeKind, VolumeState, VolumeView};
+use skep_proto::id::{OwnedNodeId, ServiceId, VolumeId};
+use skep_proto::v1::{Action, Volume, VolumeFacts, VolumeKind, VolumeState, VolumeView};
 use skep_state::State;
 
 use super::binding::Reach;
@@ -174,26 +173,4 @@ pub fn removal(state: &State, name: &str) -> Result<Action, RemovalError> {
         return refuse(format!("volume {name} is on node {node}"), hint);
     }
     Ok(Action::remove(volume.id(), volume.meta().version))
-}
-
-/// What a node has to know about its volumes, by name.
-pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
-    let mut claims: BTreeMap<&str, VolumeClaim> = BTreeMap::new();
-    for volume in state.volumes_of_node(node_id).filter(|volume| volume.kind() != VolumeKind::Directory) {
-        let name = volume.name();
-        let claim =
-            claims.entry(name).or_insert_with(|| VolumeClaim { name: name.to_owned(), ..VolumeClaim::default() });
-        claim.has_data |= volume.has_data && volume.kind() != VolumeKind::Slot;
-        claim.needed |= !volume.services.is_empty()
-            || volume.moving.is_some()
-            || state.stack(StackId::new(&volume.stack)).is_some();
-        if volume.kind() == VolumeKind::Named {
-            claim.named = true;
-            claim.backup_pending = volume.backup_pending;
-            if volume.backup_pending {
-                claim.backup_labels.clone_from(&volume.backup_labels);
-            }
-        }
-    }
-    claims.into_values().collect()
 }

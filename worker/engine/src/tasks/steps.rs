@@ -265,6 +265,10 @@ impl Containers {
                 at.address = given.address;
             }
         }
+        // An empty directory would hide that the data of earlier tasks is gone, for example with a disk that is not mounted.
+        for mount in container.spec.iter_mut().flat_map(|spec| &mut spec.mounts) {
+            mount.create_source &= !self.0.volumes.claim(&mount.source).has_data;
+        }
         let mut mounts = container.spec.as_ref().map(|spec| spec.mounts.clone()).unwrap_or_default();
         volumes::mark_for_task(&container.id, &mut mounts);
         let volumes: Vec<String> = volumes::names_of(&mounts).collect();

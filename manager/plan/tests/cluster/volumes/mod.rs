@@ -92,6 +92,14 @@ fn reason(w: &World, service: &str) -> String {
     waiting.unwrap_or_else(|| panic!("{service} does not wait")).status().error.clone()
 }
 
+fn claims(w: &World, node: &str) -> Vec<VolumeClaim> {
+    let set = assignment::for_node(&w.state, NodeId::new(node));
+    let Some(skep_proto::v1::assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, node.to_owned())].kind else {
+        panic!()
+    };
+    own.volumes.clone()
+}
+
 fn restart(w: &mut World, service: &str) {
     w.update(service, |s| task(s).force_update += 1);
     w.rest(20);
@@ -353,6 +361,39 @@ fn a_node_that_rejects_the_first_task_does_not_keep_the_service() {
 }
 
 #[test]
+fn a_node_learns_that_a_service_needs_a_volume_without_an_object() {
+    let mut w = upgraded(2);
+    has(&mut w, "node0", "data");
+    type Step = fn(&mut World);
+    let steps: [(Step, &str, usize); 3] = [
+        (|w| w.create("db", mounting("db", 0, &["data"])).unwrap(), "node0", 1),
+        (|w| has(w, "node1", "data"), "node1", 1),
+        (|w| w.remove("db"), "node1", 0),
+    ];
+    for (step, node, needed) in steps {
+        let before = w.state.clone();
+        step(&mut w);
+        assert!(assignment::Delta::between(&before, &w.state).affects(NodeId::new(node)), "{node}, {needed}");
+        assert_eq!(claims(&w, node).iter().filter(|claim| claim.needed).count(), needed, "{node}");
+    }
+}
+
+#[test]
+fn a_directory_has_to_exist_once_a_task_has_run_with_it() {
+    let mut w = upgraded(1);
+    w.create("db", mounting("db", 1, &["/srv"])).unwrap();
+    w.settle();
+    w.fail(&w.tasks("db")[0].id);
+    w.settle();
+    assert_eq!(claims(&w, "node0"), [], "the task has failed before it got a container");
+    w.rest(20);
+    assert!(claims(&w, "node0").iter().any(|claim| claim.name == "/srv" && claim.has_data));
+    w.remove("db");
+    w.rest(5);
+    assert_eq!(claims(&w, "node0"), []);
+}
+
+#[test]
 fn the_volumes_of_an_earlier_version_are_adopted() {
     let mut w = World::new(3);
     w.change_cluster(|cluster| cluster.wire_version = 2);
@@ -393,12 +434,7 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     };
     let ordered = |w: &mut World, node: &str| {
         w.rest(3);
-        let set = assignment::for_node(&w.state, NodeId::new(node));
-        let Some(skep_proto::v1::assignment::Kind::Node(own)) = &set[&(AssignmentKind::Node, node.to_owned())].kind
-        else {
-            panic!()
-        };
-        own.volumes.iter().find(|claim| claim.backup_pending).map(|claim| claim.backup_labels.clone())
+        claims(w, node).into_iter().find(|claim| claim.backup_pending).map(|claim| claim.backup_labels)
     };
     w.start("db", mounting("db", 1, &["data"]));
     has(&mut w, "node0", "data");
@@ -409,6 +445,12 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
         set(&mut w, "node0", labels);
         assert_eq!(ordered(&mut w, "node0"), None);
     }
+    declare(&mut w, plan("/second"));
+    w.rest(3);
+    set(&mut w, "node0", plan("/second"));
+    w.start("tool", mounting("tool", 1, &["data"]));
+    w.remove("db");
+    assert_eq!(ordered(&mut w, "node0"), None, "a service that only names the volume has ended the schedule");
     set(&mut w, "node0", plan("/by-hand"));
     assert_eq!(ordered(&mut w, "node0"), None);
     remove_node(&mut w, "node0");

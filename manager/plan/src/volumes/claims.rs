@@ -1,0 +1,81 @@
+//! What each node has to know about its data: what no prune may remove, and what it must not replace by an empty directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_proto::id::{NodeId, OwnedNodeId, StackId};
+use skep_proto::v1::{NodeFacts, Stack, Volume, VolumeClaim, VolumeKind};
+use skep_state::{Difference, State};
+
+use super::mounters::{Mounters, fixed_start};
+use super::read_report;
+use super::records::changed_specs;
+
+/// The claims for a node, by name. That for a directory has its path as the name.
+pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
+    let mut claims: BTreeMap<String, VolumeClaim> = BTreeMap::new();
+    let is_claimed = |volume: &Volume| volume.kind() != VolumeKind::Directory || must_exist(state, volume);
+    for volume in state.volumes_of_node(node_id).filter(|volume| is_claimed(volume)) {
+        let claim = claims.entry(volume.name().to_owned()).or_default();
+        claim.has_data |= volume.has_data && volume.kind() != VolumeKind::Slot;
+        claim.needed |= !volume.services.is_empty()
+            || volume.moving.is_some()
+            || state.stack(StackId::new(&volume.stack)).is_some();
+        if volume.kind() == VolumeKind::Named {
+            claim.named = true;
+            claim.backup_pending = volume.backup_pending;
+            if volume.backup_pending {
+                claim.backup_labels.clone_from(&volume.backup_labels);
+            }
+        }
+    }
+    // A volume without an object may be the one that the user is about to choose, or that of a global service on a drained node.
+    let mounters = Mounters::new(state);
+    read_report(state, node_id.as_str(), |report| {
+        for name in report.present.keys() {
+            if !claims.contains_key(name) && mounters.of(name).iter().any(|user| user.consumer.exists()) {
+                claims.insert(name.clone(), VolumeClaim { needed: true, ..VolumeClaim::default() });
+            }
+        }
+    });
+    claims.into_iter().map(|(name, claim)| VolumeClaim { name, ..claim }).collect()
+}
+
+/// Whether a missing directory means that data is lost. The deployment that creates a service may begin with an empty one: its plan
+/// has said so, and users reset an application by removing its stack and its files.
+fn must_exist(state: &State, directory: &Volume) -> bool {
+    let Some(service) = directory.services.first().and_then(|name| state.find_service(name).ok()) else { return false };
+    let started_ns = state.stack(StackId::new(&directory.stack)).and_then(|stack| deploying_since(&stack));
+    directory.has_data && started_ns.is_none_or(|started_ns| service.meta().created_ns < started_ns)
+}
+
+fn deploying_since(stack: &Stack) -> Option<i64> {
+    stack.deploying().map(|deployment| deployment.started_ns)
+}
+
+/// The nodes whose claims may differ after a change. `state`: the new one.
+pub(crate) fn affected_nodes(state: &State, difference: &Difference) -> BTreeSet<OwnedNodeId> {
+    let volumes = difference.volumes.iter().flat_map(|(old, new)| old.iter().chain(new));
+    let mut nodes: BTreeSet<&NodeId> = volumes.map(|volume| volume.node_id()).collect();
+    for (old, new) in &difference.stacks {
+        if old.as_deref().map(deploying_since) != new.as_deref().map(deploying_since) {
+            let volumes = state.volumes().filter(|volume| old.iter().chain(new).any(|stack| stack.id == volume.stack));
+            nodes.extend(volumes.map(|volume| volume.node_id()));
+        }
+    }
+    for (old, new) in &difference.node_facts {
+        if !old.iter().flat_map(reported_names).eq(new.iter().flat_map(reported_names)) {
+            nodes.extend(old.iter().chain(new).map(|facts| NodeId::new(&facts.id)));
+        }
+    }
+    let mounts = changed_specs(difference).flat_map(|service| service.spec().task().container().exclusive_mounts());
+    for start in mounts.map(|mount| fixed_start(&mount.source)).collect::<BTreeSet<_>>() {
+        let holders = state.all_node_facts().filter(|facts| reported_names(facts).any(|name| name.starts_with(start)));
+        nodes.extend(holders.map(|facts| NodeId::new(&facts.id)));
+    }
+    nodes.into_iter().map(NodeId::to_owned).collect()
+}
+
+fn reported_names(facts: &Arc<NodeFacts>) -> impl Iterator<Item = &String> {
+    facts.volumes.iter().flat_map(|report| report.present.keys())
+}
