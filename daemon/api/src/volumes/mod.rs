@@ -185,7 +185,11 @@ pub(crate) async fn prune(
             None => is_anonymous,
         };
         if volume.users.is_empty() && (all || is_anonymous) && is_free && filters.prunes(labels) {
-            engine.volumes().remove(name).await?;
+            match engine.volumes().remove(name).await {
+                // It has got a user since it was listed, is being moved, or is gone.
+                Err(Error::Conflict(_) | Error::NoVolume(_)) => continue,
+                removed => removed?,
+            }
             deleted.push(name.clone());
             freed += volume.size.unwrap_or(0);
         }

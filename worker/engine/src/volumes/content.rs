@@ -45,9 +45,10 @@ impl Volumes {
     /// is on disk, so no container starts on a part of it. Blocks.
     ///
     /// # Errors
-    /// The name is invalid, the volume was created meanwhile, or an error of `fill`.
+    /// The name is invalid, the volume was created meanwhile or moves here, or an error of `fill`.
     pub fn create_with<T>(&self, name: &str, fill: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
         names::check("volume", name)?;
+        self.require_not_moving(&self.0.table.lock(), name)?;
         let failed = |error: io::Error| Error::failed(&format!("volume {name} can't be created"), &error);
         let (content, parent) = (self.mountpoint(name), self.0.dir.join(name));
         let prepared = parent.join(REPLACEMENT);
@@ -57,7 +58,9 @@ impl Volumes {
             renameat_with(CWD, &prepared, CWD, &content, RenameFlags::NOREPLACE)
                 .map_err(|errno| failed(errno.into()))?;
             fs::File::open(&parent).and_then(|parent| parent.sync_all()).map_err(failed)?;
-            self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() })?;
+            // Files without a record would be in the way of a volume that has begun to move here.
+            let inserted = self.insert(NewVolume { name: name.to_owned(), ..NewVolume::default() });
+            inserted.inspect_err(|_| drop(fs::rename(&content, &prepared)))?;
             Ok(result)
         };
         let result: Result<T> = create();

@@ -66,6 +66,8 @@ struct Known {
     claims: Option<VolumeClaims>,
     /// Claimed volumes that a user has removed. If the daemon ends before the managers know, they count as missing, which is safe.
     removed: BTreeSet<String>,
+    /// Volumes whose data the managers have stopped to expect here since the last inventory.
+    released: BTreeSet<String>,
     /// Volumes that were opened or closed since [`Volumes::take_touched`].
     touched: BTreeSet<String>,
     backups: BTreeMap<String, LastBackup>,
@@ -77,6 +79,10 @@ impl Volumes {
         let mut known = self.0.swarm.known.lock();
         if known.claims != claims {
             known.removed.retain(|name| claims.as_ref().is_some_and(|claims| claims.contains_key(name)));
+            if let (Some(before), Some(now)) = (known.claims.take(), &claims) {
+                let had_data = before.into_values().filter(|claim| claim.has_data).map(|claim| claim.name);
+                known.released.extend(had_data.filter(|name| now.get(name).is_none_or(|claim| !claim.has_data)));
+            }
             known.claims = claims;
             self.notify();
         }
@@ -139,6 +145,8 @@ impl Volumes {
     }
 
     fn take_inventory(&self) -> VolumeInventory {
+        let released = std::mem::take(&mut self.0.swarm.known.lock().released);
+        released.iter().for_each(|name| self.forget_lost(name));
         let open: BTreeSet<String> = self.0.table.lock().running.values().flatten().cloned().collect();
         let claims = self.claims().unwrap_or_default();
         let mut records = self.list();
@@ -157,6 +165,18 @@ impl Volumes {
             record,
         });
         VolumeInventory { present: present.collect(), removed, kept }
+    }
+
+    /// Removes the record of a volume whose directory is gone. Its schedule would create an empty one, and back that up.
+    fn forget_lost(&self, name: &str) {
+        let mut table = self.0.table.lock();
+        if table.frozen.contains(name) || table.volumes.get(name).is_none_or(|record| self.has_directory(record)) {
+            return;
+        }
+        match self.0.records.remove(name) {
+            Ok(()) => drop(table.volumes.remove(name)),
+            Err(error) => tracing::warn!(volume = name, %error, "the record of the missing volume can't be removed"),
+        }
     }
 
     /// Whether a volume exists, and nobody has removed its directory. Blocks.
