@@ -173,7 +173,10 @@ impl Repository {
             return Err(invalid(Hinted::new(message, "choose one with --snapshot")));
         }
         let missing = format!("the repository has no backup of volume {name}");
-        all.pop().ok_or_else(|| invalid(Hinted::new(missing, format!("choose with --from: {volumes}"))))
+        all.pop().ok_or_else(|| match volumes.is_empty() {
+            true => invalid(format!("{missing}, and of no other one")),
+            false => invalid(Hinted::new(missing, format!("choose with --from: {volumes}"))),
+        })
     }
 }
 

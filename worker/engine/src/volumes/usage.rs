@@ -14,11 +14,13 @@ use crate::error::{Error, Result};
 
 /// Deeper directories are not measured.
 const MAX_DEPTH: usize = 256;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
 
 /// The content of a directory in numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ContentUsage {
-    /// The size of all files in bytes.
+    /// The size of all files in bytes, without their holes.
     pub size: u64,
     /// The newest change of a file or directory in it.
     pub changed: UnixTime,
@@ -62,7 +64,10 @@ fn add(directory: &OwnedFd, depth: usize, usage: &mut ContentUsage, stop: &Cance
                     add(&inner, depth + 1, usage, stop)?;
                 }
             }
-            Kind::RegularFile => usage.size = usage.size.saturating_add(u64::try_from(stat.st_size).unwrap_or(0)),
+            Kind::RegularFile => {
+                let allocated = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(BLOCK_BYTES);
+                usage.size = usage.size.saturating_add(u64::try_from(stat.st_size).unwrap_or(0).min(allocated));
+            }
             _ => {}
         }
     }
