@@ -7,14 +7,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use skep_client::backups::Backups;
 use skep_client::{Client, Messages};
-use skep_common::Hinted;
-use skep_model::volume::{
-    BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot, SwarmVolume, VolumeState,
-};
+use skep_model::volume::{BackupMessage, BackupRequest, BackupStatus, RestoredVolume, Snapshot};
 
+use super::place::NamedCopy;
 use crate::flags::input;
 use crate::ui::bars::{Bars, Layout};
-use crate::ui::output::{line, note};
+use crate::ui::output::{line, warning};
 use crate::ui::style::Tone;
 use crate::ui::table::Table;
 use crate::ui::{human, prompt};
@@ -133,10 +131,11 @@ impl Repository {
         client.backups(&self.volume, Some(self.node.as_str()).filter(|node| !node.is_empty()))
     }
 
-    /// The node that the user has named, and the name of the volume there.
-    fn place(&self) -> (Option<&str>, &str) {
+    fn place(&self) -> NamedCopy<'_> {
         let flag = Some(self.node.as_str()).filter(|node| !node.is_empty());
-        self.volume.split_once('/').map_or((flag, self.volume.as_str()), |(node, name)| (Some(node), name))
+        let parts = self.volume.split_once('/');
+        let (node, name) = parts.map_or((flag, self.volume.as_str()), |(node, name)| (Some(node), name));
+        NamedCopy { node, name }
     }
 
     /// The part of a request that names the repository.
@@ -180,6 +179,9 @@ impl Repository {
 pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
     let BackupArgs { repository, before, after, container, keep, schedule, time_zone, no_schedule } = args;
     let (api, volume) = (repository.api(client), &repository.volume);
+    if repository.place().node.is_none() {
+        repository.place().require_meant(&super::of_swarm(client).await.unwrap_or_default())?;
+    }
     if no_schedule {
         return Ok(api.remove_schedule().await?);
     }
@@ -201,39 +203,19 @@ pub(super) async fn back_up(client: &Client, args: BackupArgs) -> Result<()> {
 pub(super) async fn restore(client: &Client, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { repository, snapshot, from, force } = args;
     let (api, volume) = (repository.api(client), &repository.volume);
-    let owner = other_owner(&super::of_swarm(client).await, &repository);
-    if let Some(owner) = owner.as_ref().filter(|owner| owner.state != VolumeState::Missing)
-        && repository.node.is_empty()
-        && !volume.contains('/')
-    {
-        let message =
-            format!("volume {volume} is on node {}, and its services would not see a restore here", owner.node);
-        bail!(Hinted::new(message, format!("add --node {}, or name the node that is to get a copy", owner.node)));
-    }
+    repository.place().check_restore(&super::of_swarm(client).await.unwrap_or_default())?;
     let request = BackupRequest { snapshot, from, force, ..repository.request(Purpose::Read)? };
     let restored: RestoredVolume = follow("Restoring", volume, api.restore(&request).await?).await?;
+    let known = super::of_swarm(client).await.unwrap_or_default();
+    let doubt = repository.place().doubt(&known, restored.is_unclaimed);
     let Snapshot { id, time, host: node } = &restored.snapshot;
     let (snapshot, created) = (short(id), human::ago(time));
-    line(format!("Volume {volume}: {} restored from snapshot {snapshot} of {node}, {created}", size(restored.size)))?;
-    if let Some(SwarmVolume { name, node, state, .. }) = owner {
-        let force = if state == VolumeState::Missing { "" } else { " --force" };
-        let adopt = format!("skep volume move --adopt{force} {name} {}", repository.place().0.unwrap_or("NODE"));
-        note(format!(
-            "No service uses this copy yet, because volume {name} belongs to node {node}. To use it: {adopt}"
-        ));
+    let verb = if doubt.is_some() { "copied" } else { "restored" };
+    line(format!("Volume {volume}: {} {verb} from snapshot {snapshot} of {node}, {created}", size(restored.size)))?;
+    if let Some(doubt) = doubt {
+        warning(&doubt.to_string());
     }
     Ok(())
-}
-
-/// The volume that services follow, if it is on another node than the one that a command is about.
-fn other_owner(known: &[SwarmVolume], repository: &Repository) -> Option<SwarmVolume> {
-    let (node, name) = repository.place();
-    let is_followed = |volume: &&SwarmVolume| {
-        volume.name == name && matches!(volume.state, VolumeState::Ready | VolumeState::Moving | VolumeState::Missing)
-    };
-    let is_meant =
-        |volume: &SwarmVolume| node.map_or(volume.is_here, |node| volume.node == node || volume.node_id == node);
-    known.iter().find(is_followed).filter(|volume| !is_meant(volume)).cloned()
 }
 
 /// Runs `skep volume backups`.

@@ -9,7 +9,7 @@ use skep_model::volume::{SwarmVolume, Volume, VolumeState};
 
 use super::backup;
 use crate::ui::human;
-use crate::ui::output::ListArgs;
+use crate::ui::output::{ListArgs, warning};
 use crate::ui::style::Tone;
 use crate::ui::table::{HealthColumn, Table};
 
@@ -46,8 +46,12 @@ pub(super) async fn run(client: &Client, args: &ListArgs, all: bool) -> Result<(
     let asks_for_field = |format: &String| SWARM_FIELDS.iter().any(|field| format.contains(field));
     let known = match shows_swarm || args.format.as_ref().is_some_and(asks_for_field) {
         true => super::of_swarm(client).await,
-        false => Vec::new(),
+        false => Some(Vec::new()),
     };
+    if all && known.is_none() {
+        warning("the managers do not answer: the list lacks states, sizes, users, and missing volumes");
+    }
+    let known = known.unwrap_or_default();
     let rows = rows(&list.volumes, &known, shows_swarm && args.filters.is_empty());
     let shows_swarm = shows_swarm && !known.is_empty();
     // Docker has no such column, so it is shown only if it has a value.

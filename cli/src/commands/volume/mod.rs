@@ -3,6 +3,7 @@
 mod backup;
 mod list;
 mod moves;
+mod place;
 
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use anyhow::Result;
 use clap::Subcommand;
 use skep_client::system::ObjectKind;
 use skep_client::{Client, Filters};
+use skep_common::Hinted;
 use skep_model::docker::VolumeCreateRequest;
-use skep_model::volume::SwarmVolume;
+use skep_model::volume::{SwarmVolume, VolumeState};
 
 use crate::flags::parse;
 use crate::ui::output::{ListArgs, line};
@@ -107,9 +109,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         Command::Move(args) => moves::run(client, args).await,
         Command::Restore(args) => backup::restore(client, args).await,
         Command::Ls { list, all } => list::run(client, &list, all).await,
-        Command::Inspect { format, volumes } => {
-            batch::inspect(client, ObjectKind::Volume, &volumes, format.as_deref()).await
-        }
+        Command::Inspect { format, volumes } => inspect(client, &volumes, format.as_deref()).await,
         Command::Rm { force, volumes } => batch::change(&volumes, |volume| api.remove(volume, force)).await,
         Command::Prune { all, filters, force } => {
             let which = match all {
@@ -127,9 +127,22 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-/// What the managers know about volumes. Empty if the node is no manager, or gets no answer from the others: the commands work
+/// Describes volumes. The error names the node of one that is elsewhere.
+async fn inspect(client: &Client, volumes: &[String], format: Option<&str>) -> Result<()> {
+    let Err(error) = batch::inspect(client, ObjectKind::Volume, volumes, format).await else { return Ok(()) };
+    let known = of_swarm(client).await.unwrap_or_default();
+    let is_local = |volume: &SwarmVolume| volume.is_here && volume.state != VolumeState::Kept;
+    let is_elsewhere = |name: &String| !known.iter().any(|volume| is_local(volume) && volume.name == *name);
+    let is_meant = |volume: &&SwarmVolume| {
+        volume.state == VolumeState::Ready && volumes.contains(&volume.name) && is_elsewhere(&volume.name)
+    };
+    let Some(SwarmVolume { name, node, .. }) = known.iter().find(is_meant) else { return Err(error) };
+    Err(Hinted::new(format!("{error:#}"), format!("it is on another node: skep volume inspect {node}/{name}")).into())
+}
+
+/// What the managers know about volumes. `None` if the node is no manager, or gets no answer from the others: the commands work
 /// without a swarm.
-async fn of_swarm(client: &Client) -> Vec<SwarmVolume> {
+async fn of_swarm(client: &Client) -> Option<Vec<SwarmVolume>> {
     let answer = tokio::time::timeout(SWARM_TIMEOUT, client.volumes().of_swarm()).await;
-    answer.ok().and_then(Result::ok).unwrap_or_default()
+    answer.ok().and_then(Result::ok)
 }

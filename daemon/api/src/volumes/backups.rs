@@ -19,12 +19,12 @@ use skep_model::volume::{
 };
 use skep_proto::v1::LocalVolume;
 
-use crate::ApiError;
 use crate::convert::write;
 use crate::protocol::body::{JsonBody, SortedJson};
 use crate::protocol::clock;
 use crate::protocol::params::{Params, Path};
 use crate::protocol::stream::json_stream;
+use crate::{ApiError, Swarm};
 
 /// Time between two messages about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -153,12 +153,14 @@ pub(crate) async fn list(job: Job) -> Result<SortedJson<Vec<Snapshot>>, ApiError
     request_body = BackupRequest,
     responses((status = 200, description = "Lines of JSON, each with one message.", body = BackupMessage<RestoredVolume>)),
 ))]
-pub(crate) async fn restore(job: Job) -> Result<Response, ApiError> {
+pub(crate) async fn restore(State(swarm): State<Swarm>, job: Job) -> Result<Response, ApiError> {
     let plan = plan(&job)?;
+    let is_unclaimed = super::swarm::is_unclaimed(&swarm, &job.engine, &job.volume).await;
     let BackupRequest { secrets, snapshot, from, force, .. } = job.request;
     let choice = Choice { id: snapshot, volume: if from.is_empty() { job.volume.clone() } else { from } };
     let work = job.backups.restore(&job.volume, &plan, secrets.map(Secrets), choice, force)?;
-    Ok(respond(work, future::ready(None), |restored| RestoredVolume {
+    Ok(respond(work, future::ready(None), move |restored| RestoredVolume {
+        is_unclaimed,
         snapshot: snapshot_out(&restored.snapshot),
         files: restored.summary.files,
         size: restored.summary.size,
@@ -171,7 +173,7 @@ pub(crate) async fn restore(job: Job) -> Result<Response, ApiError> {
 fn respond<T: Send + 'static, R: Serialize + 'static>(
     work: Work<T>,
     measure: impl Future<Output = Option<u64>> + Send + 'static,
-    result: fn(T) -> R,
+    result: impl Fn(T) -> R + Copy + Send + 'static,
 ) -> Response {
     let lines = stream::unfold(Some((work, measure.shared())), move |state| async move {
         let (mut work, measure) = state?;

@@ -75,10 +75,14 @@ fn data_is_never_split_or_left_behind() -> Result<()> {
     scale(1)?;
     shows("service ps --no-trunc site_app", "volume site_html is missing")?;
     shows("volume ls --all", "site_html n3 missing")?;
-    skep(&format!("volume restore site_html {target} --env-file {env} --node n2"))?;
+    let restored = skep(&format!("volume restore site_html {target} --env-file {env} --node n2"))?;
+    ensure!(restored.contains(" copied from "), "no service sees this data yet: {restored}");
     skep("volume move --adopt site_html n2")?;
     shows("exec site_cron ls /html", "page")?;
     shows(&schedule("n2"), "0 3 * * *")?;
+    for command in ["backup", "inspect"] {
+        ensure!(refused(&format!("volume {command} site_html"))?.contains("n2"), "{command} does not name the node");
+    }
     ensure!(refused(&format!("volume restore site_html {target} --env-file {env}"))?.contains("--node n2"));
 
     // The user ends the volume on its node.
