@@ -1,0 +1,229 @@
+//! One backup of a volume: the commands before and after it, the snapshot, and its result.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_common::Hinted;
+use skep_common::labels::BackupPlan;
+use skep_engine::{Error, Result};
+use tokio::task::spawn_blocking;
+
+use super::{Backups, Busy, Secrets, Work, location, now_ns};
+use crate::command;
+use crate::history::{History, PendingCommand, Run};
+use crate::repository::{Context, Location, Repository, Snapshot, Summary};
+
+/// How long a cancelled backup waits for the command before it. The volume is busy in this time.
+const BEFORE_GRACE: Duration = Duration::from_secs(120);
+
+/// Why a backup is made. `save`: see [`Backups::back_up`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Schedule,
+    Request { save: bool },
+}
+
+/// The repository for a backup.
+struct Destination {
+    location: Location,
+    /// Whether a missing one is created.
+    create: bool,
+}
+
+impl Backups {
+    /// Backs up a volume. `secrets`: `None` if they are in the plan's file. `save`: if the backup succeeds, the volume's labels get
+    /// this plan, and its schedule begins.
+    ///
+    /// # Errors
+    /// The volume does not exist or is busy, or the secrets are missing. All other errors are in [`Work::result`].
+    pub fn back_up(&self, volume: &str, plan: BackupPlan, secrets: Option<Secrets>, save: bool) -> Result<Work<Run>> {
+        self.start_backup(volume, plan, secrets, Occasion::Request { save })
+    }
+
+    pub(super) fn start_backup(
+        &self,
+        volume: &str,
+        plan: BackupPlan,
+        secrets: Option<Secrets>,
+        occasion: Occasion,
+    ) -> Result<Work<Run>> {
+        let save = occasion == Occasion::Request { save: true };
+        self.0.engine.volumes().find(volume)?;
+        let location = location(&plan, secrets)?;
+        // The directory of a disk that is not mounted looks like the place for a new repository.
+        let last_good = self.history(volume).and_then(|history| history.last_good);
+        let create = save || plan.schedule.is_none() || last_good.is_none_or(|run| run.target != plan.target);
+        let (busy, this) = (self.start(volume)?, self.clone());
+        Ok(self.spawn(move |context| async move {
+            let Busy(_, volume) = &busy;
+            let started_ns = now_ns();
+            let result = this.run_with_commands(volume, &plan, Destination { location, create }, context).await;
+            let run = this.note(volume, &plan.target, started_ns, occasion, result).await?;
+            if save {
+                let mut labels = this.0.engine.volumes().find(volume)?.labels.clone();
+                plan.write(&mut labels);
+                this.0.engine.volumes().set_labels(volume, labels).await?;
+                this.0.changed.notify_one();
+            }
+            Ok(run)
+        }))
+    }
+
+    /// Runs the command after an interrupted backup, if there is one and its container runs.
+    pub(super) async fn run_pending(&self, volume: &str) {
+        let Some(pending) = self.history(volume).and_then(|history| history.pending) else { return };
+        let Some(container) = command::container_of_pending(&self.0.engine, volume, &pending) else { return };
+        tracing::info!(volume, "a backup was interrupted; the command after it runs now");
+        let started_ns = now_ns();
+        if let Err(error) = self.run_after(volume, &container, &pending.command).await {
+            let error = Error::Failed(format!("the backup was interrupted; {error}"));
+            drop(self.note(volume, &pending.target, started_ns, Occasion::Schedule, Err(error)).await);
+        }
+    }
+
+    /// Runs the command after a backup. It stays pending only if the daemon's stop may have interrupted it.
+    async fn run_after(&self, volume: &str, container: &str, command: &str) -> Result<()> {
+        let result = command::run(&self.0.engine, container, command).await;
+        let mut stored = Ok(());
+        if result.is_ok() || !self.0.stop.is_cancelled() {
+            stored = self.change_history(volume, |history| history.pending = None).await;
+        }
+        result.map_err(|error| Error::Failed(format!("the command after the backup failed: {error}"))).and(stored)
+    }
+
+    async fn change_history(&self, volume: &str, change: impl FnOnce(&mut History) + Send + 'static) -> Result<()> {
+        let (this, name) = (self.clone(), volume.to_owned());
+        spawn_blocking(move || this.0.histories.change(&name, change)).await?.map_err(|error| {
+            Error::Failed(format!("the state of the backups of volume {volume} can't be written: {error}"))
+        })
+    }
+
+    /// Notes the result of a backup in the volume's history and in the log.
+    pub(super) async fn note(
+        &self,
+        volume: &str,
+        target: &str,
+        started_ns: i64,
+        occasion: Occasion,
+        result: Result<Run>,
+    ) -> Result<Run> {
+        let run = result.unwrap_or_else(|error| Run { error: error.to_string(), ..Run::default() });
+        let on_request = occasion != Occasion::Schedule;
+        let run = Run { started_ns, ended_ns: now_ns(), target: target.to_owned(), on_request, ..run };
+        let Run { snapshot, size, added, error, .. } = &run;
+        match (snapshot.is_empty(), error.is_empty()) {
+            (true, _) => tracing::error!(volume, error, "the backup of the volume failed"),
+            (false, true) => tracing::info!(volume, snapshot, size, added, "volume backed up"),
+            (false, false) => tracing::error!(volume, snapshot, error, "volume backed up, with an error"),
+        }
+        // The next daemon repeats a backup that the shutdown has interrupted.
+        if !run.snapshot.is_empty() || !self.0.stop.is_cancelled() {
+            let run = run.clone();
+            if let Err(error) = self.change_history(volume, |history| history.add(run)).await {
+                tracing::warn!(volume, %error, "the result of the backup is not stored");
+            }
+            self.publish(volume);
+        }
+        self.0.changed.notify_one();
+        if run.snapshot.is_empty() { Err(Error::Failed(run.error)) } else { Ok(run) }
+    }
+
+    /// Makes a backup between its two commands. The second one always runs, and does not wait for the removal of old
+    /// snapshots.
+    async fn run_with_commands(
+        &self,
+        volume: &str,
+        plan: &BackupPlan,
+        to: Destination,
+        context: Context,
+    ) -> Result<Run> {
+        let container = command::container(&self.0.engine, volume, plan)?;
+        self.run_pending(volume).await;
+        let after = container.as_ref().filter(|_| !plan.after.is_empty());
+        if let Some(container_id) = after.cloned() {
+            let (command, container, target) = (plan.after.clone(), plan.container.clone(), plan.target.clone());
+            let pending = PendingCommand { command, container_id, container, target };
+            self.change_history(volume, |history| history.pending = Some(pending)).await?;
+        }
+        let before = async {
+            match container.as_ref().filter(|_| !plan.before.is_empty()) {
+                Some(container) => command::run(&self.0.engine, container, &plan.before).await,
+                None => Ok(()),
+            }
+        };
+        let interrupted = || Err(command::CommandError::Interrupted);
+        // The command goes on in its container, and the second command must not overtake it.
+        let abandoned = async {
+            context.stop.cancelled().await;
+            self.0.stop.run_until_cancelled(tokio::time::sleep(BEFORE_GRACE)).await;
+        };
+        let before = tokio::select! {
+            result = before => Some(result).filter(|_| !context.stop.is_cancelled()),
+            () = abandoned => None,
+        };
+        let result = match before.unwrap_or_else(interrupted) {
+            Ok(()) => self.read_volume(volume, to, context).await,
+            Err(error) => Err(Error::Conflict(format!(
+                "volume {volume} was not backed up: the command before it failed: {error}"
+            ))),
+        };
+        let mut errors = Vec::new();
+        if let Some(container) = after {
+            errors.extend(self.run_after(volume, container, &plan.after).await.err().map(|error| error.to_string()));
+        }
+        let (repository, snapshot, Summary { size, added, .. }) = match result {
+            Ok(made) => made,
+            Err(error) if errors.is_empty() => return Err(error),
+            Err(error) => return Err(Error::Failed(format!("{error}; {}", errors.join("; ")))),
+        };
+        let (id, name) = (snapshot.id(), volume.to_owned());
+        if let Some(keep) = plan.keep {
+            let created_ns = self.0.engine.volumes().find(volume)?.created_ns;
+            let created = rustic_core::jiff::Timestamp::from_nanosecond(created_ns.into()).unwrap_or_default();
+            let removed = spawn_blocking(move || repository.keep_newest(&name, keep.get(), &snapshot, created)).await;
+            let removed = removed.unwrap_or_else(|error| Err(error.into()));
+            errors.extend(removed.err().map(|error| format!("old snapshots can't be removed: {error}")));
+        }
+        Ok(Run { snapshot: id, error: errors.join("; "), size, added, ..Run::default() })
+    }
+
+    async fn read_volume(
+        &self,
+        volume: &str,
+        Destination { location, create }: Destination,
+        context: Context,
+    ) -> Result<(Repository, Snapshot, Summary)> {
+        let content = self.0.engine.volumes().content(volume).await?;
+        let (name, inner) = (volume.to_owned(), Arc::clone(&self.0));
+        let created = self.created(volume);
+        let work = move || {
+            if is_within(Path::new(&location.target), content.path()) {
+                let message = format!("the repository {} is in volume {name} itself", location.target);
+                return Err(std::io::Error::other(Hinted::new(message, "use another directory")));
+            }
+            let mut repository = Repository::open(&location, inner.machine()?, create, context).map_err(|error| {
+                if error.kind() != std::io::ErrorKind::NotFound || create {
+                    return error;
+                }
+                let message = format!("the repository of its earlier backups is gone from {}", location.target);
+                std::io::Error::other(Hinted::new(
+                    message,
+                    "mount its disk, or give --schedule again to begin a new one",
+                ))
+            })?;
+            repository.volume_created = created;
+            let time = rustic_core::jiff::Timestamp::now();
+            let (snapshot, summary) = repository.back_up(content.path(), &name, time)?;
+            Ok((repository, snapshot, summary))
+        };
+        let failed = |error: std::io::Error| Error::Failed(format!("volume {volume} was not backed up: {error}"));
+        spawn_blocking(work).await?.map_err(failed)
+    }
+}
+
+/// Whether a directory, which may not exist yet, is in another one.
+fn is_within(target: &Path, directory: &Path) -> bool {
+    let existing = target.ancestors().filter(|path| path.is_absolute()).find_map(|path| path.canonicalize().ok());
+    existing.zip(directory.canonicalize().ok()).is_some_and(|(existing, directory)| existing.starts_with(directory))
+}

@@ -1,0 +1,128 @@
+//! Starts the backups that are due, and the commands that an interrupted backup has left.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_common::labels::BackupPlan;
+use skep_engine::Error;
+use tokio::sync::watch;
+
+use super::run::Occasion;
+use super::{Backups, Work, now_ns};
+use crate::failures::FailedSchedule;
+use crate::{command, plan};
+
+/// Maximum time between two checks of the schedules.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// Time from a change of the volumes to the next check. Each container that starts or ends is such a change.
+const CHANGE_DELAY: Duration = Duration::from_millis(200);
+/// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
+/// containers start one after the other.
+const SETTLE_TIME: Duration = Duration::from_secs(300);
+/// Maximum number of concurrent backups and restores, at which scheduled backups wait. More would need too much memory.
+/// With a limit of one, a command that hangs would block all other backups.
+const MAX_PARALLEL: usize = 3;
+
+impl<T> Work<T> {
+    /// Waits for the end. The result is in the history of the volume and in the log.
+    async fn finish(mut self) {
+        let _ = (&mut self.result).await;
+    }
+}
+
+impl Backups {
+    /// Backs up volumes when their schedules say so, until [`Backups::shutdown`]. Publishes the schedules that fail in `failed`.
+    pub async fn follow_schedules(self, failed: watch::Sender<Vec<FailedSchedule>>) {
+        let stop = self.0.stop.clone();
+        let (mut refused, mut changes) = (BTreeSet::new(), self.0.engine.volumes().changes());
+        while !stop.is_cancelled() {
+            changes.mark_unchanged();
+            let pause = self.run_due(&mut refused).await;
+            let listed = self.0.engine.volumes().list().into_iter();
+            let now = listed
+                .filter_map(|it| FailedSchedule::of(&it.name, &it.labels, self.history(&it.name).as_ref()))
+                .collect();
+            failed.send_if_modified(|before| std::mem::replace(before, now) != *before);
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = self.0.changed.notified() => {}
+                _ = changes.changed() => tokio::time::sleep(CHANGE_DELAY).await,
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Starts the backups that are due. Returns the time until the next check. `refused`: volumes whose labels are not
+    /// valid.
+    async fn run_due(&self, refused: &mut BTreeSet<String>) -> Duration {
+        let volumes = self.0.engine.volumes().list();
+        self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
+        let mut pause = INTERVAL;
+        let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
+        for volume in volumes {
+            if self.finish_interrupted(&volume.name) && is_settling {
+                pause = Duration::ZERO;
+            }
+            let plan = match BackupPlan::parse(&volume.labels) {
+                Ok(Some(plan)) => plan,
+                Ok(None) => continue,
+                Err(error) => {
+                    if refused.insert(volume.name.clone()) {
+                        tracing::error!(volume = volume.name, %error, "the volume is not backed up: its labels are invalid");
+                    }
+                    continue;
+                }
+            };
+            let last = self.history(&volume.name).and_then(|history| history.runs.last().map(|run| run.started_ns));
+            let now = now_ns();
+            let Some(due) = plan::due(&plan, last.unwrap_or(volume.created_ns), now) else { continue };
+            if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now)) {
+                pause = pause.min(Duration::from_nanos(left));
+                continue;
+            }
+            let is_busy = |busy: &BTreeSet<String>| busy.len() >= MAX_PARALLEL || busy.contains(&volume.name);
+            if is_busy(&self.0.busy.lock()) {
+                // The schedules are checked again after each backup.
+                continue;
+            }
+            if is_settling && command::container(&self.0.engine, &volume.name, &plan).is_err() {
+                pause = Duration::ZERO;
+                continue;
+            }
+            match self.start_backup(&volume.name, plan.clone(), None, Occasion::Schedule) {
+                Ok(work) => {
+                    let this = self.clone();
+                    self.0.tasks.spawn(async move {
+                        work.finish().await;
+                        this.0.changed.notify_one();
+                    });
+                }
+                Err(Error::Conflict(_)) => {}
+                Err(error) => {
+                    if let Ok(_busy) = self.start(&volume.name) {
+                        drop(self.note(&volume.name, &plan.target, now, Occasion::Schedule, Err(error)).await);
+                    }
+                }
+            }
+        }
+        pause.max(Duration::from_secs(1))
+    }
+
+    /// Starts the command after a backup that an earlier daemon did not finish. Returns whether that command waits for its
+    /// container.
+    fn finish_interrupted(&self, volume: &str) -> bool {
+        let Some(pending) = self.history(volume).and_then(|history| history.pending) else { return false };
+        if command::container_of_pending(&self.0.engine, volume, &pending).is_none() {
+            return true;
+        }
+        if let Ok(busy) = self.start(volume) {
+            let this = self.clone();
+            self.0.tasks.spawn(async move {
+                this.run_pending(&busy.1).await;
+                drop(busy);
+                this.0.changed.notify_one();
+            });
+        }
+        false
+    }
+}
