@@ -82,7 +82,6 @@ pub(super) async fn claims(swarm: &Swarm, engine: &Engine) -> Option<VolumeClaim
 
 /// Whether this node is in a swarm, and does not know of services that follow its volume with this name.
 pub(super) async fn is_unclaimed(swarm: &Swarm, engine: &Engine, name: &str) -> bool {
-    let claim = engine.volumes().claims().and_then(|mut claims| claims.remove(name));
-    !claim.is_some_and(|claim| claim.named || claim.has_data)
-        && !matches!(swarm.node.facts().await.swarm.state, SwarmState::Inactive)
+    let claim = engine.volumes().claim(name);
+    !claim.named && !claim.has_data && !matches!(swarm.node.facts().await.swarm.state, SwarmState::Inactive)
 }

@@ -23,6 +23,7 @@ pub(crate) fn claims(state: &State, node_id: &NodeId) -> Vec<VolumeClaim> {
             || state.stack(StackId::new(&volume.stack)).is_some();
         if volume.kind() == VolumeKind::Named {
             claim.named = true;
+            claim.used_backup_target.clone_from(&volume.used_backup_target);
             claim.backup_pending = volume.backup_pending;
             if volume.backup_pending {
                 claim.backup_labels.clone_from(&volume.backup_labels);

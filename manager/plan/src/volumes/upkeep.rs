@@ -96,4 +96,10 @@ fn follow_backup(state: &State, volume: &mut Volume, copy: Option<&VolumeFacts>)
         Some(copy) if !volume.backup_pending => volume.backup_labels.clone_from(&copy.backup_labels),
         _ => {}
     }
+    // The results of backups stay on their node. The next one must not begin a repository where it lacks the disk of the old one.
+    if let Some(copy) = copy.filter(|copy| copy.backup_ns != 0 && !copy.backup_failed)
+        && let Ok(Some(plan)) = BackupPlan::parse(&copy.backup_labels)
+    {
+        volume.used_backup_target = plan.target;
+    }
 }

@@ -53,7 +53,9 @@ impl Backups {
         let location = location(&plan, secrets)?;
         // The directory of a disk that is not mounted looks like the place for a new repository.
         let last_good = self.history(volume).and_then(|history| history.last_good);
-        let create = save || plan.schedule.is_none() || last_good.is_none_or(|run| run.target != plan.target);
+        let on_other_node = || self.0.engine.volumes().claim(volume).used_backup_target;
+        let used_target = last_good.map_or_else(on_other_node, |run| run.target);
+        let create = save || plan.schedule.is_none() || used_target != plan.target;
         let (busy, this) = (self.start(volume)?, self.clone());
         Ok(self.spawn(move |context| async move {
             let Busy(_, volume) = &busy;

@@ -94,7 +94,7 @@ impl Volumes {
     }
 
     /// What the managers expect of a volume, or of the directory with this path.
-    pub(crate) fn claim(&self, name: &str) -> VolumeClaim {
+    pub fn claim(&self, name: &str) -> VolumeClaim {
         let known = self.0.swarm.known.lock();
         known.claims.as_ref().and_then(|claims| claims.get(name)).cloned().unwrap_or_default()
     }

@@ -430,7 +430,7 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
         w.update("db", |s| container(s).mounts[0].volume = Some(VolumeOptions { labels, ..VolumeOptions::default() }));
     };
     let set = |w: &mut World, node, backup_labels| {
-        report_volume(w, node, "data", VolumeFacts { backup_labels, ..VolumeFacts::default() })
+        report_volume(w, node, "data", VolumeFacts { backup_labels, backup_ns: 1, ..VolumeFacts::default() })
     };
     let ordered = |w: &mut World, node: &str| {
         w.rest(3);
@@ -457,4 +457,5 @@ fn the_plan_for_backups_follows_the_services_the_user_and_the_volume() {
     has(&mut w, "node1", "data");
     adopt(&mut w, "data", "node1");
     assert_eq!(ordered(&mut w, "node1"), Some(plan("/by-hand")));
+    assert_eq!(claims(&w, "node1")[0].used_backup_target, "/by-hand");
 }
