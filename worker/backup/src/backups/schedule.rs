@@ -1,19 +1,26 @@
 //! Starts the backups that are due, and the commands that an interrupted backup has left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::labels::BackupPlan;
 use skep_engine::Error;
+use skep_proto::time::NS_PER_SECOND;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use super::run::Occasion;
-use super::{Backups, Work, now_ns};
+use super::{Backups, Work, location, now_ns};
 use crate::failures::FailedSchedule;
 use crate::{command, plan};
 
 /// Maximum time between two checks of the schedules.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// The same while the secrets of a schedule are missing, so that the status soon shows the repair.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+/// Time that the application of a volume gets to start before the commands of a new schedule run in it. The volume may just have
+/// moved here, or a deployment may have replaced its task.
+const START_TIME_NS: i64 = 60 * NS_PER_SECOND;
 /// Time from a change of the volumes to the next check. Each container that starts or ends is such a change.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 /// Time after the start of the daemon in which a scheduled backup waits for the container that runs its commands: after a reboot,
@@ -34,14 +41,16 @@ impl Backups {
     /// Backs up volumes when their schedules say so, until [`Backups::shutdown`]. Publishes the schedules that fail in `failed`.
     pub async fn follow_schedules(self, failed: watch::Sender<Vec<FailedSchedule>>) {
         let stop = self.0.stop.clone();
-        let (mut refused, mut changes) = (BTreeSet::new(), self.0.engine.volumes().changes());
+        let (mut refused, mut first_seen) = (BTreeSet::new(), BTreeMap::new());
+        let mut changes = self.0.engine.volumes().changes();
         while !stop.is_cancelled() {
             changes.mark_unchanged();
-            let pause = self.run_due(&mut refused).await;
-            let listed = self.0.engine.volumes().list().into_iter();
-            let now = listed
-                .filter_map(|it| FailedSchedule::of(&it.name, &it.labels, self.history(&it.name).as_ref()))
-                .collect();
+            let mut pause = self.run_due(&mut refused, &mut first_seen).await;
+            let this = self.clone();
+            let Some(Ok(now)) = stop.run_until_cancelled(spawn_blocking(move || this.failures())).await else { return };
+            if now.iter().any(|failure| failure.started_ns == 0) {
+                pause = pause.min(REPAIR_INTERVAL);
+            }
             failed.send_if_modified(|before| std::mem::replace(before, now) != *before);
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -52,10 +61,21 @@ impl Backups {
         }
     }
 
+    /// The schedules that have failed, or will fail for lack of their secrets. Blocks.
+    fn failures(&self) -> Vec<FailedSchedule> {
+        let obstacle = |plan: &BackupPlan| location(plan, None).err().map(|error| error.to_string());
+        let volumes = self.0.engine.volumes().list().into_iter();
+        volumes
+            .filter_map(|it| FailedSchedule::of(&it.name, &it.labels, self.history(&it.name).as_ref(), obstacle))
+            .collect()
+    }
+
     /// Starts the backups that are due. Returns the time until the next check. `refused`: volumes whose labels are not
-    /// valid.
-    async fn run_due(&self, refused: &mut BTreeSet<String>) -> Duration {
+    /// valid. `first_seen`: when this daemon has found the schedule of each volume, in Unix nanoseconds.
+    async fn run_due(&self, refused: &mut BTreeSet<String>, first_seen: &mut BTreeMap<String, i64>) -> Duration {
         let volumes = self.0.engine.volumes().list();
+        let present: BTreeSet<&String> = volumes.iter().map(|volume| &volume.name).collect();
+        first_seen.retain(|name, _| present.contains(name));
         self.0.histories.retain(|name| volumes.iter().any(|volume| volume.name == name));
         let mut pause = INTERVAL;
         let is_settling = self.0.opened.elapsed() < SETTLE_TIME;
@@ -75,7 +95,11 @@ impl Backups {
             };
             let last = self.history(&volume.name).and_then(|history| history.runs.last().map(|run| run.started_ns));
             let now = now_ns();
-            let Some(due) = plan::due(&plan, last.unwrap_or(volume.created_ns), now) else { continue };
+            let Some(mut due) = plan::due(&plan, last.unwrap_or(volume.created_ns), now) else { continue };
+            let seen = *first_seen.entry(volume.name.clone()).or_insert(now);
+            if last.is_none() && due < seen && !(plan.before.is_empty() && plan.after.is_empty()) {
+                due = seen.saturating_add(START_TIME_NS);
+            }
             if let Ok(left @ 1..) = u64::try_from(due.saturating_sub(now)) {
                 pause = pause.min(Duration::from_nanos(left));
                 continue;
