@@ -147,13 +147,18 @@ pub(super) async fn deploy(client: &Client, flags: &DeployFlags) -> Result<()> {
     if answer.decision == DeployDecision::Unconfirmed {
         if !prompt::is_interactive() {
             let plan = plan::text(&answer, Detail::Objects, width());
-            let message = format!("this deployment removes something, and there is no terminal to ask on:\n{plan}");
+            let message = format!(
+                "this deployment removes something or leaves data behind, and there is no terminal to ask on:\n{plan}"
+            );
             bail!(Hinted::new(message.trim_end(), "--yes deploys it without a question"));
         }
         show(&answer)?;
         let removed = answer.changes.iter().filter(|change| change.action == StackAction::Remove);
         let removed: Vec<String> = removed.map(|change| format!("{} {}", change.kind, change.name)).collect();
-        let warning = format!("WARNING! This will remove {}.", removed.join(", "));
+        let warning = match removed.is_empty() {
+            true => "WARNING! A service will no longer see its data.".to_owned(),
+            false => format!("WARNING! This will remove {}.", removed.join(", ")),
+        };
         ensure!(prompt::confirmed(&warning)?, "the deployment was cancelled; nothing was changed");
         (request.confirmed, request.options.expected_revision) = (true, Some(answer.revision));
         shown = Some(answer.changes);

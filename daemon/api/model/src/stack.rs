@@ -160,7 +160,7 @@ pub enum DeployDecision {
     /// Nothing: it was a dry run.
     #[default]
     Planned,
-    /// Nothing: it removes something, and was not confirmed.
+    /// Nothing: it removes something or leaves data behind, and was not confirmed.
     Unconfirmed,
     /// Nothing: the newest revision has this content, and the objects match it.
     Unchanged,

@@ -1,10 +1,12 @@
 //! Says what new specifications mean for the place of their data, before they are stored.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
 
 use skep_common::Hinted;
 use skep_proto::id::{ServiceId, VolumeId};
-use skep_proto::v1::{ServiceSpec, VolumeKind, service_spec::Mode};
+use skep_proto::v1::{Mount, ServiceSpec, Volume, VolumeKind, service_spec::Mode};
 use skep_state::State;
 
 use super::binding::{Consumer, Reach, reads_node_files};
@@ -32,6 +34,8 @@ pub struct Findings {
     pub notes: Vec<Finding>,
     /// Tasks would get empty volumes beside one with data. Each is among the notes, too.
     pub warnings: Vec<Finding>,
+    /// A service would leave its data for a place that may be empty, so the user has to confirm. Each is among the notes, too.
+    pub departures: Vec<Finding>,
     /// Why tasks would wait until the user changes something. Each says what.
     pub refusals: Vec<Finding>,
 }
@@ -54,7 +58,9 @@ pub fn check(state: &State, specs: &[&ServiceSpec]) -> Findings {
         if slots > 0 {
             findings.notes.extend(notes(state, &mounters, consumer).into_iter().map(finding));
             let warnings: Vec<Finding> = warnings(state, &mounters, consumer).into_iter().map(finding).collect();
-            findings.notes.extend(warnings.iter().cloned());
+            let departures: Vec<Finding> = departures(state, consumer).into_iter().map(finding).collect();
+            findings.notes.extend(warnings.iter().chain(&departures).cloned());
+            findings.departures.extend(departures);
             findings.warnings.extend(warnings);
         }
         let refusal = (1..=slots).find_map(|slot| refusal(state, &mounters, consumer, slot));
@@ -128,6 +134,42 @@ fn warnings(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>) -> V
         )
     });
     warnings.collect()
+}
+
+/// The data that a service gives up for a volume or directory that the cluster does not know. The usual cause is a deployment from
+/// another copy of the project, in which `./data` is another path.
+fn departures(state: &State, consumer: Consumer<'_>) -> Vec<String> {
+    let bindings = consumer.bindings(consumer.container(), 1);
+    let departure = |mount: &Mount| {
+        let new = consumer.binding(mount, 1).filter(|new| matches!(new.reach, Reach::Cluster | Reach::Directory))?;
+        if consumer.volume(state, &new, 1).is_some() || !super::copies(state, &new.source).is_empty() {
+            return None;
+        }
+        let is_left = |old: &Arc<Volume>| old.has_data && !bindings.iter().any(|kept| kept.source == old.name());
+        let old = predecessor(state, consumer, mount).filter(is_left)?;
+        let (target, node) = (&mount.target, &old.hostname);
+        Some(format!(
+            "leaves the data of {target} in {} on {node}, and uses {} instead",
+            described(&old.id),
+            described(&new.source)
+        ))
+    };
+    consumer.container().exclusive_mounts().filter_map(departure).collect()
+}
+
+/// What a service has had in the place of a mount. For one that was removed: its directory with the same last name.
+fn predecessor(state: &State, consumer: Consumer<'_>, mount: &Mount) -> Option<Arc<Volume>> {
+    let Some(service) = state.service(ServiceId::new(consumer.id)) else {
+        let is_alike = |volume: &&Arc<Volume>| {
+            volume.kind() == VolumeKind::Directory
+                && volume.service() == Some(consumer.name())
+                && Path::new(volume.name()).file_name() == Path::new(&mount.source).file_name()
+        };
+        return state.volumes().find(is_alike).cloned();
+    };
+    let old = Consumer::of(&service);
+    let former = old.container().exclusive_mounts().find(|former| former.target == mount.target)?;
+    old.volume(state, &old.binding(former, 1)?, 1)
 }
 
 fn refusal(state: &State, mounters: &Mounters<'_>, consumer: Consumer<'_>, slot: u64) -> Option<Hinted> {

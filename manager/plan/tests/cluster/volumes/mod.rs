@@ -154,6 +154,28 @@ fn more_replicas_of_a_service_with_its_own_volume_get_a_warning() {
 }
 
 #[test]
+fn a_plan_says_that_a_service_leaves_its_data() {
+    for (old, new, is_removed, leaves) in [
+        ("/one/data", "/one/data", false, false),
+        ("/one/data", "/two/data", false, true),
+        ("/one/data", "/two/data", true, true),
+        ("/one/data", "/one/logs", true, false),
+        ("/one/data", "data", false, false),
+        ("data", "other", false, true),
+    ] {
+        let mut w = upgraded(1);
+        has(&mut w, "node0", "data");
+        w.start("db", mounting("db", 1, &[old]));
+        if is_removed {
+            w.remove("db");
+            w.rest(5);
+        }
+        let found = volumes::check(&w.state, &[&mounting("db", 1, &[new])]).departures;
+        assert_eq!(!found.is_empty(), leaves, "{old} to {new}: {found:?}");
+    }
+}
+
+#[test]
 fn files_of_a_stack_are_first_looked_for_on_the_node_of_its_deployment() {
     let mut w = upgraded(3);
     for (spec, is_at_home) in [
