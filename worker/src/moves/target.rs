@@ -240,6 +240,9 @@ impl IncomingMove {
                     self.moves.report(&self.id, |report| report.examined_bytes = bytes.examined);
                 }
             }
+            if !last {
+                receiver = spawn_blocking(move || receiver.sync().map(|()| receiver)).await??;
+            }
             self.streams.push(VolumeStream { requests, pieces, receiver });
         }
         Ok(bytes.sent)

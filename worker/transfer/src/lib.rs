@@ -44,6 +44,9 @@ pub enum Error {
     /// The receiver can't write.
     #[error("the copy can't be written: {0}")]
     Write(#[from] io::Error),
+    /// The copy does not have the entries and lengths that the sender has counted.
+    #[error("its copy is not complete: another process has changed {} during the move", .0.display())]
+    Tampered(PathBuf),
     /// A message that no sender writes.
     #[error("the other node sent an invalid {0}")]
     Invalid(&'static str),

@@ -17,6 +17,7 @@ use skep_proto::v1::tree_change::Kind;
 use skep_proto::v1::{FileData, FileHole, NamedFile, RegularFile, SpecialFile, TreePiece};
 use skep_tree::{MAX_DEPTH, root};
 
+use crate::walk::{Pinned, total_length};
 use crate::{Error, attributes};
 
 /// The inodes that stay free, but at most a tenth of all.
@@ -28,12 +29,15 @@ const MAX_NAME_BYTES: usize = 255;
 #[derive(Debug)]
 pub struct TreeReceiver {
     top: OwnedFd,
+    top_path: PathBuf,
     store: OwnedFd,
     store_path: PathBuf,
     /// The directories below the top, down to the current one.
     entered: Vec<OwnedFd>,
     /// The file that gets data, and its size.
     open: Option<(File, u64)>,
+    /// What the sender has counted in its latest pass.
+    total_length: u64,
 }
 
 impl TreeReceiver {
@@ -43,8 +47,15 @@ impl TreeReceiver {
     /// One of them exists, or can't be created.
     pub fn create(tree: &Path, store: &Path) -> Result<Self, Error> {
         let create = |path| std::fs::create_dir(path).and_then(|()| File::open(path)).map(OwnedFd::from);
-        let store_path = store.to_owned();
-        Ok(Self { top: create(tree)?, store: create(store)?, store_path, entered: Vec::new(), open: None })
+        Ok(Self {
+            top: create(tree)?,
+            top_path: tree.to_owned(),
+            store: create(store)?,
+            store_path: store.to_owned(),
+            entered: Vec::new(),
+            open: None,
+            total_length: 0,
+        })
     }
 
     /// Checks that the disk has space for this many bytes and another file, besides the node's reserve.
@@ -61,7 +72,7 @@ impl TreeReceiver {
         Ok(())
     }
 
-    /// Applies a piece. After the last piece of a pass, the copy is on disk.
+    /// Applies a piece. After the last piece of a pass, call [`TreeReceiver::sync`] or [`TreeReceiver::finish`].
     ///
     /// # Errors
     /// The piece is invalid, or the disk is full or fails.
@@ -75,17 +86,30 @@ impl TreeReceiver {
         if self.open.is_some() || !self.entered.is_empty() {
             return Err(Error::Invalid("end of a pass"));
         }
+        self.total_length = piece.total_bytes;
+        Ok(())
+    }
+
+    /// Writes the copy to the disk.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn sync(&self) -> Result<(), Error> {
         // It reports all write errors of the file system since `top` was opened.
         Ok(syncfs(&self.top)?)
     }
 
-    /// Removes the store after the last pass, so that files have as many links as their originals.
+    /// Checks the copy after the last pass, and writes it to the disk. Removes the store, so that files have as many links as their
+    /// originals.
     ///
     /// # Errors
-    /// The disk fails.
+    /// The disk fails, or another process has added, removed or cut a file. The sender would not send that file again.
     pub fn finish(self) -> Result<(), Error> {
+        if total_length(&Pinned::top(&self.top_path)?, 0)? != self.total_length {
+            return Err(Error::Tampered(self.top_path));
+        }
         skep_tree::remove(&self.store_path)?;
-        Ok(syncfs(&self.top)?)
+        self.sync()
     }
 
     fn change(&mut self, change: Kind) -> Result<(), Error> {

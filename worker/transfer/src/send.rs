@@ -103,7 +103,7 @@ impl TreeSender {
         self.passes += 1;
         let mut sent = std::mem::take(&mut self.top);
         let output = PieceBuffer { send, piece: TreePiece::default(), bytes: 0, since: Instant::now() };
-        let mut walk = SendingWalk { sender: self, kind, horizon, output };
+        let mut walk = SendingWalk { sender: self, kind, horizon, output, total_length: 0 };
         walk.directory(&top, Path::new("/"), 0, &mut sent)?;
         walk.finish()?;
         self.top = sent;
@@ -146,6 +146,8 @@ struct SendingWalk<'a, 'b> {
     kind: PassKind,
     horizon: Horizon,
     output: PieceBuffer<'b>,
+    /// Of the entries so far, for the receiver's last check.
+    total_length: u64,
 }
 
 impl SendingWalk<'_, '_> {
@@ -158,6 +160,7 @@ impl SendingWalk<'_, '_> {
         for name in names {
             let path = path.join(&name);
             let Some(entry) = pinned.entry(&name).map_err(unreadable(&path))? else { continue };
+            self.total_length = self.total_length.wrapping_add(entry.length());
             let now = match (entry.metadata.is_dir(), old.remove(&name)) {
                 (true, before) => {
                     let mut inner = if let Some(SentEntry::Directory(inner)) = before {
@@ -290,7 +293,7 @@ impl SendingWalk<'_, '_> {
                 self.output.push(Kind::Forget(file.number))?;
             }
         }
-        self.output.piece.end = true;
+        (self.output.piece.end, self.output.piece.total_bytes) = (true, self.total_length);
         self.output.flush()
     }
 }

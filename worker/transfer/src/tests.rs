@@ -253,6 +253,21 @@ fn a_write_during_the_last_pass_is_an_error() {
 }
 
 #[test]
+fn a_copy_that_another_process_has_changed_is_refused() {
+    type Change = fn(&Path) -> io::Result<()>;
+    let table: [Change; 3] =
+        [|file| fs::remove_file(file), |file| fs::write(file, ""), |file| fs::write(file.with_file_name("new"), "")];
+    for change in table {
+        let mut mirror = Mirror::new();
+        fs::create_dir(mirror.path("d")).unwrap();
+        fs::write(mirror.path("d/file"), "rows").unwrap();
+        mirror.pass(PassKind::Last);
+        change(&mirror.dir.path().join("to/d/file")).unwrap();
+        assert!(matches!(mirror.receiver.finish(), Err(Error::Tampered(_))));
+    }
+}
+
+#[test]
 fn a_hostile_sender_changes_nothing_outside_of_the_copy() {
     let outside = tempfile::tempdir_in("/dev/shm").unwrap();
     let victim = outside.path().join("victim");

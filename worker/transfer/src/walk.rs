@@ -72,10 +72,26 @@ impl Pinned {
         self.place.metadata()
     }
 
+    /// A size that does not depend on the file system.
+    pub(crate) fn length(&self) -> u64 {
+        ENTRY_BYTES + if self.metadata.is_file() { self.metadata.size() } else { 0 }
+    }
+
     /// The bytes of the content without holes. A file system that compresses uses fewer.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.metadata.blocks().saturating_mul(512)
     }
+}
+
+/// The sum of [`Pinned::length`] over all entries below a directory. A copy has the same sum as its original.
+pub(crate) fn total_length(directory: &Pinned, depth: usize) -> io::Result<u64> {
+    let mut sum = 0_u64;
+    for name in directory.open_directory(depth)?.1 {
+        let Some(entry) = directory.entry(&name)? else { continue };
+        let below = if entry.metadata.is_dir() { total_length(&entry, depth + 1)? } else { 0 };
+        sum = sum.wrapping_add(entry.length()).wrapping_add(below);
+    }
+    Ok(sum)
 }
 
 /// Adds the path within the tree to an error.
