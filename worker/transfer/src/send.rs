@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
@@ -94,12 +95,22 @@ impl TreeSender {
     /// # Errors
     /// Those of [`TreeSender::new`], an interruption, and a file that changes while the last pass reads it.
     pub fn pass(&mut self, kind: PassKind, send: &mut dyn FnMut(TreePiece) -> bool) -> Result<(), Error> {
-        // Opened for each pass, because a restore replaces the directory.
-        let top = Pinned::top(&self.path).map_err(unreadable(&self.path))?;
         let horizon = match kind {
-            PassKind::Live => top.open().and_then(Horizon::establish).map_err(unreadable(&self.path))?,
+            PassKind::Live => File::open(&self.path).and_then(Horizon::establish).map_err(unreadable(&self.path))?,
             PassKind::Last => Horizon::NONE,
         };
+        self.pass_with(kind, horizon, send)
+    }
+
+    /// A pass after which files that are older than `horizon` are not read again until they change.
+    pub(crate) fn pass_with(
+        &mut self,
+        kind: PassKind,
+        horizon: Horizon,
+        send: &mut dyn FnMut(TreePiece) -> bool,
+    ) -> Result<(), Error> {
+        // Opened for each pass, because a restore replaces the directory.
+        let top = Pinned::top(&self.path).map_err(unreadable(&self.path))?;
         self.passes += 1;
         let mut sent = std::mem::take(&mut self.top);
         let output = PieceBuffer { send, piece: TreePiece::default(), bytes: 0, since: Instant::now() };

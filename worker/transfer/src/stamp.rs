@@ -17,7 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Seconds by which a trusted change time precedes the pass: more than the longest tick.
-pub(crate) const MARGIN_SECONDS: i64 = 2;
+const MARGIN_SECONDS: i64 = 2;
 /// File systems that protect clean pages of mappings, and set the times with this machine's clock: ext4, XFS, Btrfs and F2FS.
 /// tmpfs, for example, never cleans a page.
 const TRACKING: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
@@ -36,13 +36,13 @@ impl Stamp {
     }
 }
 
-/// The Unix second before which change times are trusted.
+/// The moment before which change times are trusted, in Unix seconds and nanoseconds.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Horizon(i64);
+pub(crate) struct Horizon(pub(crate) i64, pub(crate) i64);
 
 impl Horizon {
     /// Trusts no time.
-    pub(crate) const NONE: Self = Self(i64::MIN);
+    pub(crate) const NONE: Self = Self(i64::MIN, 0);
 
     /// Prepares a pass over the file system of `top`.
     pub(crate) fn establish(top: impl AsFd) -> io::Result<Self> {
@@ -52,11 +52,11 @@ impl Horizon {
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         rustix::fs::syncfs(top)?;
-        Ok(Self(i64::try_from(now.as_secs()).unwrap_or(0) - MARGIN_SECONDS))
+        Ok(Self(i64::try_from(now.as_secs()).unwrap_or(0) - MARGIN_SECONDS, 0))
     }
 
     /// The stamp of a file that is about to be read. `None`: a later change may leave it as it is.
     pub(crate) fn trusted(self, file: &Metadata) -> Option<Stamp> {
-        (file.ctime() < self.0).then(|| Stamp::of(file))
+        ((file.ctime(), file.ctime_nsec()) < (self.0, self.1)).then(|| Stamp::of(file))
     }
 }

@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -19,7 +19,7 @@ use skep_proto::v1::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::stamp::{Horizon, MARGIN_SECONDS};
+use crate::stamp::Horizon;
 
 const BLOCK: u64 = 8 << 10;
 
@@ -38,12 +38,9 @@ struct Traffic {
 }
 
 impl Mirror {
-    /// In memory, because each pass syncs its file system.
+    /// In memory, because a pass syncs its file system.
     fn new() -> Self {
-        Self::within(tempfile::tempdir_in("/dev/shm").unwrap())
-    }
-
-    fn within(dir: TempDir) -> Self {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         fs::create_dir(dir.path().join("from")).unwrap();
         let sender = TreeSender::new(&dir.path().join("from")).unwrap();
         let receiver = TreeReceiver::create(&dir.path().join("to"), &dir.path().join("store")).unwrap();
@@ -169,21 +166,28 @@ fn punch(file: &File, offset: u64, length: u64) -> io::Result<()> {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "tells what the test leaves out")]
-fn the_last_pass_reads_only_files_that_may_have_changed() {
-    let mut mirror = Mirror::within(tempfile::tempdir_in("/var/tmp").unwrap());
-    let trusts_times = Horizon::establish(File::open(mirror.path("")).unwrap()).unwrap();
-    if trusts_times.trusted(&fs::metadata("/bin/sh").unwrap()).is_none() {
+fn a_change_after_the_start_of_a_pass_is_never_trusted() {
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let horizon = Horizon::establish(File::open(dir.path()).unwrap()).unwrap();
+    if horizon.trusted(&fs::metadata("/bin/sh").unwrap()).is_none() {
         return println!("UNTESTED: the file system of /var/tmp does not track changes");
     }
-    for name in ["same", "disguised"] {
+    assert_eq!(horizon.trusted(&writable(&dir.path().join("new")).unwrap().metadata().unwrap()), None);
+}
+
+#[test]
+fn the_last_pass_reads_only_files_that_may_have_changed() {
+    let mut mirror = Mirror::new();
+    let write = |name: &str| {
         fs::write(mirror.path(name), "old").unwrap();
-    }
-    let written = fs::metadata(mirror.path("disguised")).unwrap().modified().unwrap();
-    // Change times can't be set, so the files have to age.
-    let aged = written + Duration::from_secs(MARGIN_SECONDS.unsigned_abs() + 1);
-    std::thread::sleep(aged.duration_since(SystemTime::now()).unwrap_or_default());
-    fs::write(mirror.path("disguised-later"), "old").unwrap();
-    mirror.pass(PassKind::Live);
+        let file = fs::metadata(mirror.path(name)).unwrap();
+        (file.ctime(), file.ctime_nsec())
+    };
+    let aged = write("same").max(write("disguised"));
+    // Change times can't be set, so the last file is written until the clock of the file system has ticked.
+    let (seconds, nanos) = (0..1_000_000).map(|_| write("disguised-later")).find(|now| *now > aged).unwrap();
+    let mut send = |piece| mirror.receiver.apply(piece).is_ok();
+    mirror.sender.pass_with(PassKind::Live, Horizon(seconds, nanos), &mut send).unwrap();
     for name in ["disguised", "disguised-later"] {
         let (file, before) = (mirror.file(name), fs::metadata(mirror.path(name)).unwrap());
         file.write_all_at(b"new", 0).unwrap();
