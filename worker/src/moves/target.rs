@@ -120,6 +120,10 @@ impl IncomingMove {
     }
 
     async fn pass(&mut self, order: &MoveOrder) -> Result<(), Error> {
+        // The users must not wait for a download, nor for the changes that they make during one.
+        for image in &order.images {
+            self.moves.images.ensure(image).await?;
+        }
         let (id, volumes) = (self.id.clone(), order.volumes.clone());
         let (was_full, sent_bytes) = match order.phase() {
             _ if order.adopt => {
@@ -147,12 +151,6 @@ impl IncomingMove {
                 (false, 0)
             }
         };
-        if order.phase() == MovePhase::Copying {
-            // The users must not wait for a download.
-            for image in &order.images {
-                self.moves.images.ensure(image).await?;
-            }
-        }
         tracing::info!(pass = order.pass, sent_bytes, "a pass is on disk");
         self.moves.report(&self.id, |report| {
             (report.completed_pass, report.was_full, report.sent_bytes) = (order.pass, was_full, sent_bytes);

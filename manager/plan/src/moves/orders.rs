@@ -7,6 +7,7 @@ use skep_proto::v1::{ContainerSpec, MoveOrder, MoveOrders, MovePhase, MovedVolum
 use skep_state::{Difference, State};
 
 use super::{ActiveMove, active};
+use crate::nodes::is_lost;
 use crate::volumes;
 
 /// The orders of a node. `None`: it has none.
@@ -67,10 +68,13 @@ fn order(state: &State, running: &ActiveMove<'_>, peer_id: &str) -> MoveOrder {
 
 /// The images that the target needs before the users stop: those of their successors.
 fn images(state: &State, running: &ActiveMove<'_>) -> Vec<ContainerSpec> {
-    if running.record.adopt || running.record.phase() != MovePhase::Copying {
+    if running.record.phase() != MovePhase::Copying {
         return Vec::new();
     }
-    let services: BTreeSet<_> = running.users(state).into_iter().map(|task| task.service_id()).collect();
+    let mut users = running.users(state);
+    // An adoption may be the repair of a service that is down, so only tasks that work make it wait.
+    users.retain(|task| !running.record.adopt || (task.is_ready() && !is_lost(state, task)));
+    let services: BTreeSet<_> = users.into_iter().map(|task| task.service_id()).collect();
     let mut images = Vec::new();
     for service in services.into_iter().filter_map(|id| state.service(id)) {
         images.extend(skep_proto::image::all(service.spec().task().container()));

@@ -213,6 +213,9 @@ fn an_adoption_that_may_leave_written_data_behind_has_to_be_forced() {
     assert_eq!(skep_plan::volumes::list(&w.state).into_iter().filter(is_kept).count(), 2);
     assert!(matches!(start(&mut w, "node2", MoveMode::Adopt), Err(MoveError::NoCopy { .. })));
     add_copy(&mut w, "node2", "data");
+    start(&mut w, "node2", MoveMode::ForcedAdopt).unwrap();
+    assert!(!orders(&w, "node2").incoming[0].images.is_empty(), "tasks would stop before their image has arrived");
+    w.must(moves::cancel(&w.state, "data").unwrap().0);
     for is_connected in [true, false] {
         w.worker("node1").connected = is_connected;
         w.rest(10);
