@@ -205,6 +205,7 @@ impl IncomingMove {
             requests.send(first).await.map_err(|error| failed(&error))?;
             let mut pieces = client.copy_volume(ReceiverStream::new(queued)).await?.into_inner();
             total_bytes = total_bytes.saturating_add(next_piece(&mut pieces).await?.total_bytes);
+            self.moves.engine.containers().release_copy(&name);
             let place = self.moves.on_disk(move |all| all.begin_incoming(&name)).await?;
             // The copy of an earlier attempt must not count as used space.
             self.moves.on_disk(|all| Ok(all.sweep(std::time::SystemTime::now()))).await?;

@@ -144,6 +144,7 @@ pub(crate) async fn remove(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let was_forgotten = swarm::forget(&cluster, &engine, &name).await?;
+    engine.containers().release_copy(&name);
     match engine.volumes().remove(&name).await {
         Err(Error::NoVolume(_)) if params.flag("force") => {}
         // Only the record of a missing volume is left, and ended tasks may still name it.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use skep_common::file;
+use skep_lifecycle::Phase;
 use skep_proto::time::{UnixTime, unix_ns};
 use skep_proto::v1::{self, LocalVolume, MovedVolume};
 
@@ -76,6 +77,21 @@ impl Containers {
             return Err(Error::conflict(format!("volume {name} is in use by {user}"), hint));
         }
         Ok(volumes.mountpoint(name))
+    }
+
+    /// Lets a copy be removed that only exited tasks have. They are kept for their logs, and their successors have the volume of
+    /// another node.
+    pub fn release_copy(&self, name: &str) {
+        let volumes = &self.0.volumes;
+        let has_exited =
+            |id: &String| self.inspect(id).is_ok_and(|user| user.owner.is_task() && user.run_state.phase == Phase::Exited);
+        let users = volumes.users(name);
+        if volumes.claims().is_some() && !volumes.claim(name).has_data && users.iter().all(has_exited) {
+            let mut table = volumes.0.table.lock();
+            for id in &users {
+                table.users.entry(id.clone()).and_modify(|names| _ = names.remove(name));
+            }
+        }
     }
 }
 
@@ -152,7 +168,7 @@ impl Volumes {
         }
         if self.find(name).is_ok() || fs::read_dir(self.mountpoint(name)).is_ok_and(|mut files| files.next().is_some())
         {
-            let hint = format!("remove that one with \"skep volume rm NODE/{name}\", or use its data with --adopt");
+            let hint = "\"skep volume ls --all\" shows both, with the names that \"skep volume rm\" takes";
             return Err(Error::conflict(format!("it has a volume {name} of its own"), hint));
         }
         Ok(IncomingVolume { content: directory.join(CONTENT), scratch: directory.join("_scratch") })
@@ -260,6 +276,8 @@ impl Volumes {
 
     /// Finds the frozen volumes when the engine starts. One whose retirement was interrupted has only its record left.
     pub(super) fn load_frozen(&self) {
+        // A full disk is a reason for a move, and would have no block for it then. `retire` tries again, and reports errors.
+        let _ = create_private(&self.0.dir.join(KEPT));
         let is_frozen = |name: &String| {
             let own = self.0.dir.join(name);
             own.join(FROZEN).exists() || (!own.exists() && self.is_kept(name))
