@@ -163,6 +163,12 @@ impl<'a> DrainPlan<'a> {
             return;
         }
         self.forecast.services.push(service.name().to_owned());
+        let has_successor = |other: &Arc<Task>| {
+            other.in_service() && other.occupies_node() && state.node_of(other).is_some_and(|its| stays(&its, node, others))
+        };
+        if state.tasks_of_slot(service.id(), task.slot).any(has_successor) {
+            return;
+        }
         let reason = if task.node_id().is_none() || volumes::is_tied(state, task) {
             let data = service.spec().task().container().exclusive_mounts().map(|mount| mount.source.as_str());
             let data = data.collect::<Vec<_>>().join(", ");

@@ -176,8 +176,8 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
             slot.state = SlotState::Removed;
         }
     }
-    // The parallelism of updates also limits how many tasks move at the same time.
-    let moving = slots.values().filter(|slot| slot.leaving && slot.live.len() > 1).count() as u64;
+    // The parallelism of updates also limits how many tasks run beside their successors.
+    let moving = slots.values().filter(|slot| slot.leaving && !slot.stops_first && slot.live.len() > 1).count() as u64;
     let mut room = match update_config::config_of(service, false).parallelism {
         0 => u64::MAX,
         limit => limit.saturating_sub(moving),
@@ -185,8 +185,8 @@ fn scale(draft: &mut Draft<'_>, service: &Service, replicas: u64, slots: &mut Sl
     for slot in slots.values_mut() {
         match slot.state {
             SlotState::Restart { not_before } => create_task(draft, service, slot, Some(not_before), ids),
-            SlotState::Live if slot.leaving && slot.live.len() == 1 && room > 0 => {
-                room -= 1;
+            SlotState::Live if slot.leaving && slot.live.len() == 1 && (room > 0 || slot.stops_first) => {
+                room -= u64::from(!slot.stops_first);
                 let not_before = back_off(draft, service, slot);
                 create_task(draft, service, slot, not_before, ids);
             }

@@ -1,8 +1,9 @@
 //! Steps that services and the runs of jobs have in common: they bring the tasks of one slot in line with its node.
 
-use skep_proto::v1::{Availability, Node, NodeState, Service, TaskChange, TaskState};
+use skep_proto::v1::{Availability, Node, NodeState, Service, Task, TaskChange, TaskState};
 use skep_state::State;
 
+use crate::cluster::wire_version::has_applications;
 use crate::constraint::Class;
 use crate::defaults;
 use crate::draft::Draft;
@@ -11,13 +12,13 @@ use crate::facts::is_stuck;
 use crate::nodes::{is_lost, is_tied, node_state};
 use crate::orchestrate::slots::{self, Ids, Slot, SlotState, Slots, create_task};
 use crate::orchestrate::{restart, update, update_config};
-use crate::schedule::is_refused;
 use crate::slot_key::SlotKey;
 
 /// Stops tasks whose node is lost, can't start them, is drained or no longer matches the constraints, and those that move to spread the service again.
 ///
 /// If its node is lost, a task that can only run on that node is kept, because its container may still run. With the update
-/// order start-first, a task on a reachable node is stopped only when its successor runs.
+/// order start-first, a task on a reachable node is stopped only when its successor runs. With stop-first, it is stopped when its
+/// successor is prepared on another node, which has the image then.
 pub(crate) fn leave_unsuitable_nodes<'a>(
     draft: &mut Draft<'_>,
     view: &State,
@@ -26,7 +27,7 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
     slot: &mut Slot<'a>,
 ) {
     let start_first = update_config::moves_start_first(service);
-    let has_no_other_node = slot.live.last().is_some_and(|task| is_refused(task));
+    let has_no_other_node = slot.live.last().is_some_and(|task| task.observed() <= TaskState::Pending && !task.status().error.is_empty());
     let mut kept = Vec::with_capacity(slot.live.len());
     for task in std::mem::take(&mut slot.live) {
         let node = view.node_of(task);
@@ -42,10 +43,12 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
         } else if is_stuck(view, service, task) {
             stop(draft, task, "its node can't start tasks");
         } else if leaves {
-            let global = matches!(slot.key, SlotKey::Node(_));
-            let by_node = !has_no_other_node && node.as_ref().is_some_and(|node| drains_start_first(node, service));
-            if (start_first || moves || by_node) && !global && task.observed() == TaskState::Running {
-                slot.leaving = true;
+            let serves = matches!(slot.key, SlotKey::Number(_)) && task.observed() == TaskState::Running;
+            let may_overlap = !has_no_other_node && allows_two_tasks(service);
+            let starts_first = start_first || moves || (may_overlap && node.as_deref().is_some_and(drains_start_first));
+            // An older leader would never start the prepared successor.
+            if serves && (starts_first || (may_overlap && has_applications(view))) {
+                (slot.leaving, slot.stops_first) = (true, !starts_first);
                 kept.push(task);
             } else {
                 stop(
@@ -66,12 +69,14 @@ pub(crate) fn leave_unsuitable_nodes<'a>(
     slot.live = kept;
 }
 
-/// Whether the node is drained start-first, and two tasks of a slot of the service may run at the same time.
-fn drains_start_first(node: &Node, service: &Service) -> bool {
+fn drains_start_first(node: &Node) -> bool {
+    node.spec().availability() == Availability::Drain && node.spec().drains_start_first()
+}
+
+/// Whether two tasks of a slot of the service may be on nodes at the same time.
+fn allows_two_tasks(service: &Service) -> bool {
     let container = service.spec().task().container();
-    node.spec().availability() == Availability::Drain
-        && node.spec().drains_start_first()
-        && !service.is_job()
+    !service.is_job()
         && service.attached_container().is_none()
         && !container.stays_on_node()
         && container.exclusive_mounts().next().is_none()
@@ -88,31 +93,51 @@ pub(crate) fn update_state(draft: &mut Draft<'_>, view: &State, service: &Servic
         let shutdown = TaskState::Shutdown.into();
         draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(shutdown), ..TaskChange::default() });
     }
-    // Once the newest of several tasks runs, the others are stopped.
-    if slot.live.len() > 1 && slot.live.last().is_some_and(|newest| newest.is_ready()) {
+    // Once the newest of several tasks runs, or only waits for their end, the others are stopped.
+    let is_prepared = |task: &Task| is_held(task) && task.observed() == TaskState::Ready;
+    if slot.live.len() > 1 && slot.live.last().is_some_and(|newest| newest.is_ready() || is_prepared(newest)) {
         let newest = slot.live.pop();
         for older in std::mem::take(&mut slot.live) {
             stop(draft, older, "its successor is ready");
             slot.stopping.push(older);
         }
         slot.live.extend(newest);
-        slot.leaving = false;
+        (slot.leaving, slot.stops_first) = (false, false);
+    }
+    if let [task] = slot.live[..]
+        && is_held(task)
+        && !awaits_end(draft, view, service, slot)
+    {
+        let running = TaskState::Running.into();
+        draft.change_task(TaskChange { id: task.id.clone(), desired_state: Some(running), ..TaskChange::default() });
     }
     slot.state = state_of(draft, view, service, slot);
+}
+
+/// Whether the node of a task may get its image and create its container, but not start it.
+fn is_held(task: &Task) -> bool {
+    task.desired_state() == TaskState::Ready
+}
+
+/// Whether the next task of a slot has to wait. It starts after the last one has ended, or after a timeout.
+fn awaits_end(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<'_>) -> bool {
+    let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
+    for task in slot.stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
+        let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
+        if draft.now < since + timeout {
+            draft.wake_at(since + timeout);
+            return true;
+        }
+    }
+    false
 }
 
 fn state_of(draft: &mut Draft<'_>, view: &State, service: &Service, slot: &Slot<'_>) -> SlotState {
     if !slot.live.is_empty() {
         return SlotState::Live;
     }
-    // The next task of a slot starts after the last one has ended, or after a timeout.
-    let timeout = slots::STOP_TIMEOUT + defaults::stop_grace(service);
-    for task in slot.stopping.iter().filter(|t| !is_lost(view, t) && !is_stuck(view, service, t)) {
-        let since = if task.drain_version == 0 { draft.now } else { task.drained_at() };
-        if draft.now < since + timeout {
-            draft.wake_at(since + timeout);
-            return SlotState::Stopping;
-        }
+    if awaits_end(draft, view, service, slot) {
+        return SlotState::Stopping;
     }
     match slot.newest {
         // The restart policy applies to tasks that ended by themselves, not to tasks of lost nodes.

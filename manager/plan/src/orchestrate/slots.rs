@@ -53,6 +53,8 @@ pub(crate) struct Slot<'a> {
     pub(crate) lost: bool,
     /// The task has to leave its node, and stops when its successor runs.
     pub(crate) leaving: bool,
+    /// The leaving task stops earlier: when its successor is prepared. The successor starts after its end.
+    pub(crate) stops_first: bool,
     /// The slot gets another task when the last one has stopped.
     pub(crate) refill: bool,
     /// This round created a task in the slot.
@@ -73,6 +75,7 @@ impl<'a> Slot<'a> {
             newest: None,
             lost: false,
             leaving: false,
+            stops_first: false,
             refill: false,
             created: false,
         }
@@ -194,7 +197,7 @@ pub(crate) fn create_task(
         slot: number,
         node_id,
         status: Some(status),
-        desired_state: TaskState::Running.into(),
+        desired_state: if slot.stops_first { TaskState::Ready } else { TaskState::Running }.into(),
         host_ports,
         not_before_ns: not_before.map_or(0, UnixTime::as_ns),
         job: service.is_job(),

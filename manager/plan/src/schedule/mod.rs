@@ -220,7 +220,6 @@ fn assign(draft: &mut Draft<'_>, task: &Task, node_id: &NodeId, message: &str) {
     draft.change_task(TaskChange {
         id: task.id.clone(),
         node_id: Some(node_id.to_string()),
-        desired_state: Some(TaskState::Running.into()),
         status: Some(status),
         ..TaskChange::default()
     });

@@ -269,6 +269,42 @@ fn a_volume_that_a_service_adds_during_a_move_is_not_left_behind() {
 }
 
 #[test]
+fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successor_starts() {
+    type Change = fn(&mut World);
+    let table: [(&str, Change, bool); 4] = [
+        ("the image arrives", |w| w.endless_images.clear(), true),
+        ("the node is lost", |w| w.worker("node2").connected = false, true),
+        ("the image is missing", |w| w.missing_images = std::mem::take(&mut w.endless_images), false),
+        ("nothing happens", |_| {}, false),
+    ];
+    for (what, change, is_stopped) in table {
+        let mut w = world();
+        w.node("node1", |n| n.set_availability(Availability::Pause));
+        w.start("web", spec("web", 1));
+        let old = w.ready("web").remove(0);
+        assert_eq!(old.node_id, "node2");
+        w.endless_images.insert("image:1".into());
+        w.node("node2", |n| n.set_availability(Availability::Drain));
+        w.rest(6);
+        assert!(w.state.task(old.id()).unwrap().is_ready(), "{what}: stopped without the image");
+        change(&mut w);
+        for round in 0..60 {
+            if round == 30 {
+                assert_eq!(w.state.task(old.id()).unwrap().in_service(), !is_stopped, "{what}");
+                w.endless_images.clear();
+                w.missing_images.clear();
+            }
+            w.change_leader();
+            w.turn(2000, 1);
+            let may_run = |task: &&Task| task.occupies_node() && task.desired_state() != TaskState::Ready;
+            let reachable = w.tasks("web").iter().filter(may_run).filter(|task| w.workers[&task.node_id].connected).count();
+            assert!(reachable <= 1, "{what}: {:#?}", w.tasks("web"));
+        }
+        assert_eq!(w.ready("web").iter().map(|task| &task.node_id).collect::<Vec<_>>(), ["node0"], "{what}");
+    }
+}
+
+#[test]
 fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     for is_target_lost in [false, true] {
         let mut w = world();

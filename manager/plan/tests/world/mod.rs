@@ -315,7 +315,7 @@ impl World {
             let image = assigned.spec.as_ref().unwrap().container.as_ref().unwrap().image.clone();
             let fails = self.failing_images.contains(&image);
             let addresses: Vec<_> = task.networks.iter().map(|n| (n.network_id.clone(), n.address.clone())).collect();
-            let mut state = task.observed();
+            let (mut state, is_held) = (task.observed(), task.desired_state() == TaskState::Ready);
             if state == TaskState::Running && self.unhealthy_images.contains(&image) {
                 state = TaskState::Failed;
             }
@@ -328,7 +328,10 @@ impl World {
                     match state {
                         TaskState::Assigned => TaskState::Accepted,
                         TaskState::Accepted => TaskState::Preparing,
-                        TaskState::Preparing => TaskState::Starting,
+                        TaskState::Preparing if is_held && self.missing_images.contains(&image) => TaskState::Rejected,
+                        TaskState::Preparing if is_held && self.endless_images.contains(&image) => TaskState::Preparing,
+                        TaskState::Preparing | TaskState::Ready if is_held => TaskState::Ready,
+                        TaskState::Preparing | TaskState::Ready => TaskState::Starting,
                         TaskState::Starting if fails => TaskState::Failed,
                         TaskState::Starting => TaskState::Running,
                         other => other,
