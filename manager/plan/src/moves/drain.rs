@@ -13,10 +13,11 @@ use skep_proto::v1::{
 use skep_state::State;
 
 use super::group::VolumeGroup;
-use super::request::{for_group, new_record, put, require_usable, running_move};
+use super::request::{for_group, has_other_data, new_record, put, require_usable, running_move};
 use super::views::shortfall;
 use super::{MAX_MOVES, MoveError, node_name};
 use crate::cluster::wire_version::has_applications;
+use crate::facts::hindrance;
 use crate::schedule::Vacancies;
 use crate::volumes::{self, Mounters, Site};
 
@@ -142,12 +143,13 @@ impl<'a> DrainPlan<'a> {
             return Err(first_line(&MoveError::TooManyMoves(node.name().to_owned())));
         }
         let record = for_group(state, group, new_record("", node, now)).map_err(|error| first_line(&error))?;
-        // A copy with content would be in the way. Only the node knows whether it has content.
-        let holders: Vec<_> = group.volumes.keys().flat_map(|name| volumes::copies(state, name)).collect();
-        let is_free = |other: &Node| holders.iter().all(|(holder, _)| holder.id != other.id);
+        // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says why.
+        let is_good = |other: &Node| {
+            hindrance(state, other.id()).is_none() && !group.volumes.values().any(|one| has_other_data(state, other, one))
+        };
         let can_receive = |other: &Node| stays(other, node, others) && require_usable(state, other).is_ok();
         let slots = group.slots();
-        let target = self.vacancies.take(&slots, |other| can_receive(other) && is_free(other));
+        let target = self.vacancies.take(&slots, |other| can_receive(other) && is_good(other));
         match target.or_else(|_| self.vacancies.take(&slots, can_receive)) {
             Ok(target) => Ok(VolumeMove { target_node_id: target.id.clone(), ..record }),
             Err(none) => Err(Stranded(format!("no other node suits service {} ({})", none.service, none.reason))),

@@ -305,6 +305,22 @@ fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successo
 }
 
 #[test]
+fn a_drain_moves_volumes_to_a_node_that_can_take_them() {
+    let fill = |w: &mut World, node: &str| {
+        let kind = Some(node_fault::Kind::Disk(DiskFault { state: DiskState::Full.into(), ..DiskFault::default() }));
+        change_facts(w, node, |facts| facts.faults.push(NodeFault { since_ns: 0, kind }));
+    };
+    for (bad, good) in [("node1", "host-node2"), ("node2", "host-node1")] {
+        for is_full in [true, false] {
+            let mut w = world();
+            if is_full { fill(&mut w, bad) } else { add_copy(&mut w, bad, "log") }
+            let node = w.state.node(NodeId::new("node0")).unwrap();
+            assert_eq!(moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now)).moves[0].target, good);
+        }
+    }
+}
+
+#[test]
 fn a_drain_names_what_cannot_leave_and_begins_only_after_its_moves() {
     for is_target_lost in [false, true] {
         let mut w = world();
