@@ -86,7 +86,7 @@ pub(crate) async fn watch(client: &Client, volume: &str, id: &str) -> Result<()>
 /// Returns the last status of a move.
 async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<MoveStatus> {
     let bars = Bars::stdout();
-    let (mut shown, mut bar, mut healthy_at) = (None, None::<ProgressBar>, Instant::now());
+    let (mut shown, mut bar, mut unswitched_at) = (None, None::<ProgressBar>, Instant::now());
     loop {
         let status = read().await?;
         let Some(step) = step(&status) else { return Ok(status) };
@@ -101,11 +101,12 @@ async fn show_stages(read: &impl AsyncFn() -> Result<MoveStatus>) -> Result<Move
             bar.set_length(status.total_bytes);
             bar.set_position(status.examined_bytes);
         }
-        if status.error.is_empty() {
-            healthy_at = Instant::now();
-        } else if healthy_at.elapsed() > SWITCH_TIMEOUT {
+        // The managers have deadlines for all other stages.
+        if status.stage != MoveStage::Switched {
+            unswitched_at = Instant::now();
+        } else if unswitched_at.elapsed() > SWITCH_TIMEOUT {
             let (volumes, first) = (named(&status.volumes), status.volumes.first().cloned().unwrap_or_default());
-            let why = status.error.lines().next().unwrap_or_default();
+            let why = status.error.lines().next().unwrap_or("it has not confirmed that it has the data");
             let back = format!("skep volume move --adopt {first} {}", status.source);
             bail!(Hinted::new(
                 format!("{volumes} can't be used on node {} yet: {why}", status.target),

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use skep_client::nodes::NodeExt as _;
 use skep_client::{Client, Filters};
 use skep_common::Hinted;
 use skep_model::docker::{Node, NodeSpecAvailabilityEnum as Availability, NodeState, TaskState};
-use skep_model::moves::DrainOutlook;
+use skep_model::moves::{DrainOutlook, MoveStage};
 use skep_model::swarm::DrainQuery;
+use skep_model::volume::VolumeState;
 
 use crate::ui::moves::{named, persistently, wait_for_services, watch};
 use crate::ui::output::{error_text, join_errors, line, note};
@@ -19,6 +20,8 @@ use crate::ui::prompt;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long no task may leave a node. A successor may have to fetch a large image.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a task without another node may go on before it is clear that the managers keep it.
+const KEPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The states of a task that has a container, or is about to get one.
 const ACTIVE: [TaskState; 6] = [
     TaskState::ASSIGNED,
@@ -63,6 +66,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
     for drained in &mut nodes {
         drained.outlook = client.nodes().forecast_drain(&drained.node, &with).await?;
     }
+    if !args.force {
+        refuse_targets(client, &nodes).await?;
+    }
     let (move_volumes, left_down) = consent(args, &nodes)?;
     let query = DrainQuery { start_first: args.wait || move_volumes, move_volumes, with };
     let mut moves = Vec::new();
@@ -72,8 +78,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
         line(drained.name)?;
     }
     if !query.start_first {
-        ensure!(left_down.is_empty(), "these tasks can run on no other node: {}", left_down.join(", "));
-        return Ok(());
+        return require_none(&left_down);
     }
     let mut failed = Vec::new();
     for (node, needed) in &moves {
@@ -83,11 +88,14 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
         }
     }
     join_errors(failed)?;
+    let mut services = BTreeSet::new();
     for drained in &nodes {
-        wait_until_empty(client, drained.name).await?;
+        wait_until_empty(client, drained.name, &left_down).await?;
         client.nodes().reset_drain_order(drained.name).await?;
+        // The node was active during the moves, so it may have got the data of another service.
+        let later = persistently(|| client.nodes().forecast_drain(&drained.node, &query.with)).await?;
+        services.extend(drained.outlook.services.iter().cloned().chain(later.services));
     }
-    let services: BTreeSet<&String> = nodes.iter().flat_map(|drained| &drained.outlook.services).collect();
     let Some(first) = nodes.first().filter(|_| !services.is_empty()) else { return Ok(()) };
     let lacking = async || {
         let mut all = persistently(|| client.nodes().forecast_drain(&first.node, &query.with)).await?.shortfalls;
@@ -96,7 +104,28 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<()> {
     };
     wait_for_services(lacking).await?;
     // Jobs have no replicas that could be missing.
-    ensure!(left_down.is_empty(), "these tasks could run on no other node: {}", left_down.join(", "));
+    require_none(&left_down)
+}
+
+fn require_none(left_down: &[String]) -> Result<()> {
+    if !left_down.is_empty() {
+        let message = format!("no other node takes over these tasks: {}", left_down.join(", "));
+        bail!(Hinted::new(message, "to end the drain: skep node update --availability active NODE"));
+    }
+    Ok(())
+}
+
+/// Refuses a drain that would make a move fail.
+async fn refuse_targets(client: &Client, nodes: &[DrainedNode<'_>]) -> Result<()> {
+    let volumes = client.volumes().of_swarm().await?;
+    for name in volumes.iter().filter(|volume| volume.state == VolumeState::Moving).map(|volume| &volume.name) {
+        let status = client.volumes().get_move(name).await?;
+        let is_open = matches!(status.stage, MoveStage::Copying | MoveStage::Stopping | MoveStage::LastCopy);
+        if is_open && nodes.iter().any(|drained| drained.node.hostname() == status.target) {
+            let message = format!("nothing was changed: volume {name} is being moved to node {}", status.target);
+            bail!(Hinted::new(message, format!("wait for that, or end it: skep volume move --cancel {name}")));
+        }
+    }
     Ok(())
 }
 
@@ -116,16 +145,16 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
         }
     }
     let may_ask = !args.force && prompt::is_interactive();
+    let question = "WARNING! The tasks that can't leave stay down until their node is active again.";
+    if !(left_down.is_empty() || args.force || (may_ask && prompt::confirmed(question)?)) {
+        let hint = "change what keeps them there; with --force, they stay down until the node is active again";
+        bail!(Hinted::new("nothing was changed: some tasks can run on no other node", hint));
+    }
     let question = "The volumes are copied while the tasks run, and the tasks stop for the last changes.";
     let move_volumes = !with_volumes.is_empty() && (args.move_volumes || (may_ask && prompt::confirmed(question)?));
     if !move_volumes && !with_volumes.is_empty() && !args.force {
         let hint = "--move-volumes moves them; with --force, their tasks stay down until the node is active again";
         bail!(Hinted::new("nothing was changed: volumes keep tasks on their node", hint));
-    }
-    let question = "WARNING! The tasks that can't leave stay down until their node is active again.";
-    if !(left_down.is_empty() || args.force || (may_ask && prompt::confirmed(question)?)) {
-        let hint = "make room for them on another node; with --force, they stay down until the node is active again";
-        bail!(Hinted::new("nothing was changed: some tasks can run on no other node", hint));
     }
     if !move_volumes {
         left_down.append(&mut with_volumes);
@@ -133,7 +162,7 @@ fn consent(args: &Args, nodes: &[DrainedNode<'_>]) -> Result<(bool, Vec<String>)
     Ok((move_volumes, left_down))
 }
 
-async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
+async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> Result<()> {
     let (mut shown, mut since, of_node) = (None, Instant::now(), Filters::by("node", node));
     loop {
         let current = persistently(|| client.nodes().get(node)).await?;
@@ -141,8 +170,9 @@ async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
         if availability != Availability::DRAIN {
             bail!("the drain of node {node} was cancelled: its availability is {availability} now");
         }
-        let tasks = persistently(|| client.tasks().list(&of_node)).await?;
-        let active = tasks.iter().filter(|task| ACTIVE.contains(&task.status.state)).count();
+        let mut tasks = persistently(|| client.tasks().list(&of_node)).await?;
+        tasks.retain(|task| ACTIVE.contains(&task.status.state));
+        let active = tasks.len();
         if shown != Some(active) {
             line(match active {
                 0 => format!("{node}: no tasks left"),
@@ -157,6 +187,13 @@ async fn wait_until_empty(client: &Client, node: &str) -> Result<()> {
         if current.state() == NodeState::DOWN {
             let message = format!("node {node} is down, so it is not known whether its tasks have ended");
             bail!(Hinted::new(message, "they end when it is back"));
+        }
+        let is_stranded = |name: &str| name.rsplit_once('.').is_some_and(|(slot, _)| left_down.iter().any(|one| one == slot));
+        if since.elapsed() > KEPT_TIMEOUT
+            && tasks.iter().all(|task| task.desired_state == TaskState::RUNNING && is_stranded(&task.name))
+        {
+            let message = format!("tasks with the update order start-first go on running on node {node}: no other node suits them");
+            bail!(Hinted::new(message, "make room for them, or scale their services down; the drain continues"));
         }
         if since.elapsed() > TIMEOUT {
             let message = format!("no task has left node {node} for {TIMEOUT:?}; the drain continues");

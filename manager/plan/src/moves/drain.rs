@@ -175,7 +175,7 @@ impl<'a> DrainPlan<'a> {
             let data = service.spec().task().container().exclusive_mounts().map(|mount| mount.source.as_str());
             let data = data.collect::<Vec<_>>().join(", ");
             match has_applications(state) {
-                true => format!("it uses {data} of node {}, which can't move", node.name()),
+                true => format!("it uses {data} of node {}, which can't move: copy the files yourself", node.name()),
                 false => format!("it uses {data} of node {}: {}", node.name(), first_line(&MoveError::OldManagers).0),
             }
         } else {
