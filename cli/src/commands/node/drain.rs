@@ -188,11 +188,14 @@ async fn wait_until_empty(client: &Client, node: &str, left_down: &[String]) -> 
             let message = format!("node {node} is down, so it is not known whether its tasks have ended");
             bail!(Hinted::new(message, "they end when it is back"));
         }
-        let is_stranded = |name: &str| name.rsplit_once('.').is_some_and(|(slot, _)| left_down.iter().any(|one| one == slot));
+        let is_stranded =
+            |name: &str| name.rsplit_once('.').is_some_and(|(slot, _)| left_down.iter().any(|one| one == slot));
         if since.elapsed() > KEPT_TIMEOUT
             && tasks.iter().all(|task| task.desired_state == TaskState::RUNNING && is_stranded(&task.name))
         {
-            let message = format!("tasks with the update order start-first go on running on node {node}: no other node suits them");
+            let message = format!(
+                "tasks with the update order start-first go on running on node {node}: no other node suits them"
+            );
             bail!(Hinted::new(message, "make room for them, or scale their services down; the drain continues"));
         }
         if since.elapsed() > TIMEOUT {

@@ -145,7 +145,8 @@ impl<'a> DrainPlan<'a> {
         let record = for_group(state, group, new_record("", node, now)).map_err(|error| first_line(&error))?;
         // A node with a full disk or with other data under a name would refuse. It is the last choice, and then says why.
         let is_good = |other: &Node| {
-            hindrance(state, other.id()).is_none() && !group.volumes.values().any(|one| has_other_data(state, other, one))
+            hindrance(state, other.id()).is_none()
+                && !group.volumes.values().any(|one| has_other_data(state, other, one))
         };
         let can_receive = |other: &Node| stays(other, node, others) && require_usable(state, other).is_ok();
         let slots = group.slots();
@@ -166,7 +167,9 @@ impl<'a> DrainPlan<'a> {
         }
         self.forecast.services.push(service.name().to_owned());
         let has_successor = |other: &Arc<Task>| {
-            other.in_service() && other.occupies_node() && state.node_of(other).is_some_and(|its| stays(&its, node, others))
+            other.in_service()
+                && other.occupies_node()
+                && state.node_of(other).is_some_and(|its| stays(&its, node, others))
         };
         if state.tasks_of_slot(service.id(), task.slot).any(has_successor) {
             return;

@@ -297,7 +297,8 @@ fn a_drain_stops_a_task_when_the_next_node_has_its_image_and_before_its_successo
             w.change_leader();
             w.turn(2000, 1);
             let may_run = |task: &&Task| task.occupies_node() && task.desired_state() != TaskState::Ready;
-            let reachable = w.tasks("web").iter().filter(may_run).filter(|task| w.workers[&task.node_id].connected).count();
+            let reachable =
+                w.tasks("web").iter().filter(may_run).filter(|task| w.workers[&task.node_id].connected).count();
             assert!(reachable <= 1, "{what}: {:#?}", w.tasks("web"));
         }
         assert_eq!(w.ready("web").iter().map(|task| &task.node_id).collect::<Vec<_>>(), ["node0"], "{what}");
@@ -313,7 +314,11 @@ fn a_drain_moves_volumes_to_a_node_that_can_take_them() {
     for (bad, good) in [("node1", "host-node2"), ("node2", "host-node1")] {
         for is_full in [true, false] {
             let mut w = world();
-            if is_full { fill(&mut w, bad) } else { add_copy(&mut w, bad, "log") }
+            if is_full {
+                fill(&mut w, bad)
+            } else {
+                add_copy(&mut w, bad, "log")
+            }
             let node = w.state.node(NodeId::new("node0")).unwrap();
             assert_eq!(moves::forecast(&w.state, &node, &[], UnixTime::from_ns(w.now)).moves[0].target, good);
         }

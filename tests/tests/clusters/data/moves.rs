@@ -68,6 +68,12 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     refused(&cluster, "volume move db n5", "volume notes is in use by container visitor")?;
     cluster.skep("n4", &["kill", "visitor"])?;
 
+    skep(&cluster, "volume move --detach db n5")?;
+    await_stage(&cluster, "stopping")?;
+    ensure!(skep(&cluster, "volume move --cancel db")?.contains("the data stays on node n4"));
+    end_task()?;
+    assert_on(&cluster, "n4", &rows(&cluster, "n4")?)?;
+
     // A paused target keeps the move in its last copy.
     for killed in ["n5", "n4"] {
         skep(&cluster, "volume move --detach db n5")?;
@@ -96,6 +102,7 @@ fn a_volume_moves_without_losing_a_row_whatever_is_killed() -> Result<()> {
     let drained = std::thread::scope(|scope| {
         let drain = scope.spawn(|| lab.skep_ok("n2", &["node", "drain", "--move-volumes", "n4"]));
         await_stage(&cluster, "copying")?;
+        refused(&cluster, "node drain n5", "is being moved to node n5")?;
         lab.restart("n5")?;
         await_stage(&cluster, "stopping")?;
         lab.restart(&leader)?;

@@ -83,8 +83,9 @@ impl Containers {
     /// another node.
     pub fn release_copy(&self, name: &str) {
         let volumes = &self.0.volumes;
-        let has_exited =
-            |id: &String| self.inspect(id).is_ok_and(|user| user.owner.is_task() && user.run_state.phase == Phase::Exited);
+        let has_exited = |id: &String| {
+            self.inspect(id).is_ok_and(|user| user.owner.is_task() && user.run_state.phase == Phase::Exited)
+        };
         let users = volumes.users(name);
         if volumes.claims().is_some() && !volumes.claim(name).has_data && users.iter().all(has_exited) {
             let mut table = volumes.0.table.lock();
